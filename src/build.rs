@@ -1,19 +1,27 @@
-//! Determines the commit that `untorn version` prints: `UNTORN_REVISION` if it is set, as in the image build, otherwise Git's `HEAD`.
+//! Determines the commit that `untorn version` prints: `UNTORN_REVISION` if it is set, as in the
+//! image build, otherwise Git's `HEAD`.
 
 use std::path::Path;
 use std::process::Command;
 
 fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
+    let output = Command::new("git")
+        .args(arguments)
+        .output()
+        .ok()
+        .filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }
 
 fn commit() -> Option<String> {
-    // If the sources were unpacked inside another repository, that repository's commit does not describe them.
+    // If the sources were unpacked inside another repository, that repository's commit does not
+    // describe them.
     if !Path::new(".git").exists() {
         return None;
     }
-    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
+    if let Some(log) =
+        git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists())
+    {
         println!("cargo::rerun-if-changed={log}");
     }
     git(&["rev-parse", "--short=12", "HEAD"])

@@ -1,8 +1,12 @@
-//! untorn replicates a set of source servers into one replica and never exposes a torn transaction: a transaction that wrote to many tablets becomes visible on the replica atomically, or not at all.
+//! untorn replicates a set of source servers into one replica and never exposes a torn transaction:
+//! a transaction that wrote to many tablets becomes visible on the replica atomically, or not at
+//! all.
 //!
-//! `docs/architecture.md` describes the rules, the terminology, the modules in dependency order, and the path of one record.
+//! `docs/architecture.md` describes the rules, the terminology, the modules in dependency order,
+//! and the path of one record.
 //!
-//! [`admin`], [`mod@bench`], [`cli`] and [`demo`] belong to the `surfaces` feature. The test campaigns for the core disable it to build faster.
+//! [`admin`], [`mod@bench`], [`cli`] and [`demo`] belong to the `surfaces` feature. The test
+//! campaigns for the core disable it to build faster.
 
 // Code that only the `surfaces` modules use is dead without that feature.
 #![cfg_attr(not(feature = "surfaces"), allow(dead_code))]

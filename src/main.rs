@@ -1,4 +1,5 @@
-//! The `untorn` binary. Its body is in the library, because the compiler would otherwise generate all async code a second time.
+//! The `untorn` binary. Its body is in the library, because the compiler would otherwise generate
+//! all async code a second time.
 
 use std::process::ExitCode;
 

@@ -1,6 +1,9 @@
-//! Defines every metric once: its name, kind, labels and description. Instrumented code uses the constants, so no name is spelled twice, and [`describe_all`] registers the descriptions with Prometheus.
+//! Defines every metric once: its name, kind, labels and description. Instrumented code uses the
+//! constants, so no name is spelled twice, and [`describe_all`] registers the descriptions with
+//! Prometheus.
 //!
-//! Label values are bounded: streams and tablets come from the configuration, and the rest are a few fixed words. A transaction ID is never a label value.
+//! Label values are bounded: streams and tablets come from the configuration, and the rest are a
+//! few fixed words. A transaction ID is never a label value.
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use std::fmt::Write;
@@ -44,7 +47,8 @@ pub struct Metric {
     pub about: &'static str,
 }
 
-/// Defines a constant for each name and one table of all metrics, so that every metric has a description.
+/// Defines a constant for each name and one table of all metrics, so that every metric has a
+/// description.
 macro_rules! metrics {
     ($($const:ident = $name:literal, $kind:ident, [$($label:ident),*], $about:literal;)*) => {
         $(#[doc = $about] pub const $const: &str = $name;)*
@@ -68,7 +72,8 @@ metrics! {
     STREAM_IN_WORK = "untorn_stream_in_work_bytes", Gauge, [STREAM],
         "Bytes received but not yet durable.";
     STREAM_LAG = "untorn_stream_lag_seconds", Gauge, [STREAM],
-        "Age of the oldest invisible commit, oldest unread WAL or last response, whichever is greatest.";
+        "Age of the oldest invisible commit, oldest unread WAL or last response, whichever is \
+         greatest.";
     STREAM_STATE = "untorn_stream_state_info", Gauge, [STREAM, STATE], "1 for the stream's current state, else 0.";
     STREAM_RECONNECTS = "untorn_stream_reconnects_total", Counter, [STREAM], "Stream reconnections.";
     STREAM_COPIED_ROWS = "untorn_stream_copied_rows_total", Counter, [STREAM], "Rows read by table copies.";
@@ -76,7 +81,8 @@ metrics! {
     SOURCE_WAL_RETAINED = "untorn_source_wal_retained_bytes", Gauge, [STREAM],
         "Bytes of WAL retained by the stream's slot.";
     SOURCE_WAL_SAFE = "untorn_source_wal_safe_bytes", Gauge, [STREAM],
-        "Bytes of WAL that can be written before the slot is lost; +Inf if only disk space limits it.";
+        "Bytes of WAL that can be written before the slot is lost; +Inf if only disk space \
+         limits it.";
     SOURCE_PREPARED_OLDEST = "untorn_source_prepared_oldest_seconds", Gauge, [STREAM],
         "Age of the server's oldest prepared transaction; 0 if none.";
     TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS], "Transactions being tracked, by status.";
@@ -88,7 +94,8 @@ metrics! {
     WAITED = "untorn_transaction_waited_seconds_total", Counter, [CAUSE, STREAM],
         "Time that transactions waited, by cause and blocking stream.";
     MARKER_FAULTS = "untorn_marker_faults_total", Counter, [CAUSE],
-        "Errors that can expose part of a marked transaction: given-up, late, twice, wrong or ignored.";
+        "Errors that can expose part of a marked transaction: given-up, late, twice, wrong or \
+         ignored.";
     SAFE_TIME = "untorn_safe_time_seconds", Gauge, [], "Safe time, as Unix time.";
     SAFE_TIME_LAG = "untorn_safe_time_lag_seconds", Gauge, [], "Wall clock time minus safe time.";
     SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM], "1 for the stream holding back safe time, else 0.";
@@ -112,7 +119,8 @@ metrics! {
     CERTIFICATE_EXPIRY = "untorn_certificate_expiry_timestamp_seconds", Gauge, [CERTIFICATE],
         "Earliest expiry among the certificates in a file, as Unix time.";
     REPLICATION_STATE = "untorn_replication_state", Gauge, [STATE],
-        "1 for the current replication state, else 0. Only `running` means that every table is healthy.";
+        "1 for the current replication state, else 0. Only `running` means that every table is \
+         healthy.";
     TABLES = "untorn_tables", Gauge, [STREAM, STATE], "Tables in each state.";
     PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems reported by `untorn status`.";
     READY = "untorn_ready_info", Gauge, [], "1 when reads at safe time are served, else 0.";
@@ -133,7 +141,8 @@ metrics! {
 
 pub const KIND: &str = "kind";
 
-/// The value of a gauge that cannot be refreshed. [`render`] omits it, so that a stale value is not mistaken for a current one.
+/// The value of a gauge that cannot be refreshed. [`render`] omits it, so that a stale value is not
+/// mistaken for a current one.
 pub const WITHDRAWN: f64 = f64::NAN;
 
 /// The metrics in Prometheus' text format.
@@ -142,9 +151,12 @@ pub fn render(handle: &PrometheusHandle) -> String {
     handle.render().split_inclusive('\n').filter(|line| !line.ends_with(" NaN\n")).collect()
 }
 
-/// Upper bounds, in seconds, of every histogram's buckets: from a fast sync to a stream that was unreachable for minutes.
-const BUCKETS: [f64; 16] =
-    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0];
+/// Upper bounds, in seconds, of every histogram's buckets: from a fast sync to a stream that was
+/// unreachable for minutes.
+const BUCKETS: [f64; 16] = [
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0,
+    600.0,
+];
 
 /// Registers every metric's description with the recorder.
 pub fn describe_all() {
@@ -157,17 +169,20 @@ pub fn describe_all() {
     }
 }
 
-/// Builds a recorder with fixed buckets for every histogram. Without buckets the exporter produces summaries, which cannot be aggregated across processes.
+/// Builds a recorder with fixed buckets for every histogram. Without buckets the exporter produces
+/// summaries, which cannot be aggregated across processes.
 fn builder() -> Result<PrometheusBuilder, BuildError> {
-    METRICS
-        .iter()
-        .filter(|metric| metric.kind == MetricKind::Histogram)
-        .try_fold(PrometheusBuilder::new(), |builder, metric| {
+    METRICS.iter().filter(|metric| metric.kind == MetricKind::Histogram).try_fold(
+        PrometheusBuilder::new(),
+        |builder, metric| {
             builder.set_buckets_for_metric(Matcher::Full(metric.name.to_owned()), &BUCKETS)
-        })
+        },
+    )
 }
 
-/// Installs the process's recorder and describes every metric. The owner of the handle must call its `run_upkeep` periodically, or histogram samples accumulate; [`crate::admin::server::metrics`] does so.
+/// Installs the process's recorder and describes every metric. The owner of the handle must call
+/// its `run_upkeep` periodically, or histogram samples accumulate;
+/// [`crate::admin::server::metrics`] does so.
 ///
 /// # Errors
 /// A recorder is already installed.
@@ -194,17 +209,23 @@ pub fn init_stream(name: &str) {
     init_counters(&[(STREAM, name)]);
 }
 
-/// Initializes every counter that has exactly these labels to zero. If a counter appeared only with its first event, `rate` and `increase` would miss that event, because they see only increments of an existing series.
+/// Initializes every counter that has exactly these labels to zero. If a counter appeared only with
+/// its first event, `rate` and `increase` would miss that event, because they see only increments
+/// of an existing series.
 fn init_counters(labels: &[(&'static str, &str)]) {
     let names: Vec<_> = labels.iter().map(|(label, _)| *label).collect();
-    for metric in METRICS.iter().filter(|metric| metric.kind == MetricKind::Counter && metric.labels == names) {
+    for metric in
+        METRICS.iter().filter(|metric| metric.kind == MetricKind::Counter && metric.labels == names)
+    {
         init_counter(metric.name, labels);
     }
 }
 
 fn init_counter(name: &'static str, labels: &[(&'static str, &str)]) {
-    let labels: Vec<_> =
-        labels.iter().map(|(label, value)| ::metrics::Label::new(*label, (*value).to_owned())).collect();
+    let labels: Vec<_> = labels
+        .iter()
+        .map(|(label, value)| ::metrics::Label::new(*label, (*value).to_owned()))
+        .collect();
     ::metrics::counter!(name, labels).increment(0);
 }
 
@@ -220,7 +241,13 @@ pub fn markdown() -> String {
         };
         let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
         // Writing to a string cannot fail.
-        let _ = writeln!(out, "| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.about);
+        let _ = writeln!(
+            out,
+            "| `{}` | {kind} | {} | {} |",
+            metric.name,
+            labels.join(", "),
+            metric.about
+        );
     }
     out
 }
@@ -236,7 +263,8 @@ mod tests {
         ::metrics::with_local_recorder(&recorder, || {
             describe_all();
             for metric in METRICS {
-                let labels: Vec<_> = metric.labels.iter().map(|&label| ::metrics::Label::new(label, "a")).collect();
+                let labels: Vec<_> =
+                    metric.labels.iter().map(|&label| ::metrics::Label::new(label, "a")).collect();
                 match metric.kind {
                     MetricKind::Counter => ::metrics::counter!(metric.name, labels).increment(1),
                     MetricKind::Gauge => ::metrics::gauge!(metric.name, labels).set(1.0),
@@ -246,9 +274,16 @@ mod tests {
         });
         let rendered = handle.render();
         for metric in METRICS {
-            assert!(rendered.contains(&format!("# HELP {} {}", metric.name, metric.about)), "{}", metric.name);
+            assert!(
+                rendered.contains(&format!("# HELP {} {}", metric.name, metric.about)),
+                "{}",
+                metric.name
+            );
             if metric.kind == MetricKind::Histogram {
-                assert!(rendered.contains(&format!("{}_bucket{{le=\"600\"}} 1", metric.name)), "{rendered}");
+                assert!(
+                    rendered.contains(&format!("{}_bucket{{le=\"600\"}} 1", metric.name)),
+                    "{rendered}"
+                );
             }
         }
     }
@@ -279,7 +314,12 @@ mod tests {
         assert_eq!(names.len(), METRICS.len(), "a name stands twice");
         for metric in METRICS {
             assert!(metric.name.starts_with("untorn_"), "{}", metric.name);
-            assert_eq!(metric.name.ends_with("_total"), metric.kind == MetricKind::Counter, "{}", metric.name);
+            assert_eq!(
+                metric.name.ends_with("_total"),
+                metric.kind == MetricKind::Counter,
+                "{}",
+                metric.name
+            );
         }
     }
 }

@@ -1,13 +1,21 @@
-//! Deliberate bugs that prove that the simulator can find bugs. Until it does, zero failures mean nothing.
+//! Deliberate bugs that prove that the simulator can find bugs. Until it does, zero failures mean
+//! nothing.
 //!
-//! Each bug is behind a switch that exists only with the `planted-bugs` feature, which no production build enables. Without the feature, [`planted`] is a constant `false` and the bugs are compiled out. `tests/prove bugs` enables them one by one and counts the seeds needed to find each.
+//! Each bug is behind a switch that exists only with the `planted-bugs` feature, which no
+//! production build enables. Without the feature, [`planted`] is a constant `false` and the bugs
+//! are compiled out. `tests/prove bugs` enables them one by one and counts the seeds needed to find
+//! each.
 //!
-//! Some bugs that seem worth planting have no observable effect, because another rule is sufficient by itself. These rules have their own unit tests and scenarios instead:
+//! Some bugs that seem worth planting have no observable effect, because another rule is sufficient
+//! by itself. These rules have their own unit tests and scenarios instead:
 //!
 //! - A cut that ignores a stream's first position: no PREPARE after it is inside the cut.
-//! - A log or tablet that does not fence an old epoch: the expected position in every append and batch rejects the call.
-//! - A tablet or leader that accepts a gap: a puller sends batches, and reports on one connection, only in order.
-//! - Garbage-collecting a transaction before its acknowledgment to the source: repeated records of such a branch are ignored.
+//! - A log or tablet that does not fence an old epoch: the expected position in every append and
+//!   batch rejects the call.
+//! - A tablet or leader that accepts a gap: a puller sends batches, and reports on one connection,
+//!   only in order.
+//! - Garbage-collecting a transaction before its acknowledgment to the source: repeated records of
+//!   such a branch are ignored.
 //! - A repeated Commit record below safe time: a correct source never sends one.
 
 #[cfg(feature = "planted-bugs")]
@@ -33,7 +41,8 @@ pub enum Bug {
     LatestBeforeDurable,
     /// Decisions go to the tablets before they are durable.
     AppliedBeforeDurable,
-    /// Discovery is skipped: the branches seen at the first COMMIT PREPARED count as the complete set.
+    /// Discovery is skipped: the branches seen at the first COMMIT PREPARED count as the complete
+    /// set.
     NoDiscovery,
     /// A discovery round proves commits that it may have missed.
     RoundProvesTooMuch,
@@ -69,7 +78,8 @@ pub enum Bug {
     SnapshotWithoutUnproved,
     /// Responses are sent before the log entry is durable.
     AnswerBeforeDurable,
-    /// A position is acknowledged to the source once the tablets have stored it, before the transaction log has.
+    /// A position is acknowledged to the source once the tablets have stored it, before the
+    /// transaction log has.
     AcknowledgedWhenStored,
     /// A failed write to a tablet counts as stored.
     FailedWriteCounts,
@@ -119,7 +129,8 @@ pub enum Bug {
     LostChunksAreNotMissed,
     /// A late PREPARE is mistaken for a duplicate.
     LatePrepareDropped,
-    /// A keepalive confirms its position to the server, although earlier changes are not acknowledged yet.
+    /// A keepalive confirms its position to the server, although earlier changes are not
+    /// acknowledged yet.
     KeepaliveConfirms,
     /// A TRUNCATE goes to the first tablet only.
     TruncateToOneTablet,
@@ -129,15 +140,18 @@ pub enum Bug {
     CutOffCopyCounts,
     /// An unchanged value is filled in as empty.
     UnchangedIsEmpty,
-    /// A copy becomes visible before the transactions that committed before its snapshot are decided.
+    /// A copy becomes visible before the transactions that committed before its snapshot are
+    /// decided.
     CopyShownAtOnce,
     /// Streamed changes after a copy's base time are ignored, leaving only the copied rows.
     CopiedRowsAlone,
     /// Changes that a copy's snapshot already contains are applied again on top of its rows.
     CopiedTwice,
-    /// After a crash interrupts the removal of a keyless row, that row stays removed and the next one is removed too.
+    /// After a crash interrupts the removal of a keyless row, that row stays removed and the next
+    /// one is removed too.
     RemovedTwice,
-    /// The remainder of a run of provisional records is not persisted, so a restart brings back decided records.
+    /// The remainder of a run of provisional records is not persisted, so a restart brings back
+    /// decided records.
     DecidedComesBack,
     /// A removal that finds no row yet is not deferred for the copy that may contain the row.
     NothingIsOwed,
@@ -149,7 +163,8 @@ pub enum Bug {
     OldCopyStays,
     /// The rows of a stream that has left stay visible.
     LeftStreamStays,
-    /// A joining stream becomes visible before the transactions that the streams have carried so far are decided.
+    /// A joining stream becomes visible before the transactions that the streams have carried so
+    /// far are decided.
     JoinShownAtOnce,
     /// A joining stream does not wait for transactions that were prepared when its fence was taken.
     JoinWithoutPrepared,
@@ -157,7 +172,8 @@ pub enum Bug {
     SecondWriterGoesOn,
     /// A local transaction can write a key that was committed after its snapshot.
     UpdateIsLost,
-    /// A local transaction can write a key that was committed after its snapshot and evicted from the leader's memory.
+    /// A local transaction can write a key that was committed after its snapshot and evicted from
+    /// the leader's memory.
     ForgottenWritesUnchecked,
     /// A local transaction is aborted because of a write that is visible in its snapshot.
     ShownWriteConflicts,

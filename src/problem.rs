@@ -1,4 +1,6 @@
-//! What is wrong, where, and how to fix it. A [`Problem`] is passed as structured fields from where it is detected to `untorn status`, and is formatted only for output. Code branches on its [`Kind`], never on its message.
+//! What is wrong, where, and how to fix it. A [`Problem`] is passed as structured fields from where
+//! it is detected to `untorn status`, and is formatted only for output. Code branches on its
+//! [`Kind`], never on its message.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -104,7 +106,8 @@ impl Kind {
     }
 }
 
-/// A source server, a replica server or a replica tablet. It displays as, and dereferences to, its label.
+/// A source server, a replica server or a replica tablet. It displays as, and dereferences to, its
+/// label.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Server {
     /// Its name in the configuration.
@@ -145,7 +148,8 @@ impl fmt::Display for Server {
     }
 }
 
-/// The fields of a [`Problem`]. To fix it: stop untorn if `offline`, run `sql`, run `commands`, and start untorn again.
+/// The fields of a [`Problem`]. To fix it: stop untorn if `offline`, run `sql`, run `commands`, and
+/// start untorn again.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Details {
     pub kind: Kind,
@@ -245,23 +249,37 @@ impl Problem {
     /// The server and the message.
     #[must_use]
     pub fn description(&self) -> String {
-        self.server.as_ref().map_or_else(|| self.message.clone(), |server| format!("{server}: {}", self.message))
+        self.server
+            .as_ref()
+            .map_or_else(|| self.message.clone(), |server| format!("{server}: {}", self.message))
     }
 
     /// The remedy and its steps, without the SQL that follows them. Empty if there is no remedy.
     #[must_use]
     pub fn instructions(&self) -> String {
-        let location = self.sql_server.as_ref().map_or_else(|| "there".to_owned(), |server| format!("at {server}"));
-        let commands: Vec<String> = self.commands.iter().map(|command| format!("`{command}`")).collect();
+        let location = self
+            .sql_server
+            .as_ref()
+            .map_or_else(|| "there".to_owned(), |server| format!("at {server}"));
+        let commands: Vec<String> =
+            self.commands.iter().map(|command| format!("`{command}`")).collect();
         let steps = match (self.sql.is_some(), commands.join(", then ")) {
-            (false, commands) if commands.is_empty() => return self.remedy.clone().unwrap_or_default(),
+            (false, commands) if commands.is_empty() => {
+                return self.remedy.clone().unwrap_or_default();
+            }
             (false, commands) => format!("run {commands}"),
             (true, commands) if commands.is_empty() => format!("run {location}"),
             (true, commands) => format!("run the SQL below {location}, then {commands}"),
         };
-        let steps = if self.offline { format!("stop untorn, {steps}, and start untorn again") } else { steps };
+        let steps = if self.offline {
+            format!("stop untorn, {steps}, and start untorn again")
+        } else {
+            steps
+        };
         let colon = if self.sql.is_some() { ":" } else { "" };
-        self.remedy.as_ref().map_or_else(|| format!("{steps}{colon}"), |remedy| format!("{remedy}; {steps}{colon}"))
+        self.remedy
+            .as_ref()
+            .map_or_else(|| format!("{steps}{colon}"), |remedy| format!("{remedy}; {steps}{colon}"))
     }
 
     /// Everything but the SQL, in one line.
@@ -341,17 +359,26 @@ mod tests {
         assert_eq!(problem.to_string(), "r (db:5432/shop): table t is gone");
         assert_eq!(problem.runs_sql_at(), None);
         let problem = problem.with_sql("CREATE TABLE t ();");
-        assert_eq!(problem.to_string(), "r (db:5432/shop): table t is gone; run there:\nCREATE TABLE t ();");
+        assert_eq!(
+            problem.to_string(),
+            "r (db:5432/shop): table t is gone; run there:\nCREATE TABLE t ();"
+        );
         assert_eq!(problem.runs_sql_at(), Some("r"));
         let problem = problem.with_remedy("restore it").with_recopy("public.t");
-        assert_eq!(problem.instructions(), "restore it; run the SQL below there, then `untorn recopy --table public.t`:");
+        assert_eq!(
+            problem.instructions(),
+            "restore it; run the SQL below there, then `untorn recopy --table public.t`:"
+        );
     }
 
     #[test]
     fn names_are_quoted_in_commands() {
         assert_eq!(command("skip", "x12"), "untorn skip x12");
         assert_eq!(command("skip", "-a; b'"), r"untorn skip -- '-a; b'\'''");
-        assert_eq!(command("recopy --table", "public.$(a b)"), "untorn recopy --table 'public.$(a b)'");
+        assert_eq!(
+            command("recopy --table", "public.$(a b)"),
+            "untorn recopy --table 'public.$(a b)'"
+        );
         assert_eq!(command("recopy --table", "-s.t"), "untorn recopy --table='-s.t'");
     }
 

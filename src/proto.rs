@@ -1,10 +1,13 @@
-//! The messages and services of `proto/`, and the conversions that several modules share. The code in `generated` is generated from the protocol files, and a test in `tests/it/protocol.rs` checks that it is up to date.
+//! The messages and services of `proto/`, and the conversions that several modules share. The code
+//! in `generated` is generated from the protocol files, and a test in `tests/it/protocol.rs` checks
+//! that it is up to date.
 
 pub mod problem;
 pub mod transport;
 pub mod wire;
 
-/// Includes the generated code of one package. The packages refer to each other through the inner module `v1`.
+/// Includes the generated code of one package. The packages refer to each other through the inner
+/// module `v1`.
 macro_rules! package {
     ($(#[$doc:meta])* $room:ident, $package:literal) => {
         $(#[$doc])*

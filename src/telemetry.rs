@@ -1,6 +1,8 @@
-//! Tracing to standard error, as human-readable text or as JSON. Standard output is reserved for command output.
+//! Tracing to standard error, as human-readable text or as JSON. Standard output is reserved for
+//! command output.
 //!
-//! Events carry the fields that operators search for, under the same names everywhere: `stream`, `tablet` and `transaction`. No event, at any level, contains row values or secrets.
+//! Events carry the fields that operators search for, under the same names everywhere: `stream`,
+//! `tablet` and `transaction`. No event, at any level, contains row values or secrets.
 
 use parking_lot::RwLock;
 use std::io::IsTerminal;
@@ -18,10 +20,7 @@ pub enum TelemetryError {
     Start(String),
     /// The text is not a valid filter.
     #[error("{filter:?} is not a log filter: {error}; write as in \"info,untorn::source=debug\"")]
-    Filter {
-        filter: String,
-        error: String,
-    },
+    Filter { filter: String, error: String },
 }
 
 /// Audit lines are always logged, so a user who may change the filter cannot hide their actions.
@@ -30,7 +29,8 @@ const AUDIT: &str = "untorn::audit=info";
 /// Replaces the current filter.
 type Swap = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
-/// The current filter's text, and the function that replaces the filter. It is global because tracing has one subscriber per process.
+/// The current filter's text, and the function that replaces the filter. It is global because
+/// tracing has one subscriber per process.
 static FILTER: OnceLock<(RwLock<String>, Swap)> = OnceLock::new();
 
 /// Starts logging for the process, as text or as JSON.
@@ -38,7 +38,8 @@ static FILTER: OnceLock<(RwLock<String>, Swap)> = OnceLock::new();
 /// # Errors
 /// Logging was already started, or the filter is invalid.
 pub fn start(filter: &str, json: bool) -> Result<(), TelemetryError> {
-    let builder = tracing_subscriber::fmt().with_env_filter(parse(filter)?).with_writer(std::io::stderr);
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(parse(filter)?).with_writer(std::io::stderr);
     let (started, swap): (_, Swap) = if json {
         let builder = builder.json().with_filter_reloading();
         let handle = builder.reload_handle();
@@ -55,7 +56,9 @@ pub fn start(filter: &str, json: bool) -> Result<(), TelemetryError> {
     Ok(())
 }
 
-/// Whether an event is free of row values. The PostgreSQL client logs each statement with its parameters, which are row values if the replica is a PostgreSQL server. No user-supplied filter can enable those events.
+/// Whether an event is free of row values. The PostgreSQL client logs each statement with its
+/// parameters, which are row values if the replica is a PostgreSQL server. No user-supplied filter
+/// can enable those events.
 fn has_no_row_values(event: &Metadata<'_>) -> bool {
     *event.level() <= Level::INFO || !event.target().starts_with("tokio_postgres")
 }
@@ -73,7 +76,8 @@ pub fn filter() -> String {
 /// The filter is invalid, or logging was not started. The current filter stays in effect.
 pub fn set_filter(text: &str) -> Result<(), TelemetryError> {
     let filter = parse(text)?;
-    let (current, swap) = FILTER.get().ok_or_else(|| TelemetryError::Start("it was not started".into()))?;
+    let (current, swap) =
+        FILTER.get().ok_or_else(|| TelemetryError::Start("it was not started".into()))?;
     let mut current = current.write();
     swap(filter).map_err(TelemetryError::Start)?;
     text.clone_into(&mut current);

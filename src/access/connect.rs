@@ -26,7 +26,10 @@ pub struct Address {
 
 /// An invalid server address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{url:?} is not a gRPC address ({reason}); write it as http://HOST:PORT, or https://HOST:PORT with TLS files")]
+#[error(
+    "{url:?} is not a gRPC address ({reason}); write it as http://HOST:PORT, or \
+     https://HOST:PORT with TLS files"
+)]
 pub struct BadAddress {
     url: String,
     reason: String,
@@ -62,7 +65,8 @@ impl Address {
     pub fn is_loopback(&self) -> bool {
         let uri = self.url.parse::<Uri>().unwrap_or_default();
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+        host == "localhost"
+            || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
     }
 
     /// Like [`Address::channel`], but connects immediately.
@@ -83,7 +87,8 @@ impl Address {
         channel.map_err(|error| root_cause(&error))
     }
 
-    /// Returns a channel that connects on first use and reconnects as needed. Must be called within a tokio runtime. Calls on the channel have no deadline of their own.
+    /// Returns a channel that connects on first use and reconnects as needed. Must be called within
+    /// a tokio runtime. Calls on the channel have no deadline of their own.
     pub fn channel(&self) -> Result<Channel, BadAddress> {
         let endpoint = self.endpoint()?;
         match &self.keys {
@@ -97,14 +102,23 @@ impl Address {
     }
 
     fn endpoint(&self) -> Result<Endpoint, BadAddress> {
-        let (scheme, other) = if self.keys.is_some() { ("https", "http") } else { ("http", "https") };
+        let (scheme, other) =
+            if self.keys.is_some() { ("https", "http") } else { ("http", "https") };
         // Accept a bare HOST:PORT as well.
-        let url = if self.url.contains("://") { self.url.clone() } else { format!("{scheme}://{}", self.url) };
+        let url = if self.url.contains("://") {
+            self.url.clone()
+        } else {
+            format!("{scheme}://{}", self.url)
+        };
         let uri: Uri = url.parse().map_err(|error: InvalidUri| self.invalid(&error.to_string()))?;
         match uri.scheme_str() {
             Some(found) if found == scheme => {}
-            Some("https") => return Err(self.invalid("https needs certificates, and none are given")),
-            Some(found) if found == other => return Err(self.invalid("certificates are given, and http does not use them")),
+            Some("https") => {
+                return Err(self.invalid("https needs certificates, and none are given"));
+            }
+            Some(found) if found == other => {
+                return Err(self.invalid("certificates are given, and http does not use them"));
+            }
             _ => return Err(self.invalid("its scheme is not http or https")),
         }
         if uri.port().is_none() {
@@ -123,7 +137,8 @@ impl Address {
     fn server_name(&self, uri: &Uri) -> Result<ServerName<'static>, BadAddress> {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
         let name = self.keys.as_ref().and_then(|keys| keys.server_name()).unwrap_or(host);
-        ServerName::try_from(name.to_owned()).map_err(|error| self.invalid(&format!("the server's name {name:?}: {error}")))
+        ServerName::try_from(name.to_owned())
+            .map_err(|error| self.invalid(&format!("the server's name {name:?}: {error}")))
     }
 
     fn invalid(&self, reason: &str) -> BadAddress {
@@ -131,7 +146,8 @@ impl Address {
     }
 }
 
-/// Returns the innermost cause of a transport error, which is the informative one ("Connection refused").
+/// Returns the innermost cause of a transport error, which is the informative one ("Connection
+/// refused").
 fn root_cause(error: &dyn Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
@@ -140,9 +156,11 @@ fn root_cause(error: &dyn Error) -> String {
     error.to_string()
 }
 
-/// Opens a mutually authenticated connection, which stays open while the server's certificate is trusted.
+/// Opens a mutually authenticated connection, which stays open while the server's certificate is
+/// trusted.
 ///
-/// If the TLS files change during the handshake, it can fail even though both the old and the new files would work. It is then retried with the current files.
+/// If the TLS files change during the handshake, it can fail even though both the old and the new
+/// files would work. It is then retried with the current files.
 async fn connect(
     uri: Uri,
     keys: Arc<ClientKeys>,
@@ -157,8 +175,12 @@ async fn connect(
             Ok(tls) => {
                 let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
                 let chain: Vec<_> = chain.iter().map(|shown| shown.clone().into_owned()).collect();
-                let distrusted =
-                    async move { format!("the certificate of {uri}: {}", keys.until_distrusted(&chain, &name).await) };
+                let distrusted = async move {
+                    format!(
+                        "the certificate of {uri}: {}",
+                        keys.until_distrusted(&chain, &name).await
+                    )
+                };
                 return Ok(TokioIo::new(Trusted::new(tls, distrusted)));
             }
             Err(error) => error,

@@ -1,6 +1,10 @@
 //! Certificates, private keys and CAs, reloaded from their files.
 //!
-//! The files are read for every new connection and every metrics scrape: three small files cost far less than a handshake, and no change can be missed. Unusable new files are logged once and the old ones stay in use, because a rotation writes the certificate and its key one after the other. Added and removed CAs take effect even then: established connections check once a second whether the peer's certificate is still trusted.
+//! The files are read for every new connection and every metrics scrape: three small files cost far
+//! less than a handshake, and no change can be missed. Unusable new files are logged once and the
+//! old ones stay in use, because a rotation writes the certificate and its key one after the other.
+//! Added and removed CAs take effect even then: established connections check once a second whether
+//! the peer's certificate is still trusted.
 
 use crate::limits::CA_POLL_MS;
 use crate::metrics::{CERTIFICATE, CERTIFICATE_EXPIRY};
@@ -37,7 +41,8 @@ pub struct ServerFiles {
     pub key: PathBuf,
     /// The CAs that client certificates must be issued by.
     pub client_ca: PathBuf,
-    /// Whether clients may give a password instead of a certificate. If so, `client_ca` may be empty.
+    /// Whether clients may give a password instead of a certificate. If so, `client_ca` may be
+    /// empty.
     pub has_passwords: bool,
 }
 
@@ -127,14 +132,17 @@ impl Files for ServerFiles {
     fn build(&self, pem: &Pem) -> Result<ServerTlsConfig, KeyError> {
         let provider = Arc::new(default_provider());
         let verifier = self.client_verifier(&pem[2], &provider)?;
-        let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
-        let builder =
-            builder.map_err(|error| KeyError::of(&self.cert)(&error))?.with_client_cert_verifier(Arc::clone(&verifier));
+        let builder = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13]);
+        let builder = builder
+            .map_err(|error| KeyError::of(&self.cert)(&error))?
+            .with_client_cert_verifier(Arc::clone(&verifier));
         let (chain, key) = (certificates(&self.cert, &pem[0])?, private_key(&self.key, &pem[1])?);
         let built = builder.with_single_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // Resumed sessions are not verified again, so a certificate that has since expired would still be accepted.
+        // Resumed sessions are not verified again, so a certificate that has since expired would
+        // still be accepted.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(ServerTlsConfig { config: Arc::new(config), client_verifier: verifier })
@@ -156,9 +164,12 @@ impl Files for ClientFiles {
     fn build(&self, pem: &Pem) -> Result<ClientTlsConfig, KeyError> {
         let provider: Arc<CryptoProvider> = Arc::new(default_provider());
         let roots = Arc::new(roots(&self.ca, &pem[2])?);
-        let server_verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
+        let server_verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build();
         let server_verifier = server_verifier.map_err(|error| KeyError::of(&self.ca)(&error))?;
-        let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13]);
         let builder = builder.map_err(|error| KeyError::of(&self.cert)(&error))?;
         let (chain, key) = (certificates(&self.cert, &pem[0])?, private_key(&self.key, &pem[1])?);
         let built = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
@@ -203,7 +214,10 @@ impl ClientFiles {
     }
 }
 
-pub(super) fn certificates(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, KeyError> {
+pub(super) fn certificates(
+    file: &Path,
+    pem: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, KeyError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let found = found.map_err(|error| KeyError::of(file)(&error))?;
     if found.is_empty() {
@@ -213,7 +227,8 @@ pub(super) fn certificates(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer
 }
 
 pub(super) fn private_key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, KeyError> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|_| KeyError::of(file)(&"holds no private key in PEM"))
+    PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|_| KeyError::of(file)(&"holds no private key in PEM"))
 }
 
 pub(super) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, KeyError> {
@@ -252,7 +267,8 @@ impl<F: Files> Reloadable<F> {
     fn load(files: F) -> Result<Self, KeyError> {
         let pem = files.read()?;
         let config = Arc::new(files.build(&pem)?);
-        let state = Mutex::new(KeyFilesState { pem, config, rejected: None, last_read: Instant::now() });
+        let state =
+            Mutex::new(KeyFilesState { pem, config, rejected: None, last_read: Instant::now() });
         Ok(Self { files, state })
     }
 
@@ -262,10 +278,15 @@ impl<F: Files> Reloadable<F> {
         self.reload(&mut self.state())
     }
 
-    /// Like [`Self::current`], but reuses a recent read, so that many polling connections share one read of the files.
+    /// Like [`Self::current`], but reuses a recent read, so that many polling connections share one
+    /// read of the files.
     fn recent(&self) -> Arc<F::Config> {
         let mut state = self.state();
-        if state.last_read.elapsed() < RECHECK_INTERVAL { Arc::clone(&state.config) } else { self.reload(&mut state) }
+        if state.last_read.elapsed() < RECHECK_INTERVAL {
+            Arc::clone(&state.config)
+        } else {
+            self.reload(&mut state)
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, KeyFilesState<F::Config>> {
@@ -288,7 +309,8 @@ impl<F: Files> Reloadable<F> {
                 Err(error) => {
                     let section = self.files.section();
                     tracing::warn!(section, %error, "the new certificates cannot be used; the old ones stay");
-                    // A certificate whose key has not been written yet must not delay trusting the peers' new CA.
+                    // A certificate whose key has not been written yet must not delay trusting the
+                    // peers' new CA.
                     if let Ok([.., ca_pem]) = &read {
                         let old = [state.pem[0].clone(), state.pem[1].clone(), ca_pem.clone()];
                         if let Ok(config) = self.files.build(&old) {
@@ -306,16 +328,19 @@ impl<F: Files> Reloadable<F> {
         self.current();
         let state = self.state();
         for (config_key, pem) in F::EXPIRING_FILES.iter().zip([&state.pem[0], &state.pem[2]]) {
-            let found: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
+            let found: Vec<_> =
+                CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
             if let Some(at) = expiry(found.iter()) {
                 let certificate = format!("{}.{config_key}", self.files.section());
-                ::metrics::gauge!(CERTIFICATE_EXPIRY, CERTIFICATE => certificate).set(at.as_secs_f64());
+                ::metrics::gauge!(CERTIFICATE_EXPIRY, CERTIFICATE => certificate)
+                    .set(at.as_secs_f64());
             }
         }
     }
 }
 
-/// Waits until a certificate in the peer's `chain` expires, or until `verify` rejects the chain under a reloaded configuration. Returns the reason.
+/// Waits until a certificate in the peer's `chain` expires, or until `verify` rejects the chain
+/// under a reloaded configuration. Returns the reason.
 async fn until_distrusted<C>(
     chain: &[CertificateDer<'_>],
     recent_config: impl Fn() -> Arc<C>,
@@ -366,7 +391,11 @@ impl ServerKeys {
     /// Waits until a client's certificate chain is no longer trusted, and returns the reason.
     pub async fn until_distrusted(&self, chain: &[CertificateDer<'_>]) -> String {
         let [leaf, intermediates @ ..] = chain else { return "none was shown".into() };
-        let verify = |tls: &ServerTlsConfig| match tls.client_verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
+        let verify = |tls: &ServerTlsConfig| match tls.client_verifier.verify_client_cert(
+            leaf,
+            intermediates,
+            UnixTime::now(),
+        ) {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         };
@@ -389,10 +418,21 @@ impl ClientKeys {
         Arc::clone(&self.0.current().config)
     }
 
-    /// Waits until a server's certificate chain is no longer trusted for `name`, and returns the reason.
-    pub async fn until_distrusted(&self, chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> String {
+    /// Waits until a server's certificate chain is no longer trusted for `name`, and returns the
+    /// reason.
+    pub async fn until_distrusted(
+        &self,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+    ) -> String {
         let [leaf, intermediates @ ..] = chain else { return "none was shown".into() };
-        let verify = |tls: &ClientTlsConfig| match tls.server_verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now()) {
+        let verify = |tls: &ClientTlsConfig| match tls.server_verifier.verify_server_cert(
+            leaf,
+            intermediates,
+            name,
+            &[],
+            UnixTime::now(),
+        ) {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         };

@@ -58,37 +58,43 @@ impl Listener {
         self.tcp.local_addr()
     }
 
-    /// Yields each connection once its handshake is complete. A slow handshake does not delay the others.
+    /// Yields each connection once its handshake is complete. A slow handshake does not delay the
+    /// others.
     pub fn incoming(self) -> impl Stream<Item = io::Result<AcceptedConnection>> {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let handshakes = FuturesUnordered::new();
-        futures::stream::unfold((self, permits, handshakes), |(listener, permits, mut handshakes)| async move {
-            let connection = loop {
-                let has_capacity = handshakes.len() < HANDSHAKES_MAX;
-                tokio::select! {
-                    Some(connection) = handshakes.next(), if !handshakes.is_empty() => {
-                        if let Some(connection) = connection {
-                            break connection;
+        futures::stream::unfold(
+            (self, permits, handshakes),
+            |(listener, permits, mut handshakes)| async move {
+                let connection = loop {
+                    let has_capacity = handshakes.len() < HANDSHAKES_MAX;
+                    tokio::select! {
+                        Some(connection) = handshakes.next(), if !handshakes.is_empty() => {
+                            if let Some(connection) = connection {
+                                break connection;
+                            }
                         }
+                        accepted = accept(&listener.tcp, &permits), if has_capacity => match accepted {
+                            Ok((permit, tcp, address)) => {
+                                handshakes.push(handshake(tcp, address, listener.auth.clone(), permit));
+                            }
+                            Err(error) => {
+                                // Most likely too many open files. Accepting resumes once some are
+                                // closed.
+                                tracing::warn!(%error, "a connection could not be accepted");
+                                sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
+                            }
+                        },
                     }
-                    accepted = accept(&listener.tcp, &permits), if has_capacity => match accepted {
-                        Ok((permit, tcp, address)) => {
-                            handshakes.push(handshake(tcp, address, listener.auth.clone(), permit));
-                        }
-                        Err(error) => {
-                            // Most likely too many open files. Accepting resumes once some are closed.
-                            tracing::warn!(%error, "a connection could not be accepted");
-                            sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
-                        }
-                    },
-                }
-            };
-            Some((Ok(connection), (listener, permits, handshakes)))
-        })
+                };
+                Some((Ok(connection), (listener, permits, handshakes)))
+            },
+        )
     }
 }
 
-/// Accepts the next connection once a permit is free. Excess connections wait in the kernel's backlog.
+/// Accepts the next connection once a permit is free. Excess connections wait in the kernel's
+/// backlog.
 async fn accept(
     tcp: &TcpListener,
     permits: &Arc<Semaphore>,
@@ -106,13 +112,18 @@ async fn handshake(
 ) -> Option<AcceptedConnection> {
     tcp.set_nodelay(true).ok();
     let Some(ClientAuth { keys, grants }) = auth else {
-        return Some(AcceptedConnection { io: Either::Left(tcp), peer: Peer::anonymous_admin(address), _permit: permit });
+        return Some(AcceptedConnection {
+            io: Either::Left(tcp),
+            peer: Peer::anonymous_admin(address),
+            _permit: permit,
+        });
     };
     let (tls, peer) = accept_tls(tcp, address, keys, &grants, None).await?;
     Some(AcceptedConnection { io: Either::Right(Box::new(tls)), peer, _permit: permit })
 }
 
-/// Performs the TLS handshake and identifies the peer. On failure, logs the reason and returns `None`. `protocol` is the ALPN protocol to offer instead of HTTP/2 and HTTP/1.1.
+/// Performs the TLS handshake and identifies the peer. On failure, logs the reason and returns
+/// `None`. `protocol` is the ALPN protocol to offer instead of HTTP/2 and HTTP/1.1.
 pub async fn accept_tls(
     tcp: TcpStream,
     address: SocketAddr,
@@ -121,7 +132,9 @@ pub async fn accept_tls(
     protocol: Option<&str>,
 ) -> Option<(TlsConnection, Peer)> {
     let accepting = async {
-        // The client has read its own files by the time it sends ClientHello. Read ours only after that, so that they are sure to include the CA of a certificate that the client was just issued.
+        // The client has read its own files by the time it sends ClientHello. Read ours only after
+        // that, so that they are sure to include the CA of a certificate that the client was just
+        // issued.
         let hello = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
         let mut config = keys.current();
         if let Some(protocol) = protocol {
@@ -147,11 +160,13 @@ pub async fn accept_tls(
     };
     let peer = Peer::from_certificate(address, leaf, grants);
     let who = peer.to_string();
-    let distrusted = async move { format!("the certificate of {who}: {}", keys.until_distrusted(&chain).await) };
+    let distrusted =
+        async move { format!("the certificate of {who}: {}", keys.until_distrusted(&chain).await) };
     Some((Trusted::new(tls, distrusted), peer))
 }
 
-/// A connection that may send requests. With TLS, it stays open while the client's certificate is trusted.
+/// A connection that may send requests. With TLS, it stays open while the client's certificate is
+/// trusted.
 pub struct AcceptedConnection {
     io: Either<TcpStream, Box<TlsConnection>>,
     peer: Peer,
@@ -167,13 +182,21 @@ impl Connected for AcceptedConnection {
 }
 
 impl AsyncRead for AcceptedConnection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for AcceptedConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, buf)
     }
 

@@ -1,6 +1,12 @@
-//! Access control: TLS at both ends of a connection, the peer's identity, what its role allows, and an audit log of operator actions.
+//! Access control: TLS at both ends of a connection, the peer's identity, what its role allows, and
+//! an audit log of operator actions.
 //!
-//! A listener without TLS is unauthenticated, and binds only to loopback unless the configuration allows otherwise. With TLS, every client presents a certificate issued by the listener's CA, and the names in that certificate map to roles; a client without a role is rejected ([`Role`]). Certificates, keys and CAs are reloaded for every new connection ([`ServerKeys`], [`ClientKeys`]), so rotation needs no signal. Established connections stay open until the peer's certificate expires or its CA is removed.
+//! A listener without TLS is unauthenticated, and binds only to loopback unless the configuration
+//! allows otherwise. With TLS, every client presents a certificate issued by the listener's CA, and
+//! the names in that certificate map to roles; a client without a role is rejected ([`Role`]).
+//! Certificates, keys and CAs are reloaded for every new connection ([`ServerKeys`],
+//! [`ClientKeys`]), so rotation needs no signal. Established connections stay open until the peer's
+//! certificate expires or its CA is removed.
 
 mod audit;
 mod connect;

@@ -14,12 +14,14 @@ use x509_cert::spki::ObjectIdentifier;
 /// X.520's commonName.
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
-/// The client at the other end of a connection, and its role. Every request carries one in its extensions.
+/// The client at the other end of a connection, and its role. Every request carries one in its
+/// extensions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     /// The client's address.
     pub address: SocketAddr,
-    /// The names in the client's certificate, or the user that it logged in as. `None` if it has not authenticated.
+    /// The names in the client's certificate, or the user that it logged in as. `None` if it has
+    /// not authenticated.
     pub names: Option<Arc<[String]>>,
     /// The client's role. With `None`, nothing is allowed.
     pub role: Option<Role>,
@@ -32,7 +34,8 @@ impl Peer {
         Self { address, names: None, role: Some(Role::Admin) }
     }
 
-    /// Creates the peer for a verified certificate. It gets the highest role granted to any of the certificate's names.
+    /// Creates the peer for a verified certificate. It gets the highest role granted to any of the
+    /// certificate's names.
     #[must_use]
     pub fn from_certificate(address: SocketAddr, certificate: &[u8], grants: &[Grant]) -> Self {
         Self::authenticated(address, names(certificate), grants)
@@ -47,7 +50,11 @@ impl Peer {
     /// Creates a peer that has proved that it owns these names.
     #[must_use]
     pub fn authenticated(address: SocketAddr, names: Vec<String>, grants: &[Grant]) -> Self {
-        let role = grants.iter().filter(|grant| names.contains(&grant.identity)).map(|grant| grant.role).max();
+        let role = grants
+            .iter()
+            .filter(|grant| names.contains(&grant.identity))
+            .map(|grant| grant.role)
+            .max();
         Self { address, names: Some(names.into()), role }
     }
 }
@@ -62,26 +69,37 @@ impl fmt::Display for Peer {
     }
 }
 
-/// Returns a certificate's textual subject alternative names or, if there are none, its common name.
+/// Returns a certificate's textual subject alternative names or, if there are none, its common
+/// name.
 fn names(certificate: &[u8]) -> Vec<String> {
     let Ok(certificate) = Certificate::from_der(certificate) else { return Vec::new() };
     let alternative = certificate.tbs_certificate.get::<SubjectAltName>().ok().flatten();
     let text = |name: GeneralName| match name {
-        GeneralName::DnsName(name) | GeneralName::UniformResourceIdentifier(name) | GeneralName::Rfc822Name(name) => {
-            Some(name.to_string())
-        }
+        GeneralName::DnsName(name)
+        | GeneralName::UniformResourceIdentifier(name)
+        | GeneralName::Rfc822Name(name) => Some(name.to_string()),
         _ => None,
     };
-    let names: Vec<String> = alternative.into_iter().flat_map(|(_, names)| names.0).filter_map(text).collect();
+    let names: Vec<String> =
+        alternative.into_iter().flat_map(|(_, names)| names.0).filter_map(text).collect();
     if !names.is_empty() {
         return names;
     }
     let attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|name| name.0.iter());
-    let common = attributes.filter(|attribute| attribute.oid == COMMON_NAME).filter_map(|attribute| {
-        let utf8 = attribute.value.decode_as::<Utf8StringRef<'_>>().map(|text| text.as_str().to_owned());
-        utf8.or_else(|_| attribute.value.decode_as::<PrintableStringRef<'_>>().map(|text| text.as_str().to_owned()))
+    let common =
+        attributes.filter(|attribute| attribute.oid == COMMON_NAME).filter_map(|attribute| {
+            let utf8 = attribute
+                .value
+                .decode_as::<Utf8StringRef<'_>>()
+                .map(|text| text.as_str().to_owned());
+            utf8.or_else(|_| {
+                attribute
+                    .value
+                    .decode_as::<PrintableStringRef<'_>>()
+                    .map(|text| text.as_str().to_owned())
+            })
             .ok()
-    });
+        });
     common.collect()
 }
 
@@ -116,6 +134,10 @@ mod tests {
         assert_eq!(other.role, None, "a common name beside alternative names is no name");
         assert_eq!(other.to_string(), "other.example at 10.0.0.1:7");
         assert_eq!(peer(vec![], "GRAFANA").role, None);
-        assert!(Peer::from_certificate(([10, 0, 0, 1], 7).into(), b"no certificate", &[]).role.is_none());
+        assert!(
+            Peer::from_certificate(([10, 0, 0, 1], 7).into(), b"no certificate", &[])
+                .role
+                .is_none()
+        );
     }
 }

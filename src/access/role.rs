@@ -29,13 +29,15 @@ impl Role {
 /// One `[[….access]]` entry, which grants a role to a name in a certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// A subject alternative name (DNS, URI or email address), or the common name of a certificate that has none.
+    /// A subject alternative name (DNS, URI or email address), or the common name of a certificate
+    /// that has none.
     pub identity: String,
     /// The role granted to that name.
     pub role: Role,
 }
 
-/// The role required by each gRPC method. A method or path that is not listed requires [`Role::Admin`].
+/// The role required by each gRPC method. A method or path that is not listed requires
+/// [`Role::Admin`].
 const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
     (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting"]),
     (
@@ -45,7 +47,11 @@ const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
     ),
     (Role::Admin, "untorn.admin.v1.AdminService", &["Skip"]),
     (Role::Viewer, "untorn.cdc.v1.CdcService", &["ListTablets"]),
-    (Role::Operator, "untorn.cdc.v1.CdcService", &["GetCdcRecords", "CheckTransactions", "Subscribe", "GetRows"]),
+    (
+        Role::Operator,
+        "untorn.cdc.v1.CdcService",
+        &["GetCdcRecords", "CheckTransactions", "Subscribe", "GetRows"],
+    ),
     (Role::Viewer, "untorn.local.v1.LocalService", &["ListTables", "GetOutcome"]),
     (
         Role::Operator,
@@ -93,7 +99,8 @@ const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
 ];
 
 /// The first segments of the HTTP paths that a viewer may request.
-const VIEWER_PAGES: &[&str] = &["", "status", "explain", "waiting", "history", "livez", "readyz", "metrics"];
+const VIEWER_PAGES: &[&str] =
+    &["", "status", "explain", "waiting", "history", "livez", "readyz", "metrics"];
 
 /// Returns the role required for a request path.
 #[must_use]
@@ -102,7 +109,9 @@ pub fn required_role(path: &str) -> Role {
         let first = path.trim_start_matches('/');
         return if VIEWER_PAGES.contains(&first) { Role::Viewer } else { Role::Admin };
     };
-    let listed = REQUIRED_ROLES.iter().find(|(_, service, methods)| *service == first && methods.contains(&rest));
+    let listed = REQUIRED_ROLES
+        .iter()
+        .find(|(_, service, methods)| *service == first && methods.contains(&rest));
     match listed {
         Some((role, ..)) => *role,
         None if VIEWER_PAGES.contains(&first) => Role::Viewer,
@@ -121,7 +130,12 @@ mod tests {
         assert_eq!(required_role("/explain/order-7"), Role::Viewer);
         assert_eq!(required_role("/untorn.admin.v1.AdminService/Scan"), Role::Operator);
         assert_eq!(required_role("/untorn.tablet.v1.TabletService/Apply"), Role::Admin);
-        for unknown in ["/untorn.admin.v1.AdminService/Erase", "/elsewhere", "//", "/untorn.admin.v1.AdminService"] {
+        for unknown in [
+            "/untorn.admin.v1.AdminService/Erase",
+            "/elsewhere",
+            "//",
+            "/untorn.admin.v1.AdminService",
+        ] {
             assert!(unknown == "//" || required_role(unknown) == Role::Admin, "{unknown}");
         }
     }
@@ -148,9 +162,14 @@ mod tests {
                     service = format!("{package}.{name}");
                 }
                 if let Some(method) = after(line, "rpc ") {
-                    let listed =
-                        REQUIRED_ROLES.iter().filter(|(_, listed_service, methods)| *listed_service == service && methods.contains(&method.as_str()));
-                    assert_eq!(listed.count(), 1, "{service}/{method} stands once in the list of what calls need");
+                    let listed = REQUIRED_ROLES.iter().filter(|(_, listed_service, methods)| {
+                        *listed_service == service && methods.contains(&method.as_str())
+                    });
+                    assert_eq!(
+                        listed.count(),
+                        1,
+                        "{service}/{method} stands once in the list of what calls need"
+                    );
                 }
             }
         }

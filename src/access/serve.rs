@@ -14,7 +14,8 @@ use std::future::Future;
 use tonic::Status;
 use tonic::service::Routes;
 
-/// Serves gRPC services and HTTP pages until `stop` completes and the calls in flight have finished. An unauthorized call is rejected with an explanation and recorded in the audit log.
+/// Serves gRPC services and HTTP pages until `stop` completes and the calls in flight have
+/// finished. An unauthorized call is rejected with an explanation and recorded in the audit log.
 ///
 /// # Errors
 /// The listener failed.
@@ -34,7 +35,8 @@ async fn authorize(request: Request, next: Next) -> Response {
     let path = request.uri().path();
     // Every gRPC service's package has this prefix, and no page does.
     let is_grpc = path.starts_with("/untorn.");
-    // A browser on this machine can be tricked into posting to an unauthenticated port, but it never uses HTTP/2 without TLS.
+    // A browser on this machine can be tricked into posting to an unauthenticated port, but it
+    // never uses HTTP/2 without TLS.
     if is_grpc && request.version() != Version::HTTP_2 {
         return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
     }
@@ -56,7 +58,10 @@ fn denial_message(peer: Option<&Peer>, needed: Role) -> String {
     match peer {
         Some(Peer { names: Some(names), role, .. }) => {
             let has = role.map_or("no role", Role::as_str);
-            format!("{} has {has} here, and this call needs {needed}; grant it in [[….access]]", names.join(", "))
+            format!(
+                "{} has {has} here, and this call needs {needed}; grant it in [[….access]]",
+                names.join(", ")
+            )
         }
         _ => format!("this call needs {needed}"),
     }

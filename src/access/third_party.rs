@@ -1,4 +1,5 @@
-//! TLS to third-party servers, which may use TLS 1.2, have a public CA, and require no client certificate.
+//! TLS to third-party servers, which may use TLS 1.2, have a public CA, and require no client
+//! certificate.
 
 use super::keys::{KeyError, certificates, private_key, roots};
 use rustls::client::WantsClientCert;
@@ -34,11 +35,15 @@ impl ThirdPartyTls {
         let builder = builder_with_roots(root_store)?;
         let Some((cert, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
         builder
-            .with_client_auth_cert(certificates(cert, &read(cert)?)?, private_key(key, &read(key)?)?)
+            .with_client_auth_cert(
+                certificates(cert, &read(cert)?)?,
+                private_key(key, &read(key)?)?,
+            )
             .map_err(|error| KeyError::of(cert)(&error))
     }
 
-    /// Returns a configuration that trusts no CA, for a client that needs one even though it does not use TLS. Reads no files.
+    /// Returns a configuration that trusts no CA, for a client that needs one even though it does
+    /// not use TLS. Reads no files.
     ///
     /// # Errors
     /// The crypto provider supports none of the default protocol versions.
@@ -47,8 +52,12 @@ impl ThirdPartyTls {
     }
 }
 
-fn builder_with_roots(root_store: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, KeyError> {
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
-    Ok(builder.map_err(|error| KeyError::of(Path::new("TLS"))(&error))?.with_root_certificates(root_store))
+fn builder_with_roots(
+    root_store: RootCertStore,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, KeyError> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions();
+    Ok(builder
+        .map_err(|error| KeyError::of(Path::new("TLS"))(&error))?
+        .with_root_certificates(root_store))
 }

@@ -6,14 +6,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that closes when the peer's certificate expires or its CA is removed. A peer with a newer certificate then reconnects. untorn's own clients read back the outcome of any call that was in flight (rule "known outcome").
+/// A connection that closes when the peer's certificate expires or its CA is removed. A peer with a
+/// newer certificate then reconnects. untorn's own clients read back the outcome of any call that
+/// was in flight (rule "known outcome").
 pub struct Trusted<S> {
     io: S,
     distrusted: Pin<Box<dyn Future<Output = String> + Send>>,
 }
 
 impl<S> Trusted<S> {
-    /// `distrusted` must resolve, with the reason, once the peer's certificate is no longer trusted.
+    /// `distrusted` must resolve, with the reason, once the peer's certificate is no longer
+    /// trusted.
     pub(super) fn new(io: S, distrusted: impl Future<Output = String> + Send + 'static) -> Self {
         Self { io, distrusted: Box::pin(distrusted) }
     }
@@ -30,7 +33,11 @@ impl<S> Trusted<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Trusted<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if let Poll::Ready(error) = self.poll_distrusted(cx) {
             return Poll::Ready(Err(error));
         }
@@ -39,7 +46,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Trusted<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Trusted<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if let Poll::Ready(error) = self.poll_distrusted(cx) {
             return Poll::Ready(Err(error));
         }

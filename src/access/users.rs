@@ -17,7 +17,8 @@ impl Verifier {
     /// Parses `SCRAM-SHA-256$4096:salt$stored:server`.
     fn parse(text: &str) -> Option<Self> {
         let (hashing, keys) = text.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
-        let ((iterations, salt), (stored, server)) = (hashing.split_once(':')?, keys.split_once(':')?);
+        let ((iterations, salt), (stored, server)) =
+            (hashing.split_once(':')?, keys.split_once(':')?);
         let key = |text: &str| STANDARD.decode(text).ok()?.try_into().ok();
         Some(Self {
             iterations: iterations.parse::<std::num::NonZeroU32>().ok()?.get() as usize,
@@ -33,8 +34,11 @@ impl Verifier {
 /// # Errors
 /// Describes the problem without quoting the file, because a line may contain a password.
 pub fn read_users(file: &Path) -> Result<BTreeMap<String, Verifier>, String> {
-    let text = std::fs::read_to_string(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
-    parse_users(&text).map_err(|line| format!("line {line} of {} is not a new user and a SCRAM verifier", file.display()))
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
+    parse_users(&text).map_err(|line| {
+        format!("line {line} of {} is not a new user and a SCRAM verifier", file.display())
+    })
 }
 
 /// Parses the file's contents. The error is the number of the first invalid line.
@@ -64,7 +68,9 @@ mod tests {
     #[test]
     fn rejects_plain_passwords_and_duplicate_users() {
         let verifier = postgres_protocol::password::scram_sha_256(b"secret");
-        let read = parse_users(&format!("# ours\n\"a \"\"b\"\"\"  \"{verifier}\"\n\nc\t{verifier}\n")).unwrap();
+        let read =
+            parse_users(&format!("# ours\n\"a \"\"b\"\"\"  \"{verifier}\"\n\nc\t{verifier}\n"))
+                .unwrap();
         assert_eq!(read.keys().collect::<Vec<_>>(), ["a \"b\"", "c"]);
         assert_eq!(read["c"].iterations, 4096);
         assert_eq!(parse_users("\n\"a\" \"secret\"").err(), Some(2));

@@ -1,4 +1,5 @@
-//! Serves the change streams of a daemon's embedded tablets to a downstream replica. Tablet servers serve their own.
+//! Serves the change streams of a daemon's embedded tablets to a downstream replica. Tablet servers
+//! serve their own.
 
 use super::Inspect;
 use crate::applier::local::LocalTables;
@@ -35,15 +36,27 @@ impl ChangeLog for EmbeddedChanges {
         self.change_log(&request.tablet)?.read(request).await
     }
 
-    fn history(&self, tablet: &str, earlier: &str) -> Result<(String, Option<OpId>), ChangeLogError> {
+    fn history(
+        &self,
+        tablet: &str,
+        earlier: &str,
+    ) -> Result<(String, Option<OpId>), ChangeLogError> {
         self.change_log(tablet)?.history(tablet, earlier)
     }
 
-    async fn subscribe(&self, tablet: &str, reader: Option<String>) -> Result<SubscribeResponse, ChangeLogError> {
+    async fn subscribe(
+        &self,
+        tablet: &str,
+        reader: Option<String>,
+    ) -> Result<SubscribeResponse, ChangeLogError> {
         let subscribed = self.change_log(tablet)?.subscribe(tablet, reader).await?;
-        // The tablet may not have retained any WAL until now, in which case it does not know the newest commit that it has applied.
-        let newest =
-            self.tables()?.newest_commit().await.map_err(|error| ChangeLogError::Unavailable(error.message))?;
+        // The tablet may not have retained any WAL until now, in which case it does not know the
+        // newest commit that it has applied.
+        let newest = self
+            .tables()?
+            .newest_commit()
+            .await
+            .map_err(|error| ChangeLogError::Unavailable(error.message))?;
         Ok(SubscribeResponse { since: subscribed.since.max(newest.to_u64()).max(1), ..subscribed })
     }
 

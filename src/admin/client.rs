@@ -18,7 +18,8 @@ use tonic::transport::Channel;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error(
-        "no daemon answers at {url} ({error}); is it running, and is --admin right? It does not answer while it recovers"
+        "no daemon answers at {url} ({error}); is it running, and is --admin right? It does not \
+         answer while it recovers"
     )]
     Unreachable { url: String, error: String },
     /// The daemon rejected the request, for the given reason.
@@ -27,10 +28,11 @@ pub enum ClientError {
     /// The response ended before it was complete.
     #[error("the answer was cut off: {0}")]
     Truncated(String),
-    /// The connection closed during a call. This is also the first sign that the peer rejects the certificate.
+    /// The connection closed during a call. This is also the first sign that the peer rejects the
+    /// certificate.
     #[error(
-        "the connection broke: {0}. If every call fails, either the daemon rejects this certificate (its log says why) or \
-         only one side uses TLS"
+        "the connection broke: {0}. If every call fails, either the daemon rejects this \
+         certificate (its log says why) or only one side uses TLS"
     )]
     Broken(String),
     /// The response could not be written to the output.
@@ -53,7 +55,9 @@ impl AdminClient {
         let daemon = daemon.into();
         let unreachable = |error| ClientError::Unreachable { url: daemon.to_string(), error };
         let channel = daemon.connect().await.map_err(unreachable)?;
-        Ok(Self(AdminServiceClient::new(channel).max_decoding_message_size(limits::GRPC_ROWS_BYTES_MAX)))
+        Ok(Self(
+            AdminServiceClient::new(channel).max_decoding_message_size(limits::GRPC_ROWS_BYTES_MAX),
+        ))
     }
 
     /// Returns the daemon's current status.
@@ -73,17 +77,23 @@ impl AdminClient {
         Ok(explanations.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
     }
 
-    /// Skips a transaction that the replica rejects. The response lists it and the later transactions that wrote the same rows, each with untorn's ID and the source's ID.
+    /// Skips a transaction that the replica rejects. The response lists it and the later
+    /// transactions that wrote the same rows, each with untorn's ID and the source's ID.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if the replica is not rejecting that transaction.
-    pub async fn skip(&mut self, request: proto::SkipRequest) -> Result<proto::SkipResponse, ClientError> {
+    pub async fn skip(
+        &mut self,
+        request: proto::SkipRequest,
+    ) -> Result<proto::SkipResponse, ClientError> {
         Ok(self.0.skip(request).await.map_err(client_error)?.into_inner())
     }
 
-    /// Immediately retries everything that is waiting or stopped, and returns the names. Retried copies are described in the list of streams.
+    /// Immediately retries everything that is waiting or stopped, and returns the names. Retried
+    /// copies are described in the list of streams.
     pub async fn retry(&mut self) -> Result<proto::RetryResponse, ClientError> {
-        let mut retried = self.0.retry(proto::RetryRequest {}).await.map_err(client_error)?.into_inner();
+        let mut retried =
+            self.0.retry(proto::RetryRequest {}).await.map_err(client_error)?.into_inner();
         let copies = std::mem::take(&mut retried.copies);
         retried.streams.extend(copies.into_iter().map(|copy| format!("the copy of {copy}")));
         Ok(retried)
@@ -105,13 +115,17 @@ impl AdminClient {
         Ok(self.0.log_filter(request).await.map_err(client_error)?.into_inner().filter)
     }
 
-    /// Requests a recopy of a source tablet, of a table, or of one table on one source tablet. Returns the requested copies as (source tablet, table) pairs.
+    /// Requests a recopy of a source tablet, of a table, or of one table on one source tablet.
+    /// Returns the requested copies as (source tablet, table) pairs.
     pub async fn recopy(
         &mut self,
         tablet: Option<&str>,
         table: Option<&str>,
     ) -> Result<Vec<(String, String)>, ClientError> {
-        let request = proto::RecopyRequest { tablet: tablet.map(str::to_owned), table: table.map(str::to_owned) };
+        let request = proto::RecopyRequest {
+            tablet: tablet.map(str::to_owned),
+            table: table.map(str::to_owned),
+        };
         let response = self.0.recopy(request).await.map_err(client_error)?;
         Ok(response.into_inner().tables.into_iter().map(|copy| (copy.tablet, copy.table)).collect())
     }
@@ -120,7 +134,11 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::Refused`], including on timeout.
-    pub async fn cut(&mut self, no_archive_wait: bool, timeout: Duration) -> Result<proto::CutResponse, ClientError> {
+    pub async fn cut(
+        &mut self,
+        no_archive_wait: bool,
+        timeout: Duration,
+    ) -> Result<proto::CutResponse, ClientError> {
         let request = proto::CutRequest { no_archive_wait, timeout_ms: millis(timeout) };
         Ok(self.0.cut(request).await.map_err(client_error)?.into_inner())
     }
@@ -134,7 +152,8 @@ impl AdminClient {
         positions: &[proto::ServerPosition],
         timeout: Duration,
     ) -> Result<(), ClientError> {
-        let request = proto::WaitForRequest { positions: positions.to_vec(), timeout_ms: millis(timeout) };
+        let request =
+            proto::WaitForRequest { positions: positions.to_vec(), timeout_ms: millis(timeout) };
         self.0.wait_for(request).await.map(drop).map_err(client_error)
     }
 
@@ -143,7 +162,13 @@ impl AdminClient {
     /// # Errors
     /// [`ClientError::Refused`], with `not ready: …` before the first safe point.
     pub async fn verify_tables(&mut self) -> Result<Vec<String>, ClientError> {
-        Ok(self.0.verify_tables(proto::VerifyTablesRequest {}).await.map_err(client_error)?.into_inner().tables)
+        Ok(self
+            .0
+            .verify_tables(proto::VerifyTablesRequest {})
+            .await
+            .map_err(client_error)?
+            .into_inner()
+            .tables)
     }
 
     /// Compares a table with its sources.
@@ -168,9 +193,11 @@ impl AdminClient {
         let request = proto::ScanRequest { table: table.to_owned(), at: Some(at) };
         let mut parts = self.0.scan(request).await.map_err(client_error)?.into_inner();
         match next_part(&mut parts).await? {
-            proto::scan_response::Part::Header(header) => {
-                Ok(Rows { columns: header.columns.into_iter().map(Into::into).collect(), parts, received: 0 })
-            }
+            proto::scan_response::Part::Header(header) => Ok(Rows {
+                columns: header.columns.into_iter().map(Into::into).collect(),
+                parts,
+                received: 0,
+            }),
             _ => Err(ClientError::Truncated("it does not begin with a header".into())),
         }
     }
@@ -186,7 +213,9 @@ impl Verification {
     /// [`ClientError::Refused`], or [`ClientError::Truncated`] if the stream ends without a result.
     pub async fn next(&mut self) -> Result<verify::Event, ClientError> {
         let message = self.0.message().await.map_err(client_error)?;
-        Ok(message.ok_or_else(|| ClientError::Truncated("the stream ended without a verdict".into()))?.try_into()?)
+        Ok(message
+            .ok_or_else(|| ClientError::Truncated("the stream ended without a verdict".into()))?
+            .try_into()?)
     }
 }
 
@@ -202,7 +231,8 @@ impl Rows {
     /// Returns the next batch of rows, or `None` only once every row has arrived.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] or [`ClientError::Truncated`]. The rows received so far are then incomplete.
+    /// [`ClientError::Refused`] or [`ClientError::Truncated`]. The rows received so far are then
+    /// incomplete.
     pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>, ClientError> {
         match next_part(&mut self.parts).await? {
             proto::scan_response::Part::Rows(rows) => {
@@ -210,15 +240,20 @@ impl Rows {
                 Ok(Some(rows.rows.into_iter().map(Into::into).collect()))
             }
             proto::scan_response::Part::End(end) if end.rows == self.received => Ok(None),
-            proto::scan_response::Part::End(end) => {
-                Err(ClientError::Truncated(format!("{} rows were sent and {} came", end.rows, self.received)))
+            proto::scan_response::Part::End(end) => Err(ClientError::Truncated(format!(
+                "{} rows were sent and {} came",
+                end.rows, self.received
+            ))),
+            proto::scan_response::Part::Header(_) => {
+                Err(ClientError::Truncated("a second header came".into()))
             }
-            proto::scan_response::Part::Header(_) => Err(ClientError::Truncated("a second header came".into())),
         }
     }
 }
 
-async fn next_part(parts: &mut Streaming<proto::ScanResponse>) -> Result<proto::scan_response::Part, ClientError> {
+async fn next_part(
+    parts: &mut Streaming<proto::ScanResponse>,
+) -> Result<proto::scan_response::Part, ClientError> {
     let part = parts.message().await.map_err(client_error)?.and_then(|response| response.part);
     part.ok_or_else(|| ClientError::Truncated("the end marker is missing".into()))
 }
@@ -234,7 +269,8 @@ fn client_error(status: tonic::Status) -> ClientError {
             ClientError::Broken(status.message().to_owned())
         }
         tonic::Code::Unimplemented if status.message().contains("HTTP status code 404") => ClientError::Refused(
-            "this is not untorn's admin address; give --admin the address of admin.listen, not of metrics.listen"
+            "this is not untorn's admin address; give --admin the address of admin.listen, not \
+             of metrics.listen"
                 .into(),
         ),
         tonic::Code::Unimplemented => {

@@ -1,4 +1,5 @@
-//! The checks of `untorn check --connect`: whether the configured servers respond, and whether they match the configuration. Servers are queried concurrently, and every finding is reported.
+//! The checks of `untorn check --connect`: whether the configured servers respond, and whether they
+//! match the configuration. Servers are queried concurrently, and every finding is reported.
 
 mod cdc;
 mod dry_run;
@@ -7,8 +8,8 @@ use super::client::AdminClient;
 use super::status::StreamCondition;
 use crate::access::{Address, ClientFiles, ClientKeys};
 use crate::config::{
-    DaemonConfig, ConfigError, ConfigErrors, GrpcTabletConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
-    PostgresTabletConfig, ReplicaConfig, SourceConfig,
+    ConfigError, ConfigErrors, DaemonConfig, GrpcTabletConfig, LeaderConfig, PostgresReplicaConfig,
+    PostgresSourceConfig, PostgresTabletConfig, ReplicaConfig, SourceConfig,
 };
 use crate::coordinator::{Coordinator, Refused};
 use crate::limits;
@@ -17,7 +18,9 @@ use crate::proto::transaction::GetTransactionRecordRequest;
 use crate::proto::transaction::transaction_service_client::TransactionServiceClient;
 use crate::proto::transport::describe;
 use crate::record::TableSchema;
-use crate::source::postgres::{SourceCheck, CitusMember, GidPattern, GidWatch, PostgresSource, SourceOptions};
+use crate::source::postgres::{
+    CitusMember, GidPattern, GidWatch, PostgresSource, SourceCheck, SourceOptions,
+};
 use crate::tablet::TabletLeader;
 use crate::tablet::grpc::GrpcTablet;
 use crate::tablet::postgres::servers::PlacementError;
@@ -40,11 +43,13 @@ pub struct ConnectReport {
     pub faults: ConfigErrors,
     /// Findings that are worth mentioning but are not errors.
     pub warnings: ConfigErrors,
-    /// One summary line for each PostgreSQL server (what it is and publishes) or CDC service tablet (what it sends).
+    /// One summary line for each PostgreSQL server (what it is and publishes) or CDC service tablet
+    /// (what it sends).
     pub servers: Vec<String>,
 }
 
-/// Checks every configured server. `log` is the state of the data directory's transaction log, if available: a slot that the log has no record of creating does not belong to this configuration.
+/// Checks every configured server. `log` is the state of the data directory's transaction log, if
+/// available: a slot that the log has no record of creating does not belong to this configuration.
 pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> ConnectReport {
     let mut report = ConnectReport::default();
     if let ReplicaConfig::Grpc(tablets) = &config.replica {
@@ -62,16 +67,23 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
                 Target::parse(&tablet.name, tablet.url.expose(), tablet.password_file.clone()).ok()
             });
             let targets: Vec<Target> = targets.collect();
-            types.extend(join_all(targets.iter().map(replica::types)).await.into_iter().flatten().flatten());
+            types.extend(
+                join_all(targets.iter().map(replica::types)).await.into_iter().flatten().flatten(),
+            );
         }
         let visible_sources = report.check_replica(server, &mut tables, &types).await;
         for PostgresTabletConfig { name, slot, .. } in
             slotless.into_iter().filter(|tablet| visible_sources.contains(&tablet.name))
         {
             let what = format!(
-                "slot {slot:?} is gone, and the replica shows transactions of {name:?}: what came since is not sent again"
+                "slot {slot:?} is gone, and the replica shows transactions of {name:?}: what \
+                 came since is not sent again"
             );
-            report.faults.push(config.source.key(), what, "start over with a new copy, as `untorn status` says");
+            report.faults.push(
+                config.source.key(),
+                what,
+                "start over with a new copy, as `untorn status` says",
+            );
         }
     }
     if let LeaderConfig::Remote { urls, tls } = &config.leader {
@@ -108,16 +120,24 @@ async fn check_postgres_source(
 impl ConnectReport {
     /// Checks that one of these daemons is the leader.
     async fn check_leaders(&mut self, urls: &[String], tls: Option<&ClientFiles>) {
-        let results = urls.iter().zip(join_all(urls.iter().map(|url| check_leader(url, tls))).await);
-        let errors = results.map(|(url, result)| Some(format!("{url} does not answer: {}", result.err()?)));
+        let results =
+            urls.iter().zip(join_all(urls.iter().map(|url| check_leader(url, tls))).await);
+        let errors =
+            results.map(|(url, result)| Some(format!("{url} does not answer: {}", result.err()?)));
         if let Some(errors) = errors.collect::<Option<Vec<_>>>() {
-            self.faults.push("leader.url", errors.join("; "), "start the leader, or correct the URL");
+            self.faults.push(
+                "leader.url",
+                errors.join("; "),
+                "start the leader, or correct the URL",
+            );
         }
     }
 
     /// Checks that the tablet servers serve the replica's tablets.
     async fn check_tablet_servers(&mut self, tablets: &[GrpcTabletConfig]) {
-        for (i, result) in join_all(tablets.iter().map(check_tablet_server)).await.into_iter().enumerate() {
+        for (i, result) in
+            join_all(tablets.iter().map(check_tablet_server)).await.into_iter().enumerate()
+        {
             if let Err(error) = result {
                 let remedy = "start the server, or correct the name or the URL";
                 self.faults.push(&format!("replica.tablets[{i}].url"), error, remedy);
@@ -125,16 +145,24 @@ impl ConnectReport {
         }
     }
 
-    /// Checks the PostgreSQL source servers. Returns their tables, and the servers that have no slot.
+    /// Checks the PostgreSQL source servers. Returns their tables, and the servers that have no
+    /// slot.
     async fn check_postgres_sources<'a>(
         &mut self,
         source: &'a PostgresSourceConfig,
         log: Option<&Coordinator>,
     ) -> (Vec<TableSchema>, Vec<&'a PostgresTabletConfig>) {
         let gids = GidWatch::default();
-        let results = join_all(source.tablets.iter().map(|tablet| check_postgres_source(source, tablet, gids.clone()))).await;
+        let results = join_all(
+            source.tablets.iter().map(|tablet| check_postgres_source(source, tablet, gids.clone())),
+        )
+        .await;
         if let Some(remark) = gids.warning() {
-            self.warnings.push("source.gid_pattern", remark, "name the part of the gids that their branches share");
+            self.warnings.push(
+                "source.gid_pattern",
+                remark,
+                "name the part of the gids that their branches share",
+            );
         }
         for (i, (tablet, result)) in source.tablets.iter().zip(&results).enumerate() {
             if let (Some(log), Ok(SourceCheck { slot_active: Some(is_read), .. })) = (log, result) {
@@ -142,34 +170,56 @@ impl ConnectReport {
             }
         }
         let pairs = source.tablets.iter().zip(&results);
-        let slotless = pairs.filter(|(_, result)| result.as_ref().is_ok_and(|checked| checked.lacks_slot));
+        let slotless =
+            pairs.filter(|(_, result)| result.as_ref().is_ok_and(|checked| checked.lacks_slot));
         let slotless = slotless.map(|(tablet, _)| tablet).collect();
         (self.compare_all(source, results), slotless)
     }
 
-    /// Reports a slot that this transaction log did not create, which `run` would refuse to read. An active slot belongs to an untorn running elsewhere, so it is only a warning: the user may be checking just the servers.
-    fn check_slot_owner(&mut self, key: &str, log: &Coordinator, tablet: &PostgresTabletConfig, is_active: bool) {
-        let found = format!("slot {:?}{}", tablet.slot, if is_active { ", which is being read now," } else { "" });
+    /// Reports a slot that this transaction log did not create, which `run` would refuse to read.
+    /// An active slot belongs to an untorn running elsewhere, so it is only a warning: the user may
+    /// be checking just the servers.
+    fn check_slot_owner(
+        &mut self,
+        key: &str,
+        log: &Coordinator,
+        tablet: &PostgresTabletConfig,
+        is_active: bool,
+    ) {
+        let found = format!(
+            "slot {:?}{}",
+            tablet.slot,
+            if is_active { ", which is being read now," } else { "" }
+        );
         if let Err(Refused::ForeignSlot(foreign)) = log.check_slot_owner(&tablet.name, &found) {
             let list = if is_active { &mut self.warnings } else { &mut self.faults };
             list.push(key, foreign.to_string(), foreign.remedy());
         }
     }
 
-    /// Warns about the rows of source servers that are in the transaction log but no longer in the configuration.
+    /// Warns about the rows of source servers that are in the transaction log but no longer in the
+    /// configuration.
     fn warn_about_removed_sources(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
         let names = config.source.names();
         let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
-        let log = log.filter(|_| matches!(config.replica, ReplicaConfig::Postgres(_)) && !names.is_empty());
+        let log = log
+            .filter(|_| matches!(config.replica, ReplicaConfig::Postgres(_)) && !names.is_empty());
         for (_, name) in log.iter().flat_map(|log| log.unconfigured(&names)) {
             let what = format!(
-                "source server {name} is not named any more: its rows stay at the replica only until their table is copied again, which a migration can cause"
+                "source server {name} is not named any more: its rows stay at the replica only \
+                 until their table is copied again, which a migration can cause"
             );
-            self.warnings.push(config.source.key(), what, "save the rows that you need in another table");
+            self.warnings.push(
+                config.source.key(),
+                what,
+                "save the rows that you need in another table",
+            );
         }
     }
 
-    /// Queries the running daemon that this configuration is meant for. Warns about its problems, its stopped streams, and the source tablets that this configuration would remove. If the daemon is not running or requires authentication, these are reported at startup instead.
+    /// Queries the running daemon that this configuration is meant for. Warns about its problems,
+    /// its stopped streams, and the source tablets that this configuration would remove. If the
+    /// daemon is not running or requires authentication, these are reported at startup instead.
     async fn check_running_daemon(&mut self, config: &DaemonConfig) {
         let (listen, names) = (&config.admin, config.source.names());
         if listen.tls.is_some() || names.is_empty() {
@@ -179,13 +229,26 @@ impl ConnectReport {
         let status = async { AdminClient::connect(&url).await?.status().await };
         let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, status).await else { return };
         for warning in status.warnings {
-            self.warnings.push("source", format!("the daemon at {url} says: {warning}"), "look at it there");
+            self.warnings.push(
+                "source",
+                format!("the daemon at {url} says: {warning}"),
+                "look at it there",
+            );
         }
         for problem in status.problems.iter().take(limits::PROBLEMS_PRINTED) {
-            self.warnings.push("source", format!("the daemon at {url} says: {}", problem.description()), "see untorn status");
+            self.warnings.push(
+                "source",
+                format!("the daemon at {url} says: {}", problem.description()),
+                "see untorn status",
+            );
         }
-        for stream in status.streams.iter().filter(|stream| stream.state == StreamCondition::Stopped) {
-            let cause = stream.cause.as_ref().map_or_else(|| "it does not say why".to_owned(), |cause| cause.description());
+        for stream in
+            status.streams.iter().filter(|stream| stream.state == StreamCondition::Stopped)
+        {
+            let cause = stream
+                .cause
+                .as_ref()
+                .map_or_else(|| "it does not say why".to_owned(), |cause| cause.description());
             self.warnings.push(
                 config.source.key(),
                 format!("the daemon at {url} has stopped {:?}: {cause}", stream.name),
@@ -197,26 +260,33 @@ impl ConnectReport {
             return;
         }
         let rows_remain = matches!(config.replica, ReplicaConfig::Postgres(_));
-        let rows =
-            if rows_remain { "stay as they are until their table is copied again" } else { "are not seen from then on" };
-        for removed in status.streams.iter().filter(|stream| names.iter().all(|name| *name != stream.name)) {
+        let rows = if rows_remain {
+            "stay as they are until their table is copied again"
+        } else {
+            "are not seen from then on"
+        };
+        for removed in
+            status.streams.iter().filter(|stream| names.iter().all(|name| *name != stream.name))
+        {
             self.warnings.push(
                 config.source.key(),
                 format!(
-                    "the daemon at {url} has source tablet {:?}, which is not named here: at its next start that leaves, its rows \
-                     {rows}, and what it had prepared is discarded; its slot stays on its server",
+                    "the daemon at {url} has source tablet {:?}, which is not named here: at its \
+                     next start that leaves, its rows {rows}, and what it had prepared is \
+                     discarded; its slot stays on its server",
                     removed.name
                 ),
                 format!(
-                    "leave the entry in, or stop the daemon and run `untorn source drop --config FILE --server {}` before you \
-                     take it out",
+                    "leave the entry in, or stop the daemon and run `untorn source drop --config \
+                     FILE --server {}` before you take it out",
                     removed.name
                 ),
             );
         }
     }
 
-    /// Checks each replica server against the tables placed on it. Returns the source tablets whose transactions are visible there.
+    /// Checks each replica server against the tables placed on it. Returns the source tablets whose
+    /// transactions are visible there.
     async fn check_replica(
         &mut self,
         config: &PostgresReplicaConfig,
@@ -235,18 +305,30 @@ impl ConnectReport {
         let mut placed: Vec<Vec<TableSchema>> = config.servers.iter().map(|_| Vec::new()).collect();
         for table in tables.iter() {
             match placement.sharding_of(table) {
-                Ok(places) => places.servers().iter().for_each(|server| placed[*server].push(table.clone())),
-                Err(PlacementError { key, what, remedy: mend }) => self.faults.push(&key, what, mend),
+                Ok(places) => {
+                    places.servers().iter().for_each(|server| placed[*server].push(table.clone()))
+                }
+                Err(PlacementError { key, what, remedy: mend }) => {
+                    self.faults.push(&key, what, mend)
+                }
             }
         }
         for (i, (server, placed)) in config.servers.iter().zip(placed).enumerate() {
             let key = format!("{}[{i}]", config.key);
-            let result = match Target::parse(&server.name, server.url.expose(), server.password_file.clone()) {
-                Ok(target) => replica::check(&target, &placed, types, missing, config.servers.len() > 1).await,
+            let result = match Target::parse(
+                &server.name,
+                server.url.expose(),
+                server.password_file.clone(),
+            ) {
+                Ok(target) => {
+                    replica::check(&target, &placed, types, missing, config.servers.len() > 1).await
+                }
                 Err(error) => Err(error),
             };
             match result {
-                Err(error) => self.faults.push(&format!("{key}.url"), error, "check the server and the URL"),
+                Err(error) => {
+                    self.faults.push(&format!("{key}.url"), error, "check the server and the URL")
+                }
                 Ok(checked) => {
                     self.add_findings(&key, &checked.findings);
                     self.servers.push(checked.summary);
@@ -264,12 +346,18 @@ impl ConnectReport {
                 (true, true) => "change it at the server",
                 (true, false) => "untorn runs anyway",
             };
-            let entry = ConfigError { key: key.to_owned(), what: text.clone(), mend: remedy.to_owned(), sql: sql.clone() };
+            let entry = ConfigError {
+                key: key.to_owned(),
+                what: text.clone(),
+                mend: remedy.to_owned(),
+                sql: sql.clone(),
+            };
             if *fault { self.faults.add(entry) } else { self.warnings.add(entry) }
         }
     }
 
-    /// Records the findings of the PostgreSQL source servers and compares the servers with each other. Returns their tables.
+    /// Records the findings of the PostgreSQL source servers and compares the servers with each
+    /// other. Returns their tables.
     fn compare_all(
         &mut self,
         source: &PostgresSourceConfig,
@@ -279,7 +367,9 @@ impl ConnectReport {
         for (i, result) in results.into_iter().enumerate() {
             let key = format!("{}[{i}]", source.key);
             match result {
-                Err(error) => self.faults.push(&format!("{key}.url"), error, "check the server and the URL"),
+                Err(error) => {
+                    self.faults.push(&format!("{key}.url"), error, "check the server and the URL")
+                }
                 Ok(checked) => {
                     self.add_findings(&key, &checked.findings);
                     if !checked.summary.is_empty() {
@@ -294,8 +384,9 @@ impl ConnectReport {
                 self.compare(source, (*j, other), (*i, one));
             }
         }
-        let nodes =
-            servers.iter().filter_map(|(i, checked)| Some((&*source.tablets[*i].name, checked.citus.as_ref()?)));
+        let nodes = servers
+            .iter()
+            .filter_map(|(i, checked)| Some((&*source.tablets[*i].name, checked.citus.as_ref()?)));
         for (what, remedy) in CitusMember::compare(&nodes.collect::<Vec<_>>()) {
             self.faults.push(&source.key, what, remedy);
         }
@@ -303,21 +394,29 @@ impl ConnectReport {
     }
 
     /// Checks that two servers are distinct and that their clocks agree.
-    fn compare(&mut self, source: &PostgresSourceConfig, (i, one): (usize, &SourceCheck), (j, other): (usize, &SourceCheck)) {
+    fn compare(
+        &mut self,
+        source: &PostgresSourceConfig,
+        (i, one): (usize, &SourceCheck),
+        (j, other): (usize, &SourceCheck),
+    ) {
         let (first, key) = (&source.tablets[i].name, format!("{}[{j}]", source.key));
         if !one.system.is_empty() && one.system == other.system {
             let (system, database) = (&one.system, &one.database);
             match (one.started_at == other.started_at, one.database == other.database) {
                 (true, true) => self.faults.push(
                     &format!("{key}.url"),
-                    format!("this is the same database as {first:?}'s: {database:?} of cluster {system}"),
+                    format!(
+                        "this is the same database as {first:?}'s: {database:?} of cluster \
+                         {system}"
+                    ),
                     "name another server or database, or remove the entry",
                 ),
                 (true, false) if source.gid_pattern.is_none() => self.warnings.push(
                     "source.gid_pattern",
                     format!(
-                        "{first:?} and {:?} are databases of one cluster, where a gid is unique: one transaction cannot \
-                         prepare the same gid in both",
+                        "{first:?} and {:?} are databases of one cluster, where a gid is unique: \
+                         one transaction cannot prepare the same gid in both",
                         source.tablets[j].name
                     ),
                     "name the part of the gids that their branches share",
@@ -326,11 +425,12 @@ impl ConnectReport {
                 (false, _) => self.warnings.push(
                     &format!("{key}.url"),
                     format!(
-                        "it has the system identifier of {first:?} ({system}), as a clone or a standby of it has: if one \
-                         took the other's place behind its URL, nobody could tell"
+                        "it has the system identifier of {first:?} ({system}), as a clone or a \
+                         standby of it has: if one took the other's place behind its URL, nobody \
+                         could tell"
                     ),
-                    "give a clone that goes its own way an identifier of its own: pg_createsubscriber, or initdb and a \
-                     restored dump",
+                    "give a clone that goes its own way an identifier of its own: \
+                     pg_createsubscriber, or initdb and a restored dump",
                 ),
             }
         }
@@ -341,8 +441,8 @@ impl ConnectReport {
                 self.faults.push(
                     "source.clock_skew",
                     format!(
-                        "the clocks of {first:?} and {:?} differ by {} ms at least, and {allowed} ms are allowed: uses of \
-                         one gid may be taken for each other",
+                        "the clocks of {first:?} and {:?} differ by {} ms at least, and \
+                         {allowed} ms are allowed: uses of one gid may be taken for each other",
                         source.tablets[j].name,
                         skew.as_millis()
                     ),
@@ -353,7 +453,8 @@ impl ConnectReport {
     }
 }
 
-/// Checks that a tablet server serves the tablet with this name. The tablet need not have been written to yet.
+/// Checks that a tablet server serves the tablet with this name. The tablet need not have been
+/// written to yet.
 async fn check_tablet_server(tablet: &GrpcTabletConfig) -> Result<(), String> {
     let GrpcTabletConfig { name, url, tls, .. } = tablet;
     let server = address(url, tls.as_ref())?;
@@ -364,14 +465,21 @@ async fn check_tablet_server(tablet: &GrpcTabletConfig) -> Result<(), String> {
             .await
             .map_err(|error| error.to_string())
     };
-    let result = timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|late| Err(late.to_string()));
+    let result =
+        timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|late| Err(late.to_string()));
     result.map(|_| ()).map_err(|error| format!("{url} does not serve tablet {name:?}: {error}"))
 }
 
-/// Checks that a transaction leader responds, by requesting a transaction that does not exist. Connecting alone proves nothing, because a rejected client learns of it only with the first response.
+/// Checks that a transaction leader responds, by requesting a transaction that does not exist.
+/// Connecting alone proves nothing, because a rejected client learns of it only with the first
+/// response.
 async fn check_leader(url: &str, tls: Option<&ClientFiles>) -> Result<(), String> {
     let mut client = TransactionServiceClient::new(open_channel(url, tls).await?);
-    let response = timeout(RESPONSE_TIMEOUT, client.get_transaction_record(GetTransactionRecordRequest::default())).await;
+    let response = timeout(
+        RESPONSE_TIMEOUT,
+        client.get_transaction_record(GetTransactionRecordRequest::default()),
+    )
+    .await;
     match response.map_err(|elapsed| elapsed.to_string())? {
         Err(status) if status.code() != Code::NotFound => Err(describe(&status)),
         _ => Ok(()),
@@ -383,6 +491,9 @@ async fn open_channel(url: &str, tls: Option<&ClientFiles>) -> Result<Channel, S
 }
 
 fn address(url: &str, tls: Option<&ClientFiles>) -> Result<Address, String> {
-    let keys = tls.map(|files| ClientKeys::load(files.clone())).transpose().map_err(|error| error.to_string())?;
+    let keys = tls
+        .map(|files| ClientKeys::load(files.clone()))
+        .transpose()
+        .map_err(|error| error.to_string())?;
     Ok(Address::new(url, keys.map(Arc::new)))
 }

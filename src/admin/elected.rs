@@ -1,4 +1,5 @@
-//! The admin view of a daemon on a shared transaction log: its applier while it is the leader, and at all times the other daemons.
+//! The admin view of a daemon on a shared transaction log: its applier while it is the leader, and
+//! at all times the other daemons.
 
 use super::explain::Explanation;
 use super::inspected::InspectedApplier;
@@ -32,7 +33,8 @@ impl ElectedDaemon {
         self.applier().map(|inspector| InspectedApplier::new(inspector, self.uses_lsn))
     }
 
-    /// Like `leading`, but fails unless leadership is confirmed. Used for reads, which must never go back in time, even for a client that has already read from a successor.
+    /// Like `leading`, but fails unless leadership is confirmed. Used for reads, which must never
+    /// go back in time, even for a client that has already read from a successor.
     fn confirmed_leading(&self) -> Result<InspectedApplier, String> {
         let applier = self.leading()?;
         if !self.view.is_up_to_date() {
@@ -64,7 +66,8 @@ impl Inspect for ElectedDaemon {
         }
     }
 
-    /// A standby is ready when it is able to take over. A rolling upgrade waits for that before it stops the leader.
+    /// A standby is ready when it is able to take over. A rolling upgrade waits for that before it
+    /// stops the leader.
     async fn readiness(&self) -> Result<String, String> {
         if let Ok(applier) = self.leading() {
             return applier.readiness().await;
@@ -72,7 +75,9 @@ impl Inspect for ElectedDaemon {
         let roster = self.view.roster();
         match roster.own_obstacle() {
             Some(obstacle) => Err(format!("not ready: it could not take over: {obstacle}\n")),
-            None if roster.other_leads() => Ok(format!("ready: it stands by; {}\n", roster.who_leads())),
+            None if roster.other_leads() => {
+                Ok(format!("ready: it stands by; {}\n", roster.who_leads()))
+            }
             None => Err(format!("not ready: {}\n", roster.who_leads())),
         }
     }
@@ -112,7 +117,9 @@ impl Inspect for ElectedDaemon {
     }
 
     fn applier(&self) -> Result<Inspector, String> {
-        self.view.inspector().ok_or_else(|| format!("this is a standby, and {}", self.view.roster().who_leads()))
+        self.view
+            .inspector()
+            .ok_or_else(|| format!("this is a standby, and {}", self.view.roster().who_leads()))
     }
 
     async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
@@ -124,7 +131,11 @@ impl Inspect for ElectedDaemon {
         applier.retry().await
     }
 
-    async fn recopy(&self, tablet: Option<&str>, table: Option<&str>) -> Result<Vec<(String, String)>, RecopyError> {
+    async fn recopy(
+        &self,
+        tablet: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<Vec<(String, String)>, RecopyError> {
         self.leading().map_err(RecopyError::NotLeader)?.recopy(tablet, table).await
     }
 

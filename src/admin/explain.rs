@@ -1,4 +1,5 @@
-//! Why a transaction is waiting, as reported by `untorn explain` and `/explain/{txn}` (rule "say why").
+//! Why a transaction is waiting, as reported by `untorn explain` and `/explain/{txn}`
+//! (rule "say why").
 
 use super::status::Position;
 use super::table::TextTable;
@@ -25,7 +26,8 @@ pub struct InvolvedSourceTablet {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WaitsFor {
     pub cause: Cause,
-    /// The stream that the transaction waits for or, for `apply` and `back-pressure`, the replica tablet.
+    /// The stream that the transaction waits for or, for `apply` and `back-pressure`, the replica
+    /// tablet.
     pub tablet: Option<String>,
     /// A human-readable sentence.
     pub text: String,
@@ -50,7 +52,8 @@ pub struct Explanation {
 }
 
 impl Explanation {
-    /// Formats the explanation with the UTC time at which the status began. `now` is in microseconds since the Unix epoch.
+    /// Formats the explanation with the UTC time at which the status began. `now` is in
+    /// microseconds since the Unix epoch.
     #[must_use]
     pub fn format_at(&self, now: u64) -> String {
         let since = now.saturating_sub((self.since_seconds * 1e6) as u64) / 1_000_000 * 1_000_000;
@@ -71,7 +74,8 @@ impl fmt::Display for Explanation {
         )?;
         match &self.waits_for {
             Some(waits) => {
-                let tablet = waits.tablet.as_ref().map(|tablet| format!(" · {tablet}")).unwrap_or_default();
+                let tablet =
+                    waits.tablet.as_ref().map(|tablet| format!(" · {tablet}")).unwrap_or_default();
                 writeln!(f, "waits for {}{tablet}: {}", waits.cause, waits.text)?;
             }
             None => writeln!(f, "waits for nothing")?,
@@ -84,7 +88,8 @@ impl fmt::Display for Explanation {
         }
         let mut table = TextTable::new(["SERVER", "APPLYING", "RECORDS", "POSITION", "LAG"]);
         for involved in &self.involved {
-            let expected = involved.expected.map_or_else(String::new, |expected| format!(" of {expected}"));
+            let expected =
+                involved.expected.map_or_else(String::new, |expected| format!(" of {expected}"));
             table.row([
                 involved.tablet.clone(),
                 if involved.applying { "yes" } else { "no" }.to_owned(),
@@ -172,7 +177,8 @@ shard-b  no        0        1.2       9.0 s
 ";
         assert_eq!(sample().to_string(), text);
         let formatted = sample().format_at(1_798_011_613_400_000);
-        let head = "x12 (order-4711) is WAITING_TO_COMMIT for 1.5 s, commit known, since 2026-12-23 07:40:11 UTC\n";
+        let head = "x12 (order-4711) is WAITING_TO_COMMIT for 1.5 s, commit known, since 2026-12-23 \
+             07:40:11 UTC\n";
         assert_eq!(formatted.strip_prefix(head), text.split_once('\n').map(|(_, rest)| rest));
     }
 }

@@ -1,19 +1,22 @@
-//! The gauges derived from the status model. They are set on every scrape, from the same data that `status` prints.
+//! The gauges derived from the status model. They are set on every scrape, from the same data that
+//! `status` prints.
 
 use super::replication::{Replication, ReplicationState};
 use super::status::{DaemonRole, Status, StreamCondition, TableState};
 use crate::metrics::{
-    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, NO_STREAM, KIND, LEADER_KNOWN, LEADER_SINCE, OLDEST_WAITING,
-    PROBLEMS, PROVISIONAL_OLDEST, READY, REPLICATION_STATE, ROLE, ROLE_INFO, SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG,
-    STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG,
-    STREAM_RECEIVED, STREAM_STATE, TABLES, TRANSACTIONS, WITHDRAWN,
+    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, KIND, LEADER_KNOWN, LEADER_SINCE, NO_STREAM,
+    OLDEST_WAITING, PROBLEMS, PROVISIONAL_OLDEST, READY, REPLICATION_STATE, ROLE, ROLE_INFO,
+    SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG, STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED,
+    STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED, STREAM_STATE, TABLES,
+    TRANSACTIONS, WITHDRAWN,
 };
 use crate::problem::Kind;
 use ::metrics::gauge;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// The gauges of a process whose set of streams can change. Remembers which streams were last reported, in order to clear the removed ones.
+/// The gauges of a process whose set of streams can change. Remembers which streams were last
+/// reported, in order to clear the removed ones.
 #[derive(Default)]
 pub struct Gauges(Mutex<BTreeSet<String>>);
 
@@ -21,7 +24,9 @@ impl Gauges {
     pub fn set(&self, status: &Status) {
         set(status);
         let names: BTreeSet<_> = status.streams.iter().map(|stream| stream.name.clone()).collect();
-        std::mem::replace(&mut *self.0.lock(), names.clone()).difference(&names).for_each(|removed| clear(removed));
+        std::mem::replace(&mut *self.0.lock(), names.clone())
+            .difference(&names)
+            .for_each(|removed| clear(removed));
     }
 }
 
@@ -38,7 +43,9 @@ pub fn set(status: &Status) {
     // Only the leader knows the lag.
     let lag = |seconds: f64| if status.role == DaemonRole::Leader { seconds } else { WITHDRAWN };
     for stream in &status.streams {
-        set_tables(&stream.name, |state| stream.tables.iter().filter(|table| table.state == state).count() as f64);
+        set_tables(&stream.name, |state| {
+            stream.tables.iter().filter(|table| table.state == state).count() as f64
+        });
         let name = || stream.name.clone();
         gauge!(STREAM_RECEIVED, STREAM => name()).set(stream.received.gauge());
         gauge!(STREAM_DURABLE, STREAM => name()).set(stream.durable.gauge());
@@ -65,14 +72,16 @@ pub fn set(status: &Status) {
     }
     gauge!(EPOCH).set(status.epoch.0 as f64);
     if let Some(roster) = &status.leadership {
-        // A daemon that keeps trying and failing to take over the transaction log must not silence the alert.
+        // A daemon that keeps trying and failing to take over the transaction log must not silence
+        // the alert.
         gauge!(LEADER_KNOWN).set(one_if(roster.other_leads() || status.role == DaemonRole::Leader));
         gauge!(LEADER_SINCE).set(roster.since_micros.map_or(0.0, |micros| micros as f64 / 1e6));
         gauge!(STANDBYS).set(roster.standbys.iter().filter(|standby| standby.obstacle.is_none()).count() as f64);
     }
 }
 
-/// Withdraws the applier's gauges, so that stale values raise no alert once the daemon is no longer the leader.
+/// Withdraws the applier's gauges, so that stale values raise no alert once the daemon is no longer
+/// the leader.
 pub fn clear_applier() {
     for name in [BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_OLDEST] {
         gauge!(name).set(WITHDRAWN);
@@ -81,7 +90,9 @@ pub fn clear_applier() {
 
 /// Withdraws a removed stream's gauges, so that stale values raise no alert.
 fn clear(name: &str) {
-    for metric in [STREAM_RECEIVED, STREAM_DURABLE, STREAM_CHECKPOINTED, STREAM_LAG, STREAM_COPY_FAILING] {
+    for metric in
+        [STREAM_RECEIVED, STREAM_DURABLE, STREAM_CHECKPOINTED, STREAM_LAG, STREAM_COPY_FAILING]
+    {
         gauge!(metric, STREAM => name.to_owned()).set(WITHDRAWN);
     }
     set_tables(name, |_| WITHDRAWN);
@@ -101,7 +112,8 @@ fn set_state(name: &str, current: Option<StreamCondition>, holds_safe_time: bool
         (StreamCondition::Stopped, "stopped"),
         (StreamCondition::Waiting, "waiting"),
     ] {
-        gauge!(STREAM_STATE, STREAM => name.to_owned(), STATE => label).set(one_if(current == Some(state)));
+        gauge!(STREAM_STATE, STREAM => name.to_owned(), STATE => label)
+            .set(one_if(current == Some(state)));
     }
     gauge!(SAFE_TIME_HELD, STREAM => name.to_owned()).set(one_if(holds_safe_time));
 }

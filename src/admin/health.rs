@@ -1,6 +1,10 @@
 //! Liveness and readiness probes.
 //!
-//! `/livez` reports only that the process responds. A restart would not speed up anything that it waits for, and after an error that a restart does fix, the process exits by itself. `/readyz` reports whether the process does what it was configured for, and otherwise names what is missing: a leader serves reads at safe time, a puller has registered every stream with its leader, and a tablet server serves. No process is ready while it is starting or draining.
+//! `/livez` reports only that the process responds. A restart would not speed up anything that it
+//! waits for, and after an error that a restart does fix, the process exits by itself. `/readyz`
+//! reports whether the process does what it was configured for, and otherwise names what is
+//! missing: a leader serves reads at safe time, a puller has registered every stream with its
+//! leader, and a tablet server serves. No process is ready while it is starting or draining.
 
 use super::Inspect;
 use axum::Router;
@@ -69,6 +73,9 @@ impl Health {
             Ok(text) => (StatusCode::OK, text),
             Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
         };
-        Router::new().route("/livez", get(async || "ok\n")).route("/readyz", get(ready)).with_state(self)
+        Router::new()
+            .route("/livez", get(async || "ok\n"))
+            .route("/readyz", get(ready))
+            .with_state(self)
     }
 }

@@ -1,8 +1,9 @@
-//! The last hour of replication, so that an operator can see when an incident began. Kept in memory; the caller supplies the time.
+//! The last hour of replication, so that an operator can see when an incident began. Kept in
+//! memory; the caller supplies the time.
 
 use super::replication::LATE_SECONDS;
 use super::status::{DaemonRole, Status, StreamCondition};
-use crate::limits::{HISTORY_EVERY, HISTORY_SAMPLES, HISTORY_PROBLEMS_MAX};
+use crate::limits::{HISTORY_EVERY, HISTORY_PROBLEMS_MAX, HISTORY_SAMPLES};
 use crate::record::HybridTime;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
@@ -54,12 +55,14 @@ pub struct History {
     disruptions: Vec<Disruption>,
     /// The bytes of WAL that each stream's slot currently retains.
     slots: Vec<(String, u64)>,
-    /// The time of the previous sample in milliseconds since the Unix epoch, and the total of committed transactions at that time.
+    /// The time of the previous sample in milliseconds since the Unix epoch, and the total of
+    /// committed transactions at that time.
     last_count: Option<(u64, u64)>,
 }
 
 impl History {
-    /// Records a sample at `now`, in milliseconds since the Unix epoch. `slots` gives the WAL that each stream's server retains.
+    /// Records a sample at `now`, in milliseconds since the Unix epoch. `slots` gives the WAL that
+    /// each stream's server retains.
     pub fn record(&mut self, now: u64, status: &Status, slots: Vec<(String, u64)>) {
         let at = now / 1_000;
         let total = status.transactions.committed_total;
@@ -90,7 +93,8 @@ impl History {
 
     fn record_disruptions(&mut self, at: u64, status: &Status) {
         let mut current = Vec::new();
-        // Only the leader records streams; those pulled by another process are that process's concern.
+        // Only the leader records streams; those pulled by another process are that process's
+        // concern.
         for stream in status.streams.iter().filter(|_| status.role == DaemonRole::Leader) {
             if matches!(stream.state, StreamCondition::Stopped | StreamCondition::Waiting) {
                 let cause = stream.cause.as_ref().map(|cause| cause.sentence()).unwrap_or_default();
@@ -99,16 +103,25 @@ impl History {
         }
         let late = status.safe_time.is_some() && status.safe_time_lag_seconds >= LATE_SECONDS;
         if late && current.is_empty() {
-            current.push((status.held_by.clone(), "late", "readers were a minute behind, or more".into()));
+            current.push((
+                status.held_by.clone(),
+                "late",
+                "readers were a minute behind, or more".into(),
+            ));
         }
         for disruption in self.disruptions.iter_mut().filter(|past| past.until.is_none()) {
-            if !current.iter().any(|(stream, state, _)| (stream, *state) == (&disruption.stream, disruption.state)) {
+            if !current.iter().any(|(stream, state, _)| {
+                (stream, *state) == (&disruption.stream, disruption.state)
+            }) {
                 disruption.until = Some(at);
             }
         }
         // A wait seen in a single sample is just a reconnect, and is dropped.
         self.disruptions.retain(|disruption| match disruption.until {
-            Some(until) => until + RETENTION_SECONDS > at && (disruption.looks > 1 || disruption.state == "stopped"),
+            Some(until) => {
+                until + RETENTION_SECONDS > at
+                    && (disruption.looks > 1 || disruption.state == "stopped")
+            }
             None => true,
         });
         for (stream, state, cause) in current {
@@ -122,20 +135,29 @@ impl History {
                 continue;
             }
             if self.disruptions.len() == HISTORY_PROBLEMS_MAX {
-                // Ongoing disruptions matter most, and of those the earliest, so only finished ones are evicted.
+                // Ongoing disruptions matter most, and of those the earliest, so only finished ones
+                // are evicted.
                 match self.disruptions.iter().position(|disruption| disruption.until.is_some()) {
                     Some(finished) => drop(self.disruptions.remove(finished)),
                     None => continue,
                 }
             }
             let cause = cause.chars().take(CAUSE_MAX).collect();
-            self.disruptions.push(Disruption { stream, state, cause, from: at, until: None, looks: 1 });
+            self.disruptions.push(Disruption {
+                stream,
+                state,
+                cause,
+                from: at,
+                until: None,
+                looks: 1,
+            });
         }
     }
 }
 
 impl Serialize for History {
-    /// Serializes one array per measurement, which takes a third of the space of one object per sample.
+    /// Serializes one array per measurement, which takes a third of the space of one object per
+    /// sample.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
         struct Slot<'a> {
@@ -147,12 +169,21 @@ impl Serialize for History {
         }
         // Three decimal places are more than a chart can display.
         let rounded = |number: f32| (f64::from(number) * 1e3).round() / 1e3;
-        let slots: Vec<_> =
-            self.slots.iter().map(|(stream, bytes)| Slot { stream, wal_retained_bytes: *bytes }).collect();
+        let slots: Vec<_> = self
+            .slots
+            .iter()
+            .map(|(stream, bytes)| Slot { stream, wal_retained_bytes: *bytes })
+            .collect();
         let mut object = serializer.serialize_struct("History", 8)?;
         object.serialize_field("at", &column(&self.samples, |s| s.at))?;
-        object.serialize_field("lag_seconds", &column(&self.samples, |s| s.lag_seconds.map(rounded)))?;
-        object.serialize_field("commits_per_second", &column(&self.samples, |s| rounded(s.commits_per_second)))?;
+        object.serialize_field(
+            "lag_seconds",
+            &column(&self.samples, |s| s.lag_seconds.map(rounded)),
+        )?;
+        object.serialize_field(
+            "commits_per_second",
+            &column(&self.samples, |s| rounded(s.commits_per_second)),
+        )?;
         object.serialize_field("streams_waiting", &column(&self.samples, |s| s.waiting))?;
         object.serialize_field("streams_stopped", &column(&self.samples, |s| s.stopped))?;
         object.serialize_field("wal_retained_bytes", &column(&self.samples, |s| s.wal_retained))?;
@@ -182,7 +213,11 @@ mod tests {
     fn history_of(statuses: impl IntoIterator<Item = Status>) -> (History, Value) {
         let mut history = History::default();
         for (i, status) in statuses.into_iter().enumerate() {
-            history.record((START + 5 * i as u64) * 1_000, &status, vec![("a".into(), 7), ("b".into(), 9)]);
+            history.record(
+                (START + 5 * i as u64) * 1_000,
+                &status,
+                vec![("a".into(), 7), ("b".into(), 9)],
+            );
         }
         let json = serde_json::to_value(&history).unwrap();
         (history, json)
@@ -190,7 +225,10 @@ mod tests {
 
     #[test]
     fn golden_json() {
-        let (_, json) = history_of([status(StreamCondition::Running, 10), status(StreamCondition::Stopped, 20)]);
+        let (_, json) = history_of([
+            status(StreamCondition::Running, 10),
+            status(StreamCondition::Stopped, 20),
+        ]);
         let expected = json!({
             "at": [START, START + 5], "lag_seconds": [2.5, 2.5], "commits_per_second": [0.0, 2.0],
             "streams_waiting": [0, 0], "streams_stopped": [0, 1], "wal_retained_bytes": [9, 9],
@@ -204,10 +242,16 @@ mod tests {
     #[test]
     fn a_disruption_has_a_start_and_an_end() {
         use StreamCondition::{Running, Stopped, Waiting};
-        // A wait seen in a single sample does not count, and a stop that recurs soon is one disruption.
+        // A wait seen in a single sample does not count, and a stop that recurs soon is one
+        // disruption.
         let states = [Waiting, Running, Stopped, Running, Stopped, Running];
         let (_, json) = history_of(states.map(|state| status(state, 0)));
-        let times: Vec<_> = json["troubles"].as_array().unwrap().iter().map(|t| (&t["from"], &t["until"])).collect();
+        let times: Vec<_> = json["troubles"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|t| (&t["from"], &t["until"]))
+            .collect();
         assert_eq!(times, [(&json!(START + 10), &json!(START + 25))]);
         let late = Status { safe_time_lag_seconds: 61.0, ..status(Running, 0) };
         let (_, json) = history_of([late]);
@@ -219,12 +263,16 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept_and_no_more() {
-        let statuses = (0..3 * HISTORY_SAMPLES)
-            .map(|i| status(if i < 9 { StreamCondition::Stopped } else { StreamCondition::Running }, 0));
+        let statuses = (0..3 * HISTORY_SAMPLES).map(|i| {
+            status(if i < 9 { StreamCondition::Stopped } else { StreamCondition::Running }, 0)
+        });
         let (history, json) = history_of(statuses);
         assert_eq!((history.samples.len(), &json["troubles"]), (HISTORY_SAMPLES, &json!([])));
         // An ongoing disruption keeps its original start time.
-        let (_, json) = history_of(std::iter::repeat_n(status(StreamCondition::Stopped, 0), 2 * HISTORY_SAMPLES));
+        let (_, json) = history_of(std::iter::repeat_n(
+            status(StreamCondition::Stopped, 0),
+            2 * HISTORY_SAMPLES,
+        ));
         assert_eq!(json["troubles"][0]["from"], json!(START));
     }
 
@@ -232,7 +280,10 @@ mod tests {
     fn the_earliest_ongoing_disruptions_are_retained() {
         let mut many = status(StreamCondition::Stopped, 0);
         let stream = many.streams[1].clone();
-        let named = |i: usize| super::super::status::StreamStatus { name: format!("s{i}"), ..stream.clone() };
+        let named = |i: usize| super::super::status::StreamStatus {
+            name: format!("s{i}"),
+            ..stream.clone()
+        };
         many.streams = (0..2 * HISTORY_PROBLEMS_MAX).map(named).collect();
         let (history, _) = history_of([many.clone(), many]);
         assert_eq!(history.disruptions.len(), HISTORY_PROBLEMS_MAX);

@@ -1,4 +1,6 @@
-//! The admin API, through which a daemon exposes its state and its rows. One model ([`status`], [`explain`]) is served over gRPC and HTTP on a single port ([`server`]) and read by the command line ([`client`]).
+//! The admin API, through which a daemon exposes its state and its rows. One model ([`status`],
+//! [`explain`]) is served over gRPC and HTTP on a single port ([`server`]) and read by the command
+//! line ([`client`]).
 //!
 //! This module reaches the runtime only through [`Inspect`].
 
@@ -56,7 +58,8 @@ pub enum RecopyError {
     NotLeader(String),
 }
 
-/// The queries and commands that a running daemon supports. Every call is answered from the process's own state, without waiting for a server.
+/// The queries and commands that a running daemon supports. Every call is answered from the
+/// process's own state, without waiting for a server.
 #[async_trait]
 pub trait Inspect: Send + Sync + 'static {
     /// Returns the daemon's current status.
@@ -76,20 +79,24 @@ pub trait Inspect: Send + Sync + 'static {
         gauges::set(&self.status().await);
     }
 
-    /// Returns the bytes of WAL that source servers retain for each stream that this process pulls, if they report it.
+    /// Returns the bytes of WAL that source servers retain for each stream that this process pulls,
+    /// if they report it.
     fn wal_retained(&self) -> Vec<(String, u64)> {
         Vec::new()
     }
 
-    /// Returns where to send queries about transactions and streams, if this process cannot answer them.
+    /// Returns where to send queries about transactions and streams, if this process cannot answer
+    /// them.
     fn redirect(&self) -> Option<String> {
         None
     }
 
-    /// Explains every transaction that matches `transaction`, which is untorn's ID, the source's ID, or `tablet:xid`. Empty if none matches.
+    /// Explains every transaction that matches `transaction`, which is untorn's ID, the source's
+    /// ID, or `tablet:xid`. Empty if none matches.
     async fn explain(&self, transaction: &str) -> Vec<Explanation>;
 
-    /// Returns the transactions that have waited longest to commit, oldest first, up to [`WAITING_LISTED`](crate::limits::WAITING_LISTED).
+    /// Returns the transactions that have waited longest to commit, oldest first, up to
+    /// [`WAITING_LISTED`](crate::limits::WAITING_LISTED).
     async fn waiting(&self) -> Vec<Explanation>;
 
     /// Scans all rows of a table at a single read point, which is fixed before this returns.
@@ -129,8 +136,14 @@ pub trait Inspect: Send + Sync + 'static {
         Retried::default()
     }
 
-    /// Requests a recopy of currently visible data: of one source tablet, of one table on all source tablets, or of one table on one source tablet. Returns the requested copies as (source tablet, table) pairs.
-    async fn recopy(&self, _tablet: Option<&str>, _table: Option<&str>) -> Result<Vec<(String, String)>, RecopyError> {
+    /// Requests a recopy of currently visible data: of one source tablet, of one table on all
+    /// source tablets, or of one table on one source tablet. Returns the requested copies as
+    /// (source tablet, table) pairs.
+    async fn recopy(
+        &self,
+        _tablet: Option<&str>,
+        _table: Option<&str>,
+    ) -> Result<Vec<(String, String)>, RecopyError> {
         Err(RecopyError::Refused("nothing is replicated here".into()))
     }
 

@@ -1,4 +1,5 @@
-//! The rows of a table at one read point, and their output formats: one JSON object per line, or CSV as PostgreSQL's COPY writes it.
+//! The rows of a table at one read point, and their output formats: one JSON object per line, or
+//! CSV as PostgreSQL's COPY writes it.
 
 pub use crate::applier::ScanAt;
 use crate::postgres::timestamp;
@@ -111,7 +112,8 @@ impl JsonRows {
             match row.cells.get(i).and_then(Option::as_ref) {
                 None => out.push_str("null"),
                 Some(cell) => {
-                    let text = std::str::from_utf8(cell).map_err(|_| BadCell { column: self.names[i].clone() })?;
+                    let text = std::str::from_utf8(cell)
+                        .map_err(|_| BadCell { column: self.names[i].clone() })?;
                     value(text, *form, out);
                 }
             }
@@ -140,7 +142,8 @@ fn quote(text: &str) -> String {
 pub(crate) fn value(text: &str, form: JsonForm, out: &mut String) {
     let is_json = || serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
     match form {
-        // NaN and the infinities are not JSON numbers and become strings, as does a number with surrounding whitespace.
+        // NaN and the infinities are not JSON numbers and become strings, as does a number with
+        // surrounding whitespace.
         JsonForm::Number
             if text.starts_with(['-', '0', '1', '2', '3', '4', '5', '6', '7', '8', '9'])
                 && text.ends_with(|last: char| last.is_ascii_digit())
@@ -151,17 +154,24 @@ pub(crate) fn value(text: &str, form: JsonForm, out: &mut String) {
         JsonForm::Bool if text == "t" => out.push_str("true"),
         JsonForm::Bool if text == "f" => out.push_str("false"),
         // Copy it verbatim, except for line breaks, which can only occur between tokens.
-        JsonForm::Json if is_json() => out.extend(text.chars().map(|c| if matches!(c, '\n' | '\r') { ' ' } else { c })),
-        JsonForm::Timestamp => out.push_str(&quote(&timestamp::iso(text).unwrap_or_else(|| text.to_owned()))),
+        JsonForm::Json if is_json() => {
+            out.extend(text.chars().map(|c| if matches!(c, '\n' | '\r') { ' ' } else { c }))
+        }
+        JsonForm::Timestamp => {
+            out.push_str(&quote(&timestamp::iso(text).unwrap_or_else(|| text.to_owned())))
+        }
         JsonForm::TimestampWithZone => {
             out.push_str(&quote(&timestamp::iso_utc(text).unwrap_or_else(|| text.to_owned())))
         }
-        JsonForm::Date => out.push_str(&quote(&timestamp::iso_date(text).unwrap_or_else(|| text.to_owned()))),
+        JsonForm::Date => {
+            out.push_str(&quote(&timestamp::iso_date(text).unwrap_or_else(|| text.to_owned())))
+        }
         _ => out.push_str(&quote(text)),
     }
 }
 
-/// Appends a row and a newline to `out`, as `COPY … TO … (FORMAT csv)` writes it. `with_time` adds the time as the last column.
+/// Appends a row and a newline to `out`, as `COPY … TO … (FORMAT csv)` writes it. `with_time` adds
+/// the time as the last column.
 pub fn csv_row(row: &ScanRow, with_time: bool, out: &mut Vec<u8>) {
     let is_only_column = row.cells.len() + usize::from(with_time) == 1;
     for (i, cell) in row.cells.iter().enumerate() {
@@ -169,8 +179,11 @@ pub fn csv_row(row: &ScanRow, with_time: bool, out: &mut Vec<u8>) {
             out.push(b',');
         }
         let Some(cell) = cell else { continue };
-        // An empty string is quoted to distinguish it from NULL, and a lone `\.` because it would end the data.
-        let quoted = cell.is_empty() || cell.iter().any(|b| b"\",\r\n".contains(b)) || (is_only_column && &cell[..] == b"\\.");
+        // An empty string is quoted to distinguish it from NULL, and a lone `\.` because it would
+        // end the data.
+        let quoted = cell.is_empty()
+            || cell.iter().any(|b| b"\",\r\n".contains(b))
+            || (is_only_column && &cell[..] == b"\\.");
         if !quoted {
             out.extend_from_slice(cell);
             continue;
@@ -203,7 +216,9 @@ mod tests {
         let columns = [Column { name: "c".into(), type_name: type_name.into(), key: false }];
         let cells = vec![cell.map(|text| Bytes::copy_from_slice(text.as_bytes()))];
         let mut out = String::new();
-        JsonRows::new(&columns, false).row(&ScanRow { cells, time: HybridTime::MIN }, &mut out).unwrap();
+        JsonRows::new(&columns, false)
+            .row(&ScanRow { cells, time: HybridTime::MIN }, &mut out)
+            .unwrap();
         assert!(serde_json::from_str::<serde_json::Value>(&out).is_ok(), "{out} is JSON");
         out.strip_prefix("{\"c\":").unwrap().strip_suffix("}\n").unwrap().to_owned()
     }
@@ -228,11 +243,23 @@ mod tests {
             ("text", "a \"quoted\"\nline \\ and ü", "\"a \\\"quoted\\\"\\nline \\\\ and ü\""),
             ("varchar", "true", "\"true\""),
             ("json", "{\"b\": 1.00,\n \"a\":\t[null]}", "{\"b\": 1.00,  \"a\":\t[null]}"),
-            ("jsonb", "{\"n\": 123456789012345678901234567890}", "{\"n\": 123456789012345678901234567890}"),
+            (
+                "jsonb",
+                "{\"n\": 123456789012345678901234567890}",
+                "{\"n\": 123456789012345678901234567890}",
+            ),
             ("jsonb", "\"text\"", "\"text\""),
             ("bytea", "\\xdeadbeef", "\"\\\\xdeadbeef\""),
-            ("uuid", "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11", "\"a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11\""),
-            ("timestamptz", "2024-02-29 23:59:59.123456+00", "\"2024-02-29T23:59:59.123456+00:00\""),
+            (
+                "uuid",
+                "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11",
+                "\"a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11\"",
+            ),
+            (
+                "timestamptz",
+                "2024-02-29 23:59:59.123456+00",
+                "\"2024-02-29T23:59:59.123456+00:00\"",
+            ),
             ("timestamptz", "2024-03-01 01:29:59+05:30", "\"2024-02-29T19:59:59+00:00\""),
             ("timestamptz", "infinity", "\"infinity\""),
             ("timestamp", "2024-02-29 23:59:59.5", "\"2024-02-29T23:59:59.5\""),
@@ -260,18 +287,23 @@ mod tests {
 
     #[test]
     fn rows_are_lines_in_column_order() {
-        let column = |name: &str| Column { name: name.into(), type_name: "int4".into(), key: false };
+        let column =
+            |name: &str| Column { name: name.into(), type_name: "int4".into(), key: false };
         let rows = JsonRows::new(&[column("z"), column("a \"b\"")], true);
         let mut out = String::new();
         let cells = vec![Some(Bytes::from_static(b"1")), None];
         rows.row(&ScanRow { cells, time: HybridTime::from_u64(7) }, &mut out).unwrap();
         assert_eq!(out, "{\"z\":1,\"a \\\"b\\\"\":null,\"_hybrid_time\":\"7\"}\n");
-        let bad = ScanRow { cells: vec![Some(Bytes::from_static(b"\xff")), None], time: HybridTime::MIN };
+        let bad =
+            ScanRow { cells: vec![Some(Bytes::from_static(b"\xff")), None], time: HybridTime::MIN };
         assert_eq!(rows.row(&bad, &mut out), Err(BadCell { column: "z".into() }));
     }
 
     fn csv(cells: &[Option<&str>], with_time: bool) -> String {
-        let cells = cells.iter().map(|cell| cell.map(|text| Bytes::copy_from_slice(text.as_bytes()))).collect();
+        let cells = cells
+            .iter()
+            .map(|cell| cell.map(|text| Bytes::copy_from_slice(text.as_bytes())))
+            .collect();
         let mut out = Vec::new();
         csv_row(&ScanRow { cells, time: HybridTime::from_u64(7) }, with_time, &mut out);
         String::from_utf8(out).unwrap()
@@ -297,13 +329,18 @@ mod tests {
         assert_eq!("42".parse(), Ok(ScanAt::Time(HybridTime::from_u64(42))));
         assert!("yesterday".parse::<ScanAt>().is_err());
         // A row committed in that microsecond is visible, and one from the next microsecond is not.
-        let Ok(ScanAt::Time(time)) = "2026-12-23 08:40:11.5+01".parse() else { panic!("it is a time") };
+        let Ok(ScanAt::Time(time)) = "2026-12-23 08:40:11.5+01".parse() else {
+            panic!("it is a time")
+        };
         let micros = 1_798_011_611_500_000;
         let at = HybridTime::from_micros(micros);
         assert!(at.next() < time && time.next() == HybridTime::from_micros(micros + 1));
         let (written, safe) = (ScanAt::Time(time), at.next());
         assert_eq!(written.or_safe(Some(safe)), ScanAt::Time(safe));
         assert_eq!(written.or_safe(Some(HybridTime::from_micros(micros + 1))), written);
-        assert_eq!((written.or_safe(None), ScanAt::Time(at).or_safe(Some(safe))), (written, ScanAt::Time(at)));
+        assert_eq!(
+            (written.or_safe(None), ScanAt::Time(at).or_safe(Some(safe))),
+            (written, ScanAt::Time(at))
+        );
     }
 }

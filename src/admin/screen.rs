@@ -1,4 +1,5 @@
-//! Widgets, formatting and key handling shared by the terminal screens of `untorn top` and the demo. Drawing uses only the given data, and no clock.
+//! Widgets, formatting and key handling shared by the terminal screens of `untorn top` and the
+//! demo. Drawing uses only the given data, and no clock.
 
 use super::status::{StreamCondition, StreamStatus};
 use ratatui::Frame;
@@ -31,7 +32,8 @@ impl RateHistory {
     pub fn draw(&self, frame: &mut Frame<'_>, area: Rect, title: &str) {
         let block = block(title);
         let width = usize::from(block.inner(area).width);
-        let data: Vec<u64> = self.0.iter().copied().skip(self.0.len().saturating_sub(width)).collect();
+        let data: Vec<u64> =
+            self.0.iter().copied().skip(self.0.len().saturating_sub(width)).collect();
         let peak = data.iter().max().copied().unwrap_or(0);
         let peak_title = Line::from(format!(" most {} ", grouped(peak))).right_aligned().dim();
         // The two titles would overlap if they did not both fit.
@@ -48,11 +50,15 @@ pub fn block(title: &str) -> Block<'static> {
     Block::bordered().border_type(BorderType::Rounded).border_style(Style::new().dim()).title(title)
 }
 
-/// Renders a stream's lag as a bar in the color of its state. A lag of `full` seconds fills the bar.
+/// Renders a stream's lag as a bar in the color of its state. A lag of `full` seconds fills the
+/// bar.
 #[must_use]
 pub fn lag_bar(stream: &StreamStatus, full: f64) -> Span<'static> {
     let filled = ((stream.lag_seconds / full).clamp(0.0, 1.0) * BAR_WIDTH as f64).round() as usize;
-    Span::styled(format!("{}{}", "█".repeat(filled), "·".repeat(BAR_WIDTH - filled)), color(stream.state))
+    Span::styled(
+        format!("{}{}", "█".repeat(filled), "·".repeat(BAR_WIDTH - filled)),
+        color(stream.state),
+    )
 }
 
 /// The color of a stream's state.
@@ -141,7 +147,10 @@ mod tests {
     #[test]
     fn numbers_are_human_readable() {
         assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
-        assert_eq!([0.0421, 9.9, 12.0, 720.0, 40_000.0].map(seconds), ["42 ms", "9900 ms", "12 s", "12 min", "11 h"]);
+        assert_eq!(
+            [0.0421, 9.9, 12.0, 720.0, 40_000.0].map(seconds),
+            ["42 ms", "9900 ms", "12 s", "12 min", "11 h"]
+        );
         assert_eq!((rate(30, 10, 2.0), rate(10, 30, 2.0), rate(30, 10, 0.0)), (10, 0, 0));
     }
 }

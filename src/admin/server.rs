@@ -1,4 +1,5 @@
-//! The admin listener (gRPC and HTTP on one port) and the metrics listener. Both are futures that the caller runs.
+//! The admin listener (gRPC and HTTP on one port) and the metrics listener. Both are futures that
+//! the caller runs.
 
 use super::changes::EmbeddedChanges;
 use super::health::Health;
@@ -33,10 +34,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-/// How often histogram samples are drained into their buckets, so that they do not accumulate between scrapes.
+/// How often histogram samples are drained into their buckets, so that they do not accumulate
+/// between scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Serves AdminService, LocalService, the CdcService of embedded tablets, the status page and its endpoints, `/livez` and `/readyz`, until `stop` completes and the calls in flight have finished. Meanwhile, records the history that `/history` returns.
+/// Serves AdminService, LocalService, the CdcService of embedded tablets, the status page and its
+/// endpoints, `/livez` and `/readyz`, until `stop` completes and the calls in flight have finished.
+/// Meanwhile, records the history that `/history` returns.
 ///
 /// # Errors
 /// The listener failed.
@@ -46,7 +50,8 @@ pub async fn admin(
     health: Health,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (history, registry) = (Arc::new(Mutex::new(History::default())), Arc::new(Registry::default()));
+    let (history, registry) =
+        (Arc::new(Mutex::new(History::default())), Arc::new(Registry::default()));
     let routes = routes(Arc::clone(&inspect), health, Arc::clone(&history), Arc::clone(&registry));
     let server = serve(listener.into(), routes, stop);
     tokio::select! {
@@ -64,7 +69,11 @@ async fn record_history(history: &Mutex<History>, inspect: &dyn Inspect) {
         ticks.tick().await;
         let status = inspect.status().await;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        history.lock().record(u64::try_from(now.as_millis()).unwrap_or_default(), &status, inspect.wal_retained());
+        history.lock().record(
+            u64::try_from(now.as_millis()).unwrap_or_default(),
+            &status,
+            inspect.wal_retained(),
+        );
     }
 }
 
@@ -92,7 +101,8 @@ pub fn routes(
         .with_state(inspect)
         .route("/history", get(async move || Json(&*history.lock()).into_response()))
         .merge(health.routes());
-    // Without this fallback, every unknown path would get gRPC's response to an unknown service, which has HTTP status 200.
+    // Without this fallback, every unknown path would get gRPC's response to an unknown service,
+    // which has HTTP status 200.
     let unknown = async || StatusCode::NOT_FOUND;
     services.prepare().into_axum_router().merge(http).fallback(unknown)
 }
@@ -110,13 +120,17 @@ pub async fn metrics(
 ) -> io::Result<()> {
     let (scrape_health, scrape_recorder) = (health.clone(), recorder.clone());
     let render = move || {
-        let (scrape_recorder, scrape_health, keys) = (scrape_recorder.clone(), scrape_health.clone(), keys.clone());
+        let (scrape_recorder, scrape_health, keys) =
+            (scrape_recorder.clone(), scrape_health.clone(), keys.clone());
         async move {
             keys.set_gauges();
             if let Some(inspect) = scrape_health.inspect() {
                 inspect.set_gauges().await;
             }
-            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], crate::metrics::render(&scrape_recorder))
+            (
+                [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+                crate::metrics::render(&scrape_recorder),
+            )
         }
     };
     let server = serve(listener.into(), health.routes().route("/metrics", get(render)), stop);
@@ -141,8 +155,12 @@ async fn waiting(State(inspect): State<Arc<dyn Inspect>>) -> impl IntoResponse {
     Json(inspect.waiting().await)
 }
 
-/// Returns an array of all matching transactions, or 404 with an empty array if there are none. A standby returns 503 and names the leader.
-async fn explain(State(inspect): State<Arc<dyn Inspect>>, Path(transaction): Path<String>) -> impl IntoResponse {
+/// Returns an array of all matching transactions, or 404 with an empty array if there are none. A
+/// standby returns 503 and names the leader.
+async fn explain(
+    State(inspect): State<Arc<dyn Inspect>>,
+    Path(transaction): Path<String>,
+) -> impl IntoResponse {
     if let Some(redirect) = inspect.redirect() {
         return Err((StatusCode::SERVICE_UNAVAILABLE, redirect));
     }
@@ -160,13 +178,18 @@ struct Service {
 impl Service {
     /// A standby knows of no transactions, and must not report that there are none.
     fn reject_on_standby(&self) -> Result<(), Status> {
-        self.inspect.redirect().map_or(Ok(()), |elsewhere| Err(Status::failed_precondition(elsewhere)))
+        self.inspect
+            .redirect()
+            .map_or(Ok(()), |elsewhere| Err(Status::failed_precondition(elsewhere)))
     }
 }
 
 #[tonic::async_trait]
 impl AdminService for Service {
-    async fn status(&self, _: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
+    async fn status(
+        &self,
+        _: Request<proto::StatusRequest>,
+    ) -> Result<Response<proto::StatusResponse>, Status> {
         Ok(Response::new(self.inspect.status().await.into()))
     }
 
@@ -180,10 +203,15 @@ impl AdminService for Service {
         if explanations.is_empty() {
             return Err(Status::not_found(format!("no transaction {transaction}")));
         }
-        Ok(Response::new(proto::ExplainResponse { explanations: explanations.into_iter().map(Into::into).collect() }))
+        Ok(Response::new(proto::ExplainResponse {
+            explanations: explanations.into_iter().map(Into::into).collect(),
+        }))
     }
 
-    async fn skip(&self, request: Request<proto::SkipRequest>) -> Result<Response<proto::SkipResponse>, Status> {
+    async fn skip(
+        &self,
+        request: Request<proto::SkipRequest>,
+    ) -> Result<Response<proto::SkipResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let proto::SkipRequest { transaction, table } = request.into_inner();
         if let Some(table) = table {
@@ -194,7 +222,8 @@ impl AdminService for Service {
         }
         let skipped = self.inspect.skip(&transaction).await;
         let left_out = skipped.iter().flat_map(|skipped| &skipped.left_out);
-        let subject = left_out.fold(transaction.clone(), |subject, part| format!("{subject}; left out at {part}"));
+        let subject = left_out
+            .fold(transaction.clone(), |subject, part| format!("{subject}; left out at {part}"));
         audit(peer.as_ref(), "skip", &subject, &skipped);
         let skipped = skipped.map_err(Status::failed_precondition)?;
         let to_proto = |name: TransactionName| proto::SkippedTransaction {
@@ -209,17 +238,31 @@ impl AdminService for Service {
         }))
     }
 
-    async fn retry(&self, request: Request<proto::RetryRequest>) -> Result<Response<proto::RetryResponse>, Status> {
+    async fn retry(
+        &self,
+        request: Request<proto::RetryRequest>,
+    ) -> Result<Response<proto::RetryResponse>, Status> {
         self.reject_on_standby()?;
         let Retried { tablets, streams, copies } = self.inspect.retry().await;
-        let subject = tablets.iter().chain(&streams).chain(&copies).map(String::as_str).collect::<Vec<_>>().join(", ");
+        let subject = tablets
+            .iter()
+            .chain(&streams)
+            .chain(&copies)
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(", ");
         audit(request.extensions().get::<Peer>(), "retry", &subject, &Ok::<_, Status>(()));
         Ok(Response::new(proto::RetryResponse { tablets, streams, copies }))
     }
 
-    async fn waiting(&self, _: Request<proto::WaitingRequest>) -> Result<Response<proto::ExplainResponse>, Status> {
+    async fn waiting(
+        &self,
+        _: Request<proto::WaitingRequest>,
+    ) -> Result<Response<proto::ExplainResponse>, Status> {
         let waiting = self.inspect.waiting().await;
-        Ok(Response::new(proto::ExplainResponse { explanations: waiting.into_iter().map(Into::into).collect() }))
+        Ok(Response::new(proto::ExplainResponse {
+            explanations: waiting.into_iter().map(Into::into).collect(),
+        }))
     }
 
     async fn log_filter(
@@ -235,7 +278,10 @@ impl AdminService for Service {
         Ok(Response::new(proto::LogFilterResponse { filter: telemetry::filter() }))
     }
 
-    async fn recopy(&self, request: Request<proto::RecopyRequest>) -> Result<Response<proto::RecopyResponse>, Status> {
+    async fn recopy(
+        &self,
+        request: Request<proto::RecopyRequest>,
+    ) -> Result<Response<proto::RecopyResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let proto::RecopyRequest { tablet, table } = request.into_inner();
         if tablet.is_none() && table.is_none() {
@@ -248,11 +294,15 @@ impl AdminService for Service {
             RecopyError::Refused(_) => Status::invalid_argument(error.to_string()),
             RecopyError::NotLeader(_) => Status::failed_precondition(error.to_string()),
         })?;
-        let tables = copies.into_iter().map(|(tablet, table)| proto::RecopiedTable { tablet, table });
+        let tables =
+            copies.into_iter().map(|(tablet, table)| proto::RecopiedTable { tablet, table });
         Ok(Response::new(proto::RecopyResponse { tables: tables.collect() }))
     }
 
-    async fn cut(&self, request: Request<proto::CutRequest>) -> Result<Response<proto::CutResponse>, Status> {
+    async fn cut(
+        &self,
+        request: Request<proto::CutRequest>,
+    ) -> Result<Response<proto::CutResponse>, Status> {
         let cut = super::wal::cut(&*self.inspect, *request.get_ref()).await;
         audit(request.extensions().get::<Peer>(), "cut", "all source servers", &cut);
         cut.map(Response::new)
@@ -268,19 +318,25 @@ impl AdminService for Service {
 
     type ScanStream = BoxStream<'static, Result<proto::ScanResponse, Status>>;
 
-    async fn scan(&self, request: Request<proto::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+    async fn scan(
+        &self,
+        request: Request<proto::ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
         let at = match request.at {
             None | Some(proto::scan_request::At::Safe(_)) => ScanAt::Safe,
             Some(proto::scan_request::At::Latest(_)) => ScanAt::Latest,
-            Some(proto::scan_request::At::HybridTime(time)) => ScanAt::Time(crate::record::HybridTime::from_u64(time)),
+            Some(proto::scan_request::At::HybridTime(time)) => {
+                ScanAt::Time(crate::record::HybridTime::from_u64(time))
+            }
         };
         let permit = Arc::clone(&self.scans).try_acquire_owned().map_err(|error| match error {
             TryAcquireError::NoPermits => scan_error_status(ScanError::Busy(limits::SCANS_MAX)),
             TryAcquireError::Closed => Status::unavailable("the process is stopping"),
         })?;
         let scan = self.inspect.scan(&request.table, at).await.map_err(scan_error_status)?;
-        let header = proto::ScanHeader { columns: scan.columns.into_iter().map(Into::into).collect() };
+        let header =
+            proto::ScanHeader { columns: scan.columns.into_iter().map(Into::into).collect() };
         let mut sent = 0_u64;
         let mut failed = false;
         let rows = scan.rows.map(Some).chain(stream::iter([None])).filter_map(move |page| {
@@ -303,7 +359,9 @@ impl AdminService for Service {
             std::future::ready(part)
         });
         let parts = stream::iter([Ok(proto::scan_response::Part::Header(header))]).chain(rows);
-        Ok(Response::new(parts.map(|part| part.map(|part| proto::ScanResponse { part: Some(part) })).boxed()))
+        Ok(Response::new(
+            parts.map(|part| part.map(|part| proto::ScanResponse { part: Some(part) })).boxed(),
+        ))
     }
 
     async fn verify_tables(
@@ -316,13 +374,18 @@ impl AdminService for Service {
 
     type VerifyStream = BoxStream<'static, Result<proto::VerifyResponse, Status>>;
 
-    async fn verify(&self, request: Request<proto::VerifyRequest>) -> Result<Response<Self::VerifyStream>, Status> {
+    async fn verify(
+        &self,
+        request: Request<proto::VerifyRequest>,
+    ) -> Result<Response<Self::VerifyStream>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let table = request.into_inner().table;
-        // Only one verification runs at a time, because each holds checksums of a complete table in memory.
+        // Only one verification runs at a time, because each holds checksums of a complete table in
+        // memory.
         let permit = Arc::clone(&self.verifications).try_acquire_owned();
         let permit = permit.map_err(|_| "a verification is already running; wait for it");
-        // Verification changes nothing, but it reads every row of servers that others depend on, so its start is audited.
+        // Verification changes nothing, but it reads every row of servers that others depend on, so
+        // its start is audited.
         audit(peer.as_ref(), "verify", &table, &permit);
         let permit = permit.map_err(Status::resource_exhausted)?;
         let events = self.inspect.verify(&table);

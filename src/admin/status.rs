@@ -1,6 +1,7 @@
 //! The single status model behind `untorn status`, `/status`, the metrics and all other views.
 //!
-//! Its JSON format is stable. Hybrid times and epochs are decimal strings, because they do not fit in a double. Positions are strings in their source's notation.
+//! Its JSON format is stable. Hybrid times and epochs are decimal strings, because they do not fit
+//! in a double. Positions are strings in their source's notation.
 
 use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId};
@@ -52,7 +53,9 @@ impl FromStr for Position {
             let [high, low] = [high, low].map(|half| u32::from_str_radix(half, 16).ok());
             Some(Self::Lsn(u64::from(high?) << 32 | u64::from(low?)))
         };
-        lsn().or_else(|| text.parse().ok().map(Self::OpId)).ok_or_else(|| BadPosition(text.to_owned()))
+        lsn()
+            .or_else(|| text.parse().ok().map(Self::OpId))
+            .ok_or_else(|| BadPosition(text.to_owned()))
     }
 }
 
@@ -85,14 +88,19 @@ mod decimal {
     pub mod optional_time {
         use super::{Deserialize, Deserializer, HybridTime, Serializer};
 
-        pub fn serialize<S: Serializer>(time: &Option<HybridTime>, serializer: S) -> Result<S::Ok, S::Error> {
+        pub fn serialize<S: Serializer>(
+            time: &Option<HybridTime>,
+            serializer: S,
+        ) -> Result<S::Ok, S::Error> {
             match time {
                 Some(time) => serializer.collect_str(time),
                 None => serializer.serialize_none(),
             }
         }
 
-        pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<HybridTime>, D::Error> {
+        pub fn deserialize<'de, D: Deserializer<'de>>(
+            deserializer: D,
+        ) -> Result<Option<HybridTime>, D::Error> {
             let text = Option::<String>::deserialize(deserializer)?;
             text.map(|text| text.parse().map_err(serde::de::Error::custom)).transpose()
         }
@@ -104,11 +112,16 @@ mod as_text {
     use super::Problem;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub fn serialize<S: Serializer>(problem: &Option<Problem>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(
+        problem: &Option<Problem>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         problem.as_ref().map(Problem::to_string).serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Problem>, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Problem>, D::Error> {
         Ok(Option::<String>::deserialize(deserializer)?.map(Problem::from))
     }
 }
@@ -128,7 +141,8 @@ pub enum TableState {
     Unpublished,
     /// The table lacks changes that were rejected, skipped or not published.
     Incomplete,
-    /// The table has not been compared with its source recently. Also stands for any state that only a newer version knows.
+    /// The table has not been compared with its source recently. Also stands for any state that
+    /// only a newer version knows.
     #[serde(other)]
     Unchecked,
 }
@@ -242,7 +256,8 @@ pub struct StreamStatus {
     /// Bytes of WAL that the server wrote before the stream was opened and that remain to be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_bytes: Option<u64>,
-    /// The number of records that this process has received from the stream since the process started.
+    /// The number of records that this process has received from the stream since the process
+    /// started.
     #[serde(default)]
     pub records_total: u64,
     /// The progress of copying its tables.
@@ -250,7 +265,8 @@ pub struct StreamStatus {
     /// Every published table, and the no longer published ones that need attention.
     #[serde(default)]
     pub tables: Vec<TableStatus>,
-    /// The time since its tables were last checked against the replica. `None` if they never were, as for a CDC source.
+    /// The time since its tables were last checked against the replica. `None` if they never were,
+    /// as for a CDC source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables_checked_seconds: Option<f64>,
 }
@@ -274,7 +290,8 @@ pub struct TransactionCounts {
     pub aborted_total: u64,
 }
 
-/// A daemon's current status. Its JSON also contains `replication`, which is derived from the other fields ([`super::replication::Replication::of`]).
+/// A daemon's current status. Its JSON also contains `replication`, which is derived from the other
+/// fields ([`super::replication::Replication::of`]).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Status {
@@ -284,7 +301,8 @@ pub struct Status {
     /// The leader's epoch, as far as this process knows it.
     #[serde(with = "decimal")]
     pub epoch: Epoch,
-    /// Reads at this time are complete. `None` before the first safe point, and the maximum time if there is no source.
+    /// Reads at this time are complete. `None` before the first safe point, and the maximum time if
+    /// there is no source.
     #[serde(with = "decimal::optional_time")]
     pub safe_time: Option<HybridTime>,
     /// How far safe time lags behind the wall clock. About 0 when idle.
@@ -297,7 +315,8 @@ pub struct Status {
     /// Conditions that deserve attention, although replication continues.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// Problems that make the replica incorrect without stopping any stream. In JSON they appear in `replication.troubles`.
+    /// Problems that make the replica incorrect without stopping any stream. In JSON they appear in
+    /// `replication.troubles`.
     #[serde(skip)]
     pub problems: Vec<Problem>,
     /// The leader and the standbys, if the transaction log is shared.
@@ -332,7 +351,8 @@ impl fmt::Display for CopyStatus {
         if self.rows_per_second > 0 {
             write!(f, ", {} a second", self.rows_per_second)?;
         }
-        self.eta_seconds.map_or(Ok(()), |seconds| write!(f, ", {} min {} s left", seconds / 60, seconds % 60))
+        self.eta_seconds
+            .map_or(Ok(()), |seconds| write!(f, ", {} min {} s left", seconds / 60, seconds % 60))
     }
 }
 
@@ -489,7 +509,12 @@ copies from shard-a: the server went away
 
     #[test]
     fn a_replica_without_a_source_has_no_safe_time_to_show() {
-        let status = Status { safe_time: Some(HybridTime::MAX), held_by: None, streams: Vec::new(), ..sample() };
+        let status = Status {
+            safe_time: Some(HybridTime::MAX),
+            held_by: None,
+            streams: Vec::new(),
+            ..sample()
+        };
         assert_eq!(
             status.readiness().lines().next().unwrap(),
             "not ready · leader, epoch 3 · no source: a safe read shows the latest"
@@ -498,7 +523,9 @@ copies from shard-a: the server went away
 
     #[test]
     fn positions_round_trip() {
-        for position in [Position::Lsn(0x1_6B37_4D28), Position::OpId(OpId::new(4, 2)), Position::Lsn(u64::MAX)] {
+        for position in
+            [Position::Lsn(0x1_6B37_4D28), Position::OpId(OpId::new(4, 2)), Position::Lsn(u64::MAX)]
+        {
             assert_eq!(position.to_string().parse::<Position>().unwrap(), position);
         }
         assert!("1/6B374D2800".parse::<Position>().is_err());

@@ -19,8 +19,9 @@ impl<const N: usize> TextTable<N> {
 
 impl<const N: usize> fmt::Display for TextTable<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let widths: [usize; N] =
-            std::array::from_fn(|i| self.0.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
+        let widths: [usize; N] = std::array::from_fn(|i| {
+            self.0.iter().map(|row| row[i].chars().count()).max().unwrap_or(0)
+        });
         for row in &self.0 {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(widths) {

@@ -4,7 +4,9 @@ use super::Format;
 use super::client::{AdminClient, ClientError};
 use super::explain::Explanation;
 use super::replication::{Replication, ReplicationState};
-use super::screen::{RateHistory, block, color, grouped, is_interactive, lag_bar, quits_pressed, rate, seconds};
+use super::screen::{
+    RateHistory, block, color, grouped, is_interactive, lag_bar, quits_pressed, rate, seconds,
+};
 use super::status::{CopyPhase, Status, StreamCondition, StreamStatus};
 use crate::access::Address;
 use crate::record::HybridTime;
@@ -43,7 +45,8 @@ impl Top {
     /// Runs until the user quits or standard output is closed.
     ///
     /// # Errors
-    /// The daemon does not respond to the first request (without a screen, to any request), or the output fails.
+    /// The daemon does not respond to the first request (without a screen, to any request), or the
+    /// output fails.
     pub async fn run(self) -> Result<(), ClientError> {
         let mut client = AdminClient::connect(self.daemon.clone()).await?;
         if self.format == Format::Text && is_interactive() {
@@ -65,7 +68,9 @@ impl Top {
             ticks.tick().await;
             let status = client.status().await?;
             let text = match self.format {
-                Format::Json => serde_json::to_string(&status).map_err(io::Error::from).map_err(ClientError::Output)?,
+                Format::Json => serde_json::to_string(&status)
+                    .map_err(io::Error::from)
+                    .map_err(ClientError::Output)?,
                 Format::Text => status.to_string(),
             };
             let mut out = io::stdout().lock();
@@ -78,15 +83,22 @@ impl Top {
     }
 }
 
-async fn run_screen(mut client: AdminClient, mut view: View, terminal: &mut ratatui::DefaultTerminal) -> io::Result<()> {
+async fn run_screen(
+    mut client: AdminClient,
+    mut view: View,
+    terminal: &mut ratatui::DefaultTerminal,
+) -> io::Result<()> {
     let mut ticks = interval(DRAW_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_poll: Option<Instant> = None;
     loop {
         ticks.tick().await;
         if last_poll.is_none_or(|looked| looked.elapsed() >= POLL_INTERVAL) {
-            let elapsed_seconds = last_poll.replace(Instant::now()).map_or(0.0, |looked| looked.elapsed().as_secs_f64());
-            let request = async { Ok::<_, ClientError>((client.status().await?, client.waiting().await?)) };
+            let elapsed_seconds = last_poll
+                .replace(Instant::now())
+                .map_or(0.0, |looked| looked.elapsed().as_secs_f64());
+            let request =
+                async { Ok::<_, ClientError>((client.status().await?, client.waiting().await?)) };
             match timeout(RESPONSE_TIMEOUT, request).await {
                 Ok(Ok((status, waiting))) => view.update(status, waiting, elapsed_seconds),
                 Ok(Err(error)) => view.poll_error = Some(error.to_string()),
@@ -123,7 +135,8 @@ impl View {
     /// Updates the view with a poll taken `elapsed_seconds` after the previous one.
     fn update(&mut self, status: Status, waiting: Vec<Explanation>, elapsed_seconds: f64) {
         if let Some(before) = &self.status {
-            let (now, then) = (status.transactions.committed_total, before.transactions.committed_total);
+            let (now, then) =
+                (status.transactions.committed_total, before.transactions.committed_total);
             self.commit_rate = rate(now, then, elapsed_seconds);
             self.history.push(self.commit_rate);
             let records = |stream: &StreamStatus| {
@@ -153,7 +166,8 @@ impl View {
             Constraint::Length(1),
         ])
         .areas(frame.area());
-        let [left, right] = Layout::horizontal([Constraint::Length(40), Constraint::Min(20)]).areas(top);
+        let [left, right] =
+            Layout::horizontal([Constraint::Length(40), Constraint::Min(20)]).areas(top);
         self.draw_title(frame, title, status);
         draw_summary(frame, left, status, self.commit_rate);
         self.history.draw(frame, right, "commits a second");
@@ -162,7 +176,8 @@ impl View {
             lines.truncate(capacity.saturating_sub(1));
             lines.push(Line::from(" and more: see `untorn status`".dim()));
         }
-        let running = status.streams.iter().filter(|stream| stream.state == StreamCondition::Running).count();
+        let running =
+            status.streams.iter().filter(|stream| stream.state == StreamCondition::Running).count();
         let title_of_streams = format!("{running} of {} streams run", status.streams.len());
         frame.render_widget(Paragraph::new(lines).block(block(&title_of_streams)), streams);
         self.draw_waiting(frame, waits, status);
@@ -171,7 +186,10 @@ impl View {
 
     fn draw_title(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
         let Replication { state, headline, .. } = Replication::of(status);
-        let title = Line::from(vec![" untorn top · ".bold(), Span::styled(headline, color_of(state)).bold()]);
+        let title = Line::from(vec![
+            " untorn top · ".bold(),
+            Span::styled(headline, color_of(state)).bold(),
+        ]);
         let url = Line::from(format!("{} ", self.url)).alignment(Alignment::Right).dim();
         if title.width() + url.width() < usize::from(area.width) {
             frame.render_widget(url, area);
@@ -184,8 +202,12 @@ impl View {
         for waiting in &self.waiting {
             let age = format!(" for {}", seconds(waiting.since_seconds));
             let mut line = vec![format!(" {}", waiting.source_id).bold(), age.dim()];
-            let missing: Vec<_> =
-                waiting.involved.iter().filter(|tablet| !tablet.applying).map(|i| &*i.tablet).collect();
+            let missing: Vec<_> = waiting
+                .involved
+                .iter()
+                .filter(|tablet| !tablet.applying)
+                .map(|i| &*i.tablet)
+                .collect();
             if !missing.is_empty() {
                 line.push(" · missing ".dim());
                 line.push(missing.join(", ").yellow());
@@ -195,22 +217,30 @@ impl View {
             }
             lines.push(Line::from(line));
             if let Some(waits) = &waiting.waits_for {
-                lines.push(Line::from(format!("   {}", without_causes(&waits.text, status))).yellow());
+                lines.push(
+                    Line::from(format!("   {}", without_causes(&waits.text, status))).yellow(),
+                );
             }
         }
         if lines.is_empty() {
             let counts = &status.transactions;
             lines.push(match Replication::of(status).state {
-                // The list is fetched after the count, so transactions that waited only briefly are already decided.
-                _ if counts.waiting_to_commit > 0 => {
-                    Line::from(format!(" the oldest for {}", seconds(counts.oldest_waiting_seconds)).dim())
-                }
+                // The list is fetched after the count, so transactions that waited only briefly are
+                // already decided.
+                _ if counts.waiting_to_commit > 0 => Line::from(
+                    format!(" the oldest for {}", seconds(counts.oldest_waiting_seconds)).dim(),
+                ),
                 ReplicationState::Running => Line::from(" nothing waits".dim()),
-                _ => Line::from(" no transaction, but replication does not run well: see above".yellow()),
+                _ => Line::from(
+                    " no transaction, but replication does not run well: see above".yellow(),
+                ),
             });
         }
         let title = format!("{} wait to commit", grouped(status.transactions.waiting_to_commit));
-        frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(block(&title)), area);
+        frame.render_widget(
+            Paragraph::new(lines).wrap(Wrap { trim: false }).block(block(&title)),
+            area,
+        );
     }
 
     fn draw_footer(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
@@ -233,7 +263,8 @@ const fn color_of(state: ReplicationState) -> Color {
     }
 }
 
-/// Returns a transaction's reason for waiting, without the causes that are already displayed with the streams.
+/// Returns a transaction's reason for waiting, without the causes that are already displayed with
+/// the streams.
 fn without_causes(text: &str, status: &Status) -> String {
     let causes = status
         .streams
@@ -255,22 +286,31 @@ fn draw_summary(frame: &mut Frame<'_>, area: Rect, status: &Status, commit_rate:
     };
     let safe = match status.safe_time {
         Some(HybridTime::MAX) => vec![" no source".dim()],
-        Some(_) => vec![Span::styled(format!("{:>9}", seconds(lag)), lag_color).bold(), " behind the source".dim()],
+        Some(_) => vec![
+            Span::styled(format!("{:>9}", seconds(lag)), lag_color).bold(),
+            " behind the source".dim(),
+        ],
         None => vec![Span::styled(" no safe point yet", lag_color)],
     };
     let counts = &status.transactions;
-    let count = |count: u64, label: &'static str| Line::from(vec![format!("{:>9}", grouped(count)).bold(), label.dim()]);
+    let count = |count: u64, label: &'static str| {
+        Line::from(vec![format!("{:>9}", grouped(count)).bold(), label.dim()])
+    };
     let lines = vec![
         Line::from(safe),
         match &status.held_by {
-            Some(stream) => Line::from(vec![" held by ".dim(), stream.clone().bold()]).alignment(Alignment::Left),
+            Some(stream) => Line::from(vec![" held by ".dim(), stream.clone().bold()])
+                .alignment(Alignment::Left),
             None => Line::default(),
         },
         count(commit_rate, " committed a second"),
         count(counts.pending, " open"),
         count(counts.committed_not_applied, " being applied"),
     ];
-    frame.render_widget(Paragraph::new(lines).block(block("safe time").border_style(Style::new().fg(lag_color))), area);
+    frame.render_widget(
+        Paragraph::new(lines).block(block("safe time").border_style(Style::new().fg(lag_color))),
+        area,
+    );
 }
 
 /// Wraps text into lines of at most `width` characters. A longer word gets a line of its own.
@@ -288,15 +328,19 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Returns the lines for all streams, starting with those that need attention: streams that are not running and, if not all streams fit, the one that holds back safe time. That one changes with every poll, so it does not affect the order when all streams fit.
+/// Returns the lines for all streams, starting with those that need attention: streams that are not
+/// running and, if not all streams fit, the one that holds back safe time. That one changes with
+/// every poll, so it does not affect the order when all streams fit.
 fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> {
     let crowded = status.streams.len() > usize::from(area.height / 2);
     let width = status.streams.iter().map(|stream| stream.name.chars().count()).max().unwrap_or(0);
     let mut lines = Vec::new();
     let problems = Replication::of(status).troubles;
     let mut streams: Vec<_> = status.streams.iter().collect();
-    let holds_safe_time = |stream: &StreamStatus| crowded && status.held_by.as_ref() == Some(&stream.name);
-    streams.sort_by_key(|stream| (stream.state == StreamCondition::Running, !holds_safe_time(stream)));
+    let holds_safe_time =
+        |stream: &StreamStatus| crowded && status.held_by.as_ref() == Some(&stream.name);
+    streams
+        .sort_by_key(|stream| (stream.state == StreamCondition::Running, !holds_safe_time(stream)));
     for stream in streams {
         let records = view.record_rates.get(&stream.name).copied().unwrap_or(0);
         let mut line = vec![
@@ -315,11 +359,20 @@ fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> 
         }
         lines.push(Line::from(line));
         // A problem that affects several streams is displayed once, under the first.
-        for problem in problems.iter().filter(|trouble| trouble.streams.first() == Some(&stream.name)) {
+        for problem in
+            problems.iter().filter(|trouble| trouble.streams.first() == Some(&stream.name))
+        {
+            let parts = [&problem.text]
+                .into_iter()
+                .map(String::as_str)
+                .chain(problem.sql.iter().flat_map(|sql| sql.lines()));
             let parts =
-                [&problem.text].into_iter().map(String::as_str).chain(problem.sql.iter().flat_map(|sql| sql.lines()));
-            let parts = parts.flat_map(|part| wrapped(part, usize::from(area.width.saturating_sub(6))));
-            lines.extend(parts.map(|part| Line::from(Span::styled(format!("   {part}"), color(stream.state)))));
+                parts.flat_map(|part| wrapped(part, usize::from(area.width.saturating_sub(6))));
+            lines.extend(
+                parts.map(|part| {
+                    Line::from(Span::styled(format!("   {part}"), color(stream.state)))
+                }),
+            );
         }
     }
     if lines.is_empty() {
@@ -381,17 +434,25 @@ mod tests {
             terminal.backend().to_string()
         };
         assert!(drawn(90).contains(" commits a second ─") && drawn(90).contains("─ most 0 "));
-        assert!(drawn(62).contains(" commits a second ─") && !drawn(62).contains("most"), "{}", drawn(62));
+        assert!(
+            drawn(62).contains(" commits a second ─") && !drawn(62).contains("most"),
+            "{}",
+            drawn(62)
+        );
         // Two transactions are waiting, but the list of them is empty.
-        assert!(drawn(90).contains("the oldest for 4500 ms") && !drawn(90).contains("nothing waits"));
+        assert!(
+            drawn(90).contains("the oldest for 4500 ms") && !drawn(90).contains("nothing waits")
+        );
     }
 
     #[test]
     fn the_end_of_a_long_cause_is_on_a_narrow_screen() {
         let mut view = View::default();
         let mut status = status::tests::sample();
-        status.streams[1].cause =
-            Some(format!("slot {:?} is gone, {} copy it again: untorn recopy", "b", "and ".repeat(20)).into());
+        status.streams[1].cause = Some(
+            format!("slot {:?} is gone, {} copy it again: untorn recopy", "b", "and ".repeat(20))
+                .into(),
+        );
         view.update(status, Vec::new(), 0.0);
         let mut terminal = Terminal::new(TestBackend::new(60, 30)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
@@ -403,7 +464,12 @@ mod tests {
     fn streams_that_need_attention_stay_on_a_crowded_screen() {
         let mut view = View::default();
         let mut status = status::tests::sample();
-        let stream = status.streams.iter().find(|stream| stream.state == StreamCondition::Running).unwrap().clone();
+        let stream = status
+            .streams
+            .iter()
+            .find(|stream| stream.state == StreamCondition::Running)
+            .unwrap()
+            .clone();
         let named = |number| StreamStatus { name: format!("shard-{number}"), ..stream.clone() };
         status.streams = (0..64).map(named).collect();
         status.streams[63].state = StreamCondition::Stopped;

@@ -3,8 +3,8 @@
 use super::explain::{Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor};
 use super::scan::ScanRow;
 use super::status::{
-    BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus, TableState,
-    TableStatus, TransactionCounts,
+    BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition,
+    StreamStatus, TableState, TableStatus, TransactionCounts,
 };
 use crate::proto::admin as proto;
 use crate::proto::problem::received;
@@ -114,15 +114,35 @@ impl TryFrom<proto::StatusResponse> for Status {
 
 impl From<Roster> for proto::Roster {
     fn from(Roster { name, leader, since_micros, standbys }: Roster) -> Self {
-        let member = |Member { name, admin, version, obstacle }| proto::Member { name, admin, version, obstacle };
-        Self { name, leader: leader.map(member), since_micros, standbys: standbys.into_iter().map(member).collect() }
+        let member = |Member { name, admin, version, obstacle }| proto::Member {
+            name,
+            admin,
+            version,
+            obstacle,
+        };
+        Self {
+            name,
+            leader: leader.map(member),
+            since_micros,
+            standbys: standbys.into_iter().map(member).collect(),
+        }
     }
 }
 
 impl From<proto::Roster> for Roster {
     fn from(proto::Roster { name, leader, since_micros, standbys }: proto::Roster) -> Self {
-        let member = |proto::Member { name, admin, version, obstacle }| Member { name, admin, version, obstacle };
-        Self { name, leader: leader.map(member), since_micros, standbys: standbys.into_iter().map(member).collect() }
+        let member = |proto::Member { name, admin, version, obstacle }| Member {
+            name,
+            admin,
+            version,
+            obstacle,
+        };
+        Self {
+            name,
+            leader: leader.map(member),
+            since_micros,
+            standbys: standbys.into_iter().map(member).collect(),
+        }
     }
 }
 
@@ -243,7 +263,11 @@ impl TryFrom<proto::Explanation> for Explanation {
             })
         };
         let waits = |waits: proto::WaitsFor| {
-            Ok::<_, BadMessage>(WaitsFor { cause: waits.cause().try_into()?, tablet: waits.tablet, text: waits.text })
+            Ok::<_, BadMessage>(WaitsFor {
+                cause: waits.cause().try_into()?,
+                tablet: waits.tablet,
+                text: waits.text,
+            })
         };
         Ok(Self {
             status: explanation.status().try_into()?,
@@ -251,7 +275,11 @@ impl TryFrom<proto::Explanation> for Explanation {
             source_id: explanation.source_id,
             since_seconds: explanation.since_seconds,
             commit_known: explanation.commit_known,
-            involved: explanation.involved.into_iter().map(involved).collect::<Result<_, BadMessage>>()?,
+            involved: explanation
+                .involved
+                .into_iter()
+                .map(involved)
+                .collect::<Result<_, BadMessage>>()?,
             waits_for: explanation.waits_for.map(waits).transpose()?,
             behind_it: explanation.behind_it,
         })
@@ -273,7 +301,8 @@ impl From<proto::Column> for Column {
 impl From<ScanRow> for proto::ScanRow {
     fn from(row: ScanRow) -> Self {
         // A row has far fewer than `u32::MAX` columns.
-        let nulls = row.cells.iter().zip(0_u32..).filter(|(cell, _)| cell.is_none()).map(|(_, i)| i);
+        let nulls =
+            row.cells.iter().zip(0_u32..).filter(|(cell, _)| cell.is_none()).map(|(_, i)| i);
         Self {
             null_columns: nulls.collect(),
             values: row.cells.into_iter().map(Option::unwrap_or_default).collect(),

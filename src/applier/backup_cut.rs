@@ -1,4 +1,5 @@
-//! Takes a consistent cut for backups. `coordinator/machine/backup_cut.rs` explains why two rounds of WAL marks yield one.
+//! Takes a consistent cut for backups. `coordinator/machine/backup_cut.rs` explains why two rounds
+//! of WAL marks yield one.
 
 use super::Inspector;
 use super::leader::{LeaderCommand, LeaderHandle};
@@ -33,7 +34,8 @@ struct ServerToCut<'a> {
     wal: &'a dyn Wal,
 }
 
-/// Makes the leader retain transactions that it would garbage-collect. The guard ends that on drop, also if the client disconnects.
+/// Makes the leader retain transactions that it would garbage-collect. The guard ends that on drop,
+/// also if the client disconnects.
 struct RetentionGuard<'a>(&'a LeaderHandle);
 
 impl Drop for RetentionGuard<'_> {
@@ -44,7 +46,8 @@ impl Drop for RetentionGuard<'_> {
 }
 
 impl Inspector {
-    /// Takes a cut that contains everything committed before the call. If `archived` is set, also waits until the WAL is archived.
+    /// Takes a cut that contains everything committed before the call. If `archived` is set, also
+    /// waits until the WAL is archived.
     ///
     /// # Errors
     /// A message that says why there is no cut and what to do.
@@ -53,7 +56,9 @@ impl Inspector {
         let streams: Vec<_> = self.streams.iter().collect();
         let servers = self.servers_to_cut(&streams).await?;
         if archived {
-            collect_results(join_all(servers.iter().map(|server| server.wal.check_archiving())).await)?;
+            collect_results(
+                join_all(servers.iter().map(|server| server.wal.check_archiving())).await,
+            )?;
         }
         // Wait for any backlog to be read first, so that its transactions need not be retained.
         self.until_passed(&servers, &marks(&servers).await?, deadline).await?;
@@ -65,19 +70,29 @@ impl Inspector {
             self.cut_between_marks(&servers, deadline).await?
         };
         if archived {
-            let archives =
-                servers.iter().zip(&cut.servers).map(|(server, cut)| server.wal.wait_for_archive(&cut.beyond, deadline));
+            let archives = servers
+                .iter()
+                .zip(&cut.servers)
+                .map(|(server, cut)| server.wal.wait_for_archive(&cut.beyond, deadline));
             collect_results(join_all(archives).await)?;
         }
         Ok(cut)
     }
 
-    async fn cut_between_marks(&self, servers: &[ServerToCut<'_>], deadline: Instant) -> Result<BackupCut, String> {
+    async fn cut_between_marks(
+        &self,
+        servers: &[ServerToCut<'_>],
+        deadline: Instant,
+    ) -> Result<BackupCut, String> {
         let time = self.clock.now();
         let (from, upto) = (marks(servers).await?, marks(servers).await?);
-        if let Some((server, _)) = servers.iter().zip(from.iter().zip(&upto)).find(|(_, (a, b))| a.cluster != b.cluster)
+        if let Some((server, _)) =
+            servers.iter().zip(from.iter().zip(&upto)).find(|(_, (a, b))| a.cluster != b.cluster)
         {
-            return Err(format!("{} restarted while the cut was taken; run the command again", server.name));
+            return Err(format!(
+                "{} restarted while the cut was taken; run the command again",
+                server.name
+            ));
         }
         self.until_passed(servers, &upto, deadline).await?;
         let bounds = from.into_iter().zip(&upto).map(|(from, upto)| CutBounds {
@@ -88,27 +103,50 @@ impl Inspector {
         let bounds = servers.iter().map(|server| server.stream).zip(bounds).collect();
         let cut = self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await;
         let (cut, partial) = cut.map_err(|error| error.to_string())?.ok_or_else(|| {
-            format!("over {CUT_TRANSACTIONS_MAX} transactions over several servers ended while the cut was taken; run the command again")
+            format!(
+                "over {CUT_TRANSACTIONS_MAX} transactions over several servers ended while the \
+                 cut was taken; run the command again"
+            )
         })?;
         let servers = servers.iter().zip(cut.into_values()).zip(upto);
-        let servers = servers.map(|((server, cut), beyond)| ServerCut { name: server.name.to_owned(), cut, beyond });
+        let servers = servers.map(|((server, cut), beyond)| ServerCut {
+            name: server.name.to_owned(),
+            cut,
+            beyond,
+        });
         Ok(BackupCut { time, servers: servers.collect(), partial })
     }
 
     /// Returns every source server, ordered by stream ID.
-    async fn servers_to_cut<'s>(&self, streams: &'s [Arc<StreamContext>]) -> Result<Vec<ServerToCut<'s>>, String> {
-        const NO_WAL: &str = "a cut needs PostgreSQL servers in [source] of the leader's configuration";
+    async fn servers_to_cut<'s>(
+        &self,
+        streams: &'s [Arc<StreamContext>],
+    ) -> Result<Vec<ServerToCut<'s>>, String> {
+        const NO_WAL: &str =
+            "a cut needs PostgreSQL servers in [source] of the leader's configuration";
         let mut servers = Vec::new();
         for context in streams {
             let (name, wal) = (context.name.clone(), context.source.wal().ok_or(NO_WAL)?);
-            // Before its start fence, a stream may lack transactions that were prepared before its slot existed.
+            // Before its start fence, a stream may lack transactions that were prepared before its
+            // slot existed.
             let stream = self.query(move |coordinator, _| {
-                let (state, record) = (coordinator.state(), coordinator.state().stream_named(&name)?);
-                (state.start == StartPhase::Complete && record.joining.is_none() && !record.left).then_some(record.stream)
+                let (state, record) =
+                    (coordinator.state(), coordinator.state().stream_named(&name)?);
+                (state.start == StartPhase::Complete && record.joining.is_none() && !record.left)
+                    .then_some(record.stream)
             });
             let stream = stream.await.map_err(|error| error.to_string())?;
-            let still_starting = || format!("not ready: {} is still starting; wait with untorn status --wait", context.name);
-            servers.push(ServerToCut { stream: stream.ok_or_else(still_starting)?, name: &context.name, wal });
+            let still_starting = || {
+                format!(
+                    "not ready: {} is still starting; wait with untorn status --wait",
+                    context.name
+                )
+            };
+            servers.push(ServerToCut {
+                stream: stream.ok_or_else(still_starting)?,
+                name: &context.name,
+                wal,
+            });
         }
         servers.sort_by_key(|server| server.stream);
         if servers.is_empty() { Err(NO_WAL.into()) } else { Ok(servers) }
@@ -131,7 +169,8 @@ impl Inspector {
             while !self.query(has_passed).await.map_err(|error| error.to_string())? {
                 if Instant::now() >= deadline {
                     return Err(format!(
-                        "{name} was not read up to the cut in time; see untorn status, or raise --timeout"
+                        "{name} was not read up to the cut in time; see untorn status, or raise \
+                         --timeout"
                     ));
                 }
                 sleep(CUT_POLL_INTERVAL).await;
@@ -147,6 +186,11 @@ async fn marks(servers: &[ServerToCut<'_>]) -> Result<Vec<WalPoint>, String> {
 
 /// Returns all values, or all errors joined into one message.
 fn collect_results<T>(results: Vec<Result<T, SourceError>>) -> Result<Vec<T>, String> {
-    let errors: Vec<String> = results.iter().filter_map(|result| Some(result.as_ref().err()?.to_string())).collect();
-    if errors.is_empty() { Ok(results.into_iter().flatten().collect()) } else { Err(errors.join("\n")) }
+    let errors: Vec<String> =
+        results.iter().filter_map(|result| Some(result.as_ref().err()?.to_string())).collect();
+    if errors.is_empty() {
+        Ok(results.into_iter().flatten().collect())
+    } else {
+        Err(errors.join("\n"))
+    }
 }

@@ -12,23 +12,31 @@ pub enum ExitReason {
     /// A drain was requested, and all work in flight completed.
     #[error("drained")]
     Drained,
-    /// A drain was requested, and some work in flight did not complete in time. It is resumed at the next start.
+    /// A drain was requested, and some work in flight did not complete in time. It is resumed at
+    /// the next start.
     #[error("stopped before everything on its way had arrived: {0}")]
     NotDrained(String),
-    /// Another process owns the transaction log now, so any further write by this one would be rejected.
+    /// Another process owns the transaction log now, so any further write by this one would be
+    /// rejected.
     #[error("another process has taken over: {0}")]
     Fenced(String),
-    /// The transaction log, or a tablet in this process, failed permanently (rule "failed barrier"). Only a restart may read what is on disk.
+    /// The transaction log, or a tablet in this process, failed permanently
+    /// (rule "failed barrier"). Only a restart may read what is on disk.
     #[error("{0}")]
     Failed(String),
 }
 
 impl ExitReason {
-    /// Returns the exit reason for a transaction log error, or `None` if the error may be transient.
+    /// Returns the exit reason for a transaction log error, or `None` if the error may be
+    /// transient.
     pub(super) fn from_log_error(error: &LogError) -> Option<Self> {
         match error {
-            LogError::Conflict { .. } | LogError::Fenced { .. } => Some(Self::Fenced(error.to_string())),
-            LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_) => Some(Self::Failed(error.to_string())),
+            LogError::Conflict { .. } | LogError::Fenced { .. } => {
+                Some(Self::Fenced(error.to_string()))
+            }
+            LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_) => {
+                Some(Self::Failed(error.to_string()))
+            }
             LogError::Indeterminate(_) | LogError::Unavailable(_) => None,
         }
     }
@@ -85,7 +93,8 @@ impl From<super::leader::LeaderError> for SessionError {
 }
 
 impl SessionError {
-    /// Converts a tablet's error for the stream that encountered it. `in_process` is whether the tablet runs in this process.
+    /// Converts a tablet's error for the stream that encountered it. `in_process` is whether the
+    /// tablet runs in this process.
     pub(super) fn from_tablet_error(name: &str, in_process: bool, error: &TabletError) -> Self {
         let cause = error.problem(name);
         match error {
@@ -94,7 +103,9 @@ impl SessionError {
             | TabletError::RefusedCopies(_)
             | TabletError::WrittenTwice { .. } => Self::Stop(cause),
             TabletError::MissingRow { table, .. } => Self::LacksRow(*table, cause),
-            TabletError::Poisoned(_) if in_process => Self::Exit(ExitReason::Failed(cause.to_string())),
+            TabletError::Poisoned(_) if in_process => {
+                Self::Exit(ExitReason::Failed(cause.to_string()))
+            }
             _ => Self::Retry(cause),
         }
     }

@@ -1,4 +1,6 @@
-//! What an applier needs from the machine that it runs on. The simulator substitutes its own: a clock that it controls, a seed, and the transaction log as an ordinary task, so that a run is exactly reproducible.
+//! What an applier needs from the machine that it runs on. The simulator substitutes its own: a
+//! clock that it controls, a seed, and the transaction log as an ordinary task, so that a run is
+//! exactly reproducible.
 
 use crate::limits::{APPLY_BATCH_DECISIONS, SNAPSHOT_AFTER_BYTES};
 use crate::record::HybridTime;
@@ -27,7 +29,8 @@ pub struct Host {
     pub clock: Clock,
     /// The seed for the jitter of retry delays.
     pub seed: u64,
-    /// Whether the transaction log runs on its own thread because its engine blocks. Otherwise it is a task on the runtime.
+    /// Whether the transaction log runs on its own thread because its engine blocks. Otherwise it
+    /// is a task on the runtime.
     pub log_blocks: bool,
     /// Bytes of log entries after which a snapshot is due; see [`SNAPSHOT_AFTER_BYTES`].
     pub snapshot_after_bytes: usize,
@@ -38,7 +41,8 @@ pub struct Host {
 impl Default for Host {
     fn default() -> Self {
         let now = || {
-            let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let since_epoch =
+                SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             HybridTime::from_micros(u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX))
         };
         Self {

@@ -12,8 +12,8 @@ use super::tablets::ApplyQueue;
 use crate::coordinator::{Coordinator, ReadPoint};
 use crate::local::{LocalError, Reason};
 use crate::metrics::{
-    BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS, STREAM,
-    STREAM_IN_WORK, TABLET, WITHDRAWN,
+    BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS,
+    STREAM, STREAM_IN_WORK, TABLET, WITHDRAWN,
 };
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 use crate::source::{Source, SourceError};
@@ -73,26 +73,33 @@ impl Inspector {
         match view.reader.tablets.named().iter().find(|tablet| !tablet.leader.keeps_versions()) {
             None => Ok(view.local.clone()),
             Some(server) => Err(Reason::PostgresReplica.error(format!(
-                "the replica is the PostgreSQL server {}, and has tables of its own already: connect to it, and query or create \
-                 them there",
+                "the replica is the PostgreSQL server {}, and has tables of its own already: \
+                 connect to it, and query or create them there",
                 server.name
             ))),
         }
     }
 
     /// See [`LeaderHandle::readable_point`].
-    pub async fn readable_point(&self, table: &str, at: ReadPoint, may_wait: bool) -> Result<ReadPoint, NotReady> {
+    pub async fn readable_point(
+        &self,
+        table: &str,
+        at: ReadPoint,
+        may_wait: bool,
+    ) -> Result<ReadPoint, NotReady> {
         let view = self.local_leader.as_ref().ok_or(NotReady::Start)?;
         view.leader.readable_point(&view.reader, table, at, may_wait).await
     }
 
-    /// Returns the epoch under which this process owns the transaction log, or `None` if another process leads.
+    /// Returns the epoch under which this process owns the transaction log, or `None` if another
+    /// process leads.
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
         self.local_leader.as_ref().map(|local_leader| local_leader.epoch)
     }
 
-    /// Returns how long the transaction log has accepted no writes, and why, if that is long enough to report.
+    /// Returns how long the transaction log has accepted no writes, and why, if that is long enough
+    /// to report.
     #[must_use]
     pub fn log_stall(&self) -> Option<(Duration, String)> {
         self.local_leader.as_ref()?.log_stall.current()
@@ -108,7 +115,9 @@ impl Inspector {
     ) -> Result<T, LeaderError> {
         match &self.local_leader {
             Some(local_leader) => local_leader.leader.query(query).await,
-            None => Err(LeaderError::Unavailable("it lives in another process; ask that one".into())),
+            None => {
+                Err(LeaderError::Unavailable("it lives in another process; ask that one".into()))
+            }
         }
     }
 
@@ -127,7 +136,8 @@ impl Inspector {
     /// Returns how long a stream's server has had flushed changes that this process has not read.
     #[must_use]
     pub fn source_lag(&self, name: &str) -> Duration {
-        let pulled = self.streams.named(name).filter(|context| context.progress().backlog_end > OpId::ZERO);
+        let pulled =
+            self.streams.named(name).filter(|context| context.progress().backlog_end > OpId::ZERO);
         pulled.map_or(Duration::ZERO, |context| context.source.lag())
     }
 
@@ -149,7 +159,8 @@ impl Inspector {
         self.reader().is_some_and(|reader| reader.is_visible(position))
     }
 
-    /// Returns, for each server of a PostgreSQL replica, the SQL that resets it so that a new data directory can copy to it.
+    /// Returns, for each server of a PostgreSQL replica, the SQL that resets it so that a new data
+    /// directory can copy to it.
     #[must_use]
     pub fn reset_sql(&self) -> Vec<(String, String)> {
         self.replica_schema().map(ReplicaSchema::reset_sql).unwrap_or_default()
@@ -168,12 +179,14 @@ impl Inspector {
     /// Returns the sources' warnings for the operator.
     #[must_use]
     pub fn source_warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<String> = self.streams.iter().filter_map(|context| context.source.warning()).collect();
+        let mut warnings: Vec<String> =
+            self.streams.iter().filter_map(|context| context.source.warning()).collect();
         warnings.dedup();
         warnings
     }
 
-    /// Requests new copies of a stream's tables, of one table, or of one stream's part of a table. Returns the requested tables by stream and name, or why there are none.
+    /// Requests new copies of a stream's tables, of one table, or of one stream's part of a table.
+    /// Returns the requested tables by stream and name, or why there are none.
     ///
     /// # Errors
     /// Another process leads, or the leader has exited.
@@ -183,30 +196,46 @@ impl Inspector {
         table: Option<&str>,
     ) -> Result<Result<Vec<(String, String)>, String>, LeaderError> {
         let (stream, table) = (stream.map(str::to_owned), table.map(str::to_owned));
-        // Once a CDC service's streams have left, only a copy can resume replication, so check first that copies work. One tablet's response counts for all.
-        let mut checks: FuturesUnordered<_> =
-            self.streams.iter().map(|context| async move { context.source.check_copies().await }).collect();
+        // Once a CDC service's streams have left, only a copy can resume replication, so check
+        // first that copies work. One tablet's response counts for all.
+        let mut checks: FuturesUnordered<_> = self
+            .streams
+            .iter()
+            .map(|context| async move { context.source.check_copies().await })
+            .collect();
         while let Some(Err(error)) = checks.next().await {
             if checks.is_empty() || matches!(error, SourceError::Stop(_)) {
                 return Ok(Err(error.to_string()));
             }
         }
-        if let Some(context) = stream.as_ref().filter(|_| table.is_none()).and_then(|name| self.streams.named(name)) {
+        if let Some(context) =
+            stream.as_ref().filter(|_| table.is_none()).and_then(|name| self.streams.named(name))
+        {
             // Whether the stream needs a new slot is known only after it has tried to connect.
             let connected = async {
-                while context.source.tables().is_some() && context.progress().state == StreamState::NotPolled {
+                while context.source.tables().is_some()
+                    && context.progress().state == StreamState::NotPolled
+                {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             };
             tokio::time::timeout(crate::limits::CONNECT_TIMEOUT, connected).await.ok();
         }
         let result = match &self.local_leader {
-            Some(local_leader) => local_leader.leader.request(|reply| LeaderCommand::Recopy { stream, table, reply }).await,
-            None => Err(LeaderError::Unavailable("it lives in another process; ask that one".into())),
+            Some(local_leader) => {
+                local_leader
+                    .leader
+                    .request(|reply| LeaderCommand::Recopy { stream, table, reply })
+                    .await
+            }
+            None => {
+                Err(LeaderError::Unavailable("it lives in another process; ask that one".into()))
+            }
         };
         if let Ok(Ok(copied)) = &result {
             // A stream that stopped on an error that the copy fixes resumes now.
-            let is_copied = |context: &Arc<StreamContext>| copied.iter().any(|(name, _)| *name == context.name);
+            let is_copied =
+                |context: &Arc<StreamContext>| copied.iter().any(|(name, _)| *name == context.name);
             for context in self.streams.iter().filter(is_copied) {
                 context.request_retry();
             }
@@ -214,20 +243,23 @@ impl Inspector {
         result
     }
 
-    /// Sets the gauges that only the runtime knows: the memory budget, and the replica tablets' provisional records.
+    /// Sets the gauges that only the runtime knows: the memory budget, and the replica tablets'
+    /// provisional records.
     pub async fn set_gauges(&self) {
         let (used, total) = self.budget();
         gauge!(BUDGET).set(total as f64);
         gauge!(BUDGET_USED).set(used as f64);
         gauge!(BUDGET_FREE).set(self.budget.free() as f64);
         for (index, context) in self.streams.indexed() {
-            gauge!(STREAM_IN_WORK, STREAM => context.name.clone()).set(self.budget.used_by(index) as f64);
+            gauge!(STREAM_IN_WORK, STREAM => context.name.clone())
+                .set(self.budget.used_by(index) as f64);
         }
         let Some(LeaderView { local, .. }) = &self.local_leader else { return };
         local.set_gauges();
         for (name, stats) in self.tablet_stats().await {
-            let [records, bytes] = stats
-                .map_or([WITHDRAWN; 2], |stats| [stats.provisional_records as f64, stats.provisional_bytes as f64]);
+            let [records, bytes] = stats.map_or([WITHDRAWN; 2], |stats| {
+                [stats.provisional_records as f64, stats.provisional_bytes as f64]
+            });
             gauge!(PROVISIONAL_RECORDS, TABLET => name.clone()).set(records);
             gauge!(PROVISIONAL_BYTES, TABLET => name).set(bytes);
         }
@@ -238,25 +270,31 @@ impl Inspector {
         gauge!(PROVISIONAL_OLDEST).set(self.query(oldest).await.unwrap_or(WITHDRAWN));
     }
 
-    /// Returns each replica tablet's name, with its statistics if it responds in time. Empty if another process leads.
+    /// Returns each replica tablet's name, with its statistics if it responds in time. Empty if
+    /// another process leads.
     pub async fn tablet_stats(&self) -> Vec<(String, Option<TabletStats>)> {
         let Some(reader) = self.reader() else { return Vec::new() };
         let mut requests = FuturesOrdered::new();
         for tablet in reader.tablets.named() {
             let stats = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats());
-            requests.push_back(async { (tablet.name.clone(), stats.await.ok().and_then(Result::ok)) });
+            requests
+                .push_back(async { (tablet.name.clone(), stats.await.ok().and_then(Result::ok)) });
         }
         requests.collect().await
     }
 
-    /// Returns the reasons why replica tablets are currently unusable. It queries tablet servers, and may take as long as [`Self::tablet_stats`].
+    /// Returns the reasons why replica tablets are currently unusable. It queries tablet servers,
+    /// and may take as long as [`Self::tablet_stats`].
     pub async fn tablet_problems(&self) -> Vec<String> {
         let failures = self.apply_failures();
         let are_remote = self.reader().is_some_and(|reader| !reader.tablets.are_in_process());
         let stats = if are_remote { self.tablet_stats().await } else { Vec::new() };
-        let unresponsive =
-            stats.iter().filter(|(name, stats)| stats.is_none() && failures.iter().all(|failure| failure.tablet != *name));
-        let unresponsive = unresponsive.map(|(name, _)| format!("replica tablet {name} does not answer; start its tablet server"));
+        let unresponsive = stats.iter().filter(|(name, stats)| {
+            stats.is_none() && failures.iter().all(|failure| failure.tablet != *name)
+        });
+        let unresponsive = unresponsive.map(|(name, _)| {
+            format!("replica tablet {name} does not answer; start its tablet server")
+        });
         failures.iter().map(|failure| failure.cause.to_string()).chain(unresponsive).collect()
     }
 
@@ -277,7 +315,9 @@ impl Inspector {
         self.streams.named(name).map(|context| context.progress())
     }
 
-    /// Returns the state that a stream's puller last reported, whichever process it runs in. A puller without a recent heartbeat counts as absent. If another process leads, returns the state of this process's own puller.
+    /// Returns the state that a stream's puller last reported, whichever process it runs in. A
+    /// puller without a recent heartbeat counts as absent. If another process leads, returns the
+    /// state of this process's own puller.
     #[must_use]
     pub fn stream_state(&self, stream: SourceTabletId, name: &str) -> StreamState {
         match &self.local_leader {
@@ -291,19 +331,26 @@ impl Inspector {
         .unwrap_or_default()
     }
 
-    /// Whether a puller of the stream has sent a heartbeat recently. `false` if another process leads.
+    /// Whether a puller of the stream has sent a heartbeat recently. `false` if another process
+    /// leads.
     #[must_use]
     pub fn has_puller(&self, stream: SourceTabletId) -> bool {
-        self.local_leader.as_ref().is_some_and(|leader| leader.pullers.borrow().is_alive(stream, self.clock.now()))
+        self.local_leader
+            .as_ref()
+            .is_some_and(|leader| leader.pullers.borrow().is_alive(stream, self.clock.now()))
     }
 
-    /// Returns when a stream's source last responded according to its puller, or the time of the first attempt if it never has. `None` if another process leads.
+    /// Returns when a stream's source last responded according to its puller, or the time of the
+    /// first attempt if it never has. `None` if another process leads.
     #[must_use]
     pub fn source_responded_at(&self, stream: SourceTabletId) -> Option<HybridTime> {
-        self.local_leader.as_ref().and_then(|local_leader| local_leader.pullers.borrow().responded_at.get(&stream).copied())
+        self.local_leader.as_ref().and_then(|local_leader| {
+            local_leader.pullers.borrow().responded_at.get(&stream).copied()
+        })
     }
 
-    /// Returns the numbers of transactions committed and aborted since this process started; zeros if another process leads.
+    /// Returns the numbers of transactions committed and aborted since this process started; zeros
+    /// if another process leads.
     #[must_use]
     pub fn finished(&self) -> [u64; 2] {
         let Some(LeaderView { finished, .. }) = &self.local_leader else { return [0, 0] };

@@ -1,6 +1,9 @@
-//! The runtime: the async shell around the pure state machines. It performs their I/O, executes their outputs, and starts the replication tasks.
+//! The runtime: the async shell around the pure state machines. It performs their I/O, executes
+//! their outputs, and starts the replication tasks.
 //!
-//! [`Applier::start`] starts the task that owns the coordinator, the thread that owns the transaction log, an executor for each replica tablet, and a puller for each stream. The [`Applier`] owns all of them, and they stop with it.
+//! [`Applier::start`] starts the task that owns the coordinator, the thread that owns the
+//! transaction log, an executor for each replica tablet, and a puller for each stream. The
+//! [`Applier`] owns all of them, and they stop with it.
 
 mod backup_cut;
 mod exit;
@@ -23,9 +26,9 @@ pub use exit::ExitReason;
 pub use host::{Clock, Host};
 pub use inspector::Inspector;
 pub use leader::LeaderHandle;
-pub use leader_task::{ReplayedLog, RecoveryError, StartError, Succession};
 #[cfg(feature = "surfaces")]
 pub(crate) use leader_task::{MovedEntry, recover};
+pub use leader_task::{RecoveryError, ReplayedLog, StartError, Succession};
 pub use pull::{CopyOptions, CopyProgress, StreamProgress};
 pub use read_state::{ReadState, SchemaVersions};
 pub use reader::{NotReady, Reader, TableScan};
@@ -56,11 +59,7 @@ pub enum Leadership {
         settings: Settings,
     },
     /// This process leads, using a shared log whose previous owner may still be running.
-    Elected {
-        log: Box<dyn TransactionLog>,
-        settings: Settings,
-        succession: Box<Succession>,
-    },
+    Elected { log: Box<dyn TransactionLog>, settings: Settings, succession: Box<Succession> },
     /// Another process leads.
     Remote(Arc<dyn TransactionLeader>),
 }
@@ -81,7 +80,8 @@ pub struct Components {
     pub owner: String,
 }
 
-/// A running applier. Dropping it aborts all its tasks at once, like a crash; see [`Applier::drain`] for a clean shutdown.
+/// A running applier. Dropping it aborts all its tasks at once, like a crash; see
+/// [`Applier::drain`] for a clean shutdown.
 pub struct Applier {
     leader: Arc<dyn TransactionLeader>,
     local_leader: Option<LocalLeader>,
@@ -91,33 +91,43 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// Starts an applier, and returns once it has taken over the transaction log and all tasks are running. Must be called within a tokio runtime.
+    /// Starts an applier, and returns once it has taken over the transaction log and all tasks are
+    /// running. Must be called within a tokio runtime.
     pub async fn start(components: Components) -> Result<Self, StartError> {
         Self::start_on(Host::default(), components).await
     }
 
     /// Like [`Applier::start`], on the given host.
     pub async fn start_on(host: Host, components: Components) -> Result<Self, StartError> {
-        let Components { leadership, tablets, sources, pull, copy, memory_budget, owner } = components;
-        let streams: Vec<_> = sources.into_iter().map(|source| Arc::new(StreamContext::new(source))).collect();
+        let Components { leadership, tablets, sources, pull, copy, memory_budget, owner } =
+            components;
+        let streams: Vec<_> =
+            sources.into_iter().map(|source| Arc::new(StreamContext::new(source))).collect();
         let has_shared_log = matches!(leadership, Leadership::Elected { .. });
         let start = |log, settings, succession| {
             LocalLeader::start(&host, log, settings, succession, &tablets, &streams, &owner)
         };
-        let as_local =
-            |local: LocalLeader| (Arc::new(local.view.leader.clone()) as Arc<dyn TransactionLeader>, Some(local));
+        let as_local = |local: LocalLeader| {
+            (Arc::new(local.view.leader.clone()) as Arc<dyn TransactionLeader>, Some(local))
+        };
         let (leader, local_leader) = match leadership {
             Leadership::Remote(leader) => (leader, None),
             Leadership::Local { log, settings } => as_local(start(log, settings, None).await?),
-            Leadership::Elected { log, settings, succession } => as_local(start(log, settings, Some(succession)).await?),
+            Leadership::Elected { log, settings, succession } => {
+                as_local(start(log, settings, Some(succession)).await?)
+            }
         };
         let (draining, drain) = watch::channel(false);
         let budget = Arc::new(SharedBudget::new(memory_budget, streams.len()));
-        let backlog = ApplyBacklog::of(local_leader.as_ref().map_or(&[], |local_leader| &local_leader.queues));
+        let backlog = ApplyBacklog::of(
+            local_leader.as_ref().map_or(&[], |local_leader| &local_leader.queues),
+        );
         let all_streams = Streams::new(&streams);
         let mut pullers = JoinSet::new();
-        let is_pulled = |context: &StreamContext| pull.as_ref().is_none_or(|pull| pull.contains(&context.name));
-        for (index, context) in streams.iter().enumerate().filter(|(_, context)| is_pulled(context)) {
+        let is_pulled =
+            |context: &StreamContext| pull.as_ref().is_none_or(|pull| pull.contains(&context.name));
+        for (index, context) in streams.iter().enumerate().filter(|(_, context)| is_pulled(context))
+        {
             let puller = Puller {
                 context: Arc::clone(context),
                 index,
@@ -142,11 +152,15 @@ impl Applier {
             budget,
             clock: host.clock,
         };
-        if let Some(view) =
-            inspector.local_leader.clone().filter(|_| streams.iter().any(|stream| stream.source.tables().is_some()))
+        if let Some(view) = inspector
+            .local_leader
+            .clone()
+            .filter(|_| streams.iter().any(|stream| stream.source.tables().is_some()))
         {
-            let (checker, mut drain) =
-                (table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks), drain);
+            let (checker, mut drain) = (
+                table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks),
+                drain,
+            );
             pullers.spawn(async move {
                 tokio::select! {
                     () = checker.run() => Ok(()),
@@ -157,7 +171,8 @@ impl Applier {
         Ok(Self { leader, local_leader, inspector, draining, pullers })
     }
 
-    /// Returns the transaction leader that this applier's pullers report to, so that it can be served to other processes.
+    /// Returns the transaction leader that this applier's pullers report to, so that it can be
+    /// served to other processes.
     #[must_use]
     pub fn leader(&self) -> Arc<dyn TransactionLeader> {
         Arc::clone(&self.leader)
@@ -176,7 +191,9 @@ impl Applier {
     }
     /// Waits until the applier exits by itself, and returns the reason.
     pub async fn wait(&mut self) -> ExitReason {
-        let Some(local_leader) = &mut self.local_leader else { return first_failure(&mut self.pullers).await };
+        let Some(local_leader) = &mut self.local_leader else {
+            return first_failure(&mut self.pullers).await;
+        };
         tokio::select! {
             biased;
             exit = local_leader.task.join_next() => match exit {
@@ -188,7 +205,9 @@ impl Applier {
         }
     }
 
-    /// Stops pulling, and returns once everything in flight is stored, reported, decided as far as possible, applied, and durable. Work that is not drained in time is resumed at the next start.
+    /// Stops pulling, and returns once everything in flight is stored, reported, decided as far as
+    /// possible, applied, and durable. Work that is not drained in time is resumed at the next
+    /// start.
     pub async fn drain(mut self) -> ExitReason {
         let timed_out = |what: &str| ExitReason::NotDrained(what.to_owned());
         let deadline = tokio::time::Instant::now() + Duration::from_millis(APPLIER_DRAIN_MS);
@@ -199,7 +218,9 @@ impl Applier {
             Err(_) => return timed_out("a stream's last batch"),
         }
         let Some(mut local_leader) = self.local_leader.take() else { return ExitReason::Drained };
-        // Everything reported so far must be in the transaction log and in the tablets' queues before those are closed. This needs a timeout, because pullers in other processes keep running and the log may be unreachable.
+        // Everything reported so far must be in the transaction log and in the tablets' queues
+        // before those are closed. This needs a timeout, because pullers in other processes keep
+        // running and the log may be unreachable.
         if tokio::time::timeout_at(deadline, local_leader.view.leader.flush()).await.is_err() {
             return timed_out("the log's last entries");
         }
@@ -219,8 +240,14 @@ impl Applier {
 }
 
 /// Pulls the streams that were adopted from a configured stream, each until it is finished.
-async fn pull_adopted(root: Puller, streams: Streams, copy: CopyOptions, seed: u64) -> Result<(), ExitReason> {
-    let (mut terms, mut draining, mut tasks) = (root.context.terms.subscribe(), root.draining.clone(), JoinSet::new());
+async fn pull_adopted(
+    root: Puller,
+    streams: Streams,
+    copy: CopyOptions,
+    seed: u64,
+) -> Result<(), ExitReason> {
+    let (mut terms, mut draining, mut tasks) =
+        (root.context.terms.subscribe(), root.draining.clone(), JoinSet::new());
     loop {
         let names = terms.borrow_and_update().adopted.clone();
         let new = names.iter().filter(|name| streams.named(name).is_none());
@@ -229,7 +256,8 @@ async fn pull_adopted(root: Puller, streams: Streams, copy: CopyOptions, seed: u
             let index = streams.add(Arc::clone(&context));
             root.budget.admit(index);
             let puller = Puller { context: Arc::clone(&context), index, ..root.clone() };
-            let (copier, seed) = (Copier::for_puller(&puller, copy), seed.wrapping_add(index as u64));
+            let (copier, seed) =
+                (Copier::for_puller(&puller, copy), seed.wrapping_add(index as u64));
             tasks.spawn(async move {
                 let exit = tokio::select! {
                     exit = Box::pin(puller.run(seed)) => exit,
@@ -249,7 +277,8 @@ async fn pull_adopted(root: Puller, streams: Streams, copy: CopyOptions, seed: u
     }
 }
 
-/// Waits for the first task that fails, which ends the applier. Tasks that finish normally are ignored.
+/// Waits for the first task that fails, which ends the applier. Tasks that finish normally are
+/// ignored.
 async fn first_failure(tasks: &mut JoinSet<Result<(), ExitReason>>) -> ExitReason {
     while let Some(exit) = tasks.join_next().await {
         match exit {

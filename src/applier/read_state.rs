@@ -21,7 +21,8 @@ pub struct ReadState {
     pub map: Arc<TabletMap>,
 }
 
-/// Every version of every table's schema, indexed by table. A table's last version is the current one.
+/// Every version of every table's schema, indexed by table. A table's last version is the current
+/// one.
 #[derive(Clone, Debug, Default)]
 pub struct SchemaVersions(Vec<Arc<[TableSchema]>>);
 
@@ -41,7 +42,8 @@ impl SchemaVersions {
         self.0.iter().flat_map(|versions| versions.iter())
     }
 
-    /// Replaces the versions of these tables. Those of the other tables stay shared with current readers.
+    /// Replaces the versions of these tables. Those of the other tables stay shared with current
+    /// readers.
     pub(super) fn update(&mut self, changed: Vec<(TableId, Vec<TableSchema>)>) {
         for (table, versions) in changed {
             let index = table.0 as usize;
@@ -53,7 +55,8 @@ impl SchemaVersions {
     }
 }
 
-/// Transactions that this process has finished since it started. Only the leader increments the counts.
+/// Transactions that this process has finished since it started. Only the leader increments the
+/// counts.
 #[derive(Debug, Default)]
 pub(super) struct FinishedCounts {
     pub(super) committed: AtomicU64,
@@ -67,7 +70,8 @@ pub struct PullerStates {
     pub states: BTreeMap<SourceTabletId, StreamState>,
     /// When each stream's puller last reported.
     pub heartbeat_at: BTreeMap<SourceTabletId, HybridTime>,
-    /// When each stream's source last responded according to its puller, or the time of the first attempt if it never has.
+    /// When each stream's source last responded according to its puller, or the time of the first
+    /// attempt if it never has.
     pub responded_at: BTreeMap<SourceTabletId, HybridTime>,
     /// The human-readable name of each stream's puller.
     pub names: BTreeMap<SourceTabletId, String>,
@@ -79,21 +83,33 @@ pub struct PullerStates {
 
 impl PullerStates {
     /// Records a puller's heartbeat with its current state.
-    pub(super) fn record_state(&mut self, stream: SourceTabletId, state: &StreamState, now: HybridTime) {
+    pub(super) fn record_state(
+        &mut self,
+        stream: SourceTabletId,
+        state: &StreamState,
+        now: HybridTime,
+    ) {
         self.heartbeat_at.insert(stream, now);
-        let is_responding =
-            matches!(state, StreamState::Running | StreamState::Copying { .. } | StreamState::BackPressure { .. });
+        let is_responding = matches!(
+            state,
+            StreamState::Running | StreamState::Copying { .. } | StreamState::BackPressure { .. }
+        );
         let responded_at = self.responded_at.entry(stream).or_insert(now);
         if is_responding {
             *responded_at = now;
         }
     }
 
-    /// Whether a stream's puller has sent a heartbeat recently. A heartbeat far in the future, because the clock was set back, does not count: a live puller sends another within a second, and a dead one must not keep its stream until the clock catches up.
+    /// Whether a stream's puller has sent a heartbeat recently. A heartbeat far in the future,
+    /// because the clock was set back, does not count: a live puller sends another within a second,
+    /// and a dead one must not keep its stream until the clock catches up.
     #[must_use]
     pub fn is_alive(&self, stream: SourceTabletId, now: HybridTime) -> bool {
         let distance = |at: &HybridTime| at.micros().abs_diff(now.micros());
-        self.heartbeat_at.get(&stream).map(distance).is_some_and(|micros| micros <= PULLER_SILENT_MS * 1_000)
+        self.heartbeat_at
+            .get(&stream)
+            .map(distance)
+            .is_some_and(|micros| micros <= PULLER_SILENT_MS * 1_000)
     }
 }
 
@@ -103,13 +119,22 @@ mod tests {
 
     #[test]
     fn heartbeats_do_not_count_as_responses_of_an_unreachable_source() {
-        let (stream, at) = (SourceTabletId(0), |seconds: u64| HybridTime::from_micros(seconds * 1_000_000));
+        let (stream, at) =
+            (SourceTabletId(0), |seconds: u64| HybridTime::from_micros(seconds * 1_000_000));
         let mut pullers = PullerStates::default();
         let unreachable = StreamState::Waiting { cause: "connection refused".into() };
-        let heartbeats = [(unreachable.clone(), 1, 1), (unreachable.clone(), 9, 1), (StreamState::Running, 10, 10), (unreachable, 60, 10)];
+        let heartbeats = [
+            (unreachable.clone(), 1, 1),
+            (unreachable.clone(), 9, 1),
+            (StreamState::Running, 10, 10),
+            (unreachable, 60, 10),
+        ];
         for (state, now, responded_at) in heartbeats {
             pullers.record_state(stream, &state, at(now));
-            assert_eq!((pullers.heartbeat_at[&stream], pullers.responded_at[&stream]), (at(now), at(responded_at)));
+            assert_eq!(
+                (pullers.heartbeat_at[&stream], pullers.responded_at[&stream]),
+                (at(now), at(responded_at))
+            );
         }
     }
 
@@ -117,7 +142,10 @@ mod tests {
     fn a_clock_that_is_set_back_does_not_leave_a_stream_with_a_dead_puller() {
         let [stream, silent] = [SourceTabletId(0), SourceTabletId(1)];
         let at = |seconds: u64| HybridTime::from_micros(seconds * 1_000_000);
-        let pullers = PullerStates { heartbeat_at: BTreeMap::from([(stream, at(600))]), ..PullerStates::default() };
+        let pullers = PullerStates {
+            heartbeat_at: BTreeMap::from([(stream, at(600))]),
+            ..PullerStates::default()
+        };
         assert!(pullers.is_alive(stream, at(600)) && pullers.is_alive(stream, at(605)));
         assert!(!pullers.is_alive(stream, at(606)));
         assert!(!pullers.is_alive(stream, at(10)), "heard at a time that has not come yet");

@@ -44,11 +44,15 @@ pub enum NotReady {
     },
     /// A crash of the replica server emptied UNLOGGED tables.
     #[error(
-        "{tablet} lost the rows of {tables} with a crash of its server, because they are UNLOGGED there: they are copied again"
+        "{tablet} lost the rows of {tables} with a crash of its server, because they are \
+         UNLOGGED there: they are copied again"
     )]
     Emptied { tablet: String, tables: String },
     /// The replica stores no old versions, so it cannot be read at a past time.
-    #[error("the replica keeps one moment of every row: it is read at safe or latest, and both are what it shows now")]
+    #[error(
+        "the replica keeps one moment of every row: it is read at safe or latest, and both are \
+         what it shows now"
+    )]
     NoVersions,
     /// The requested time is after safe time.
     #[error("{asked} lies above safe time, which is {safe}; ask later, or read at safe time")]
@@ -76,30 +80,39 @@ impl NotReady {
 
 impl LeaderHandle {
     /// Checks that a replicated table is complete at a read point.
-    pub async fn check_readable(&self, table: &str, ReadPoint { position, time }: ReadPoint) -> Result<(), NotReady> {
+    pub async fn check_readable(
+        &self,
+        table: &str,
+        ReadPoint { position, time }: ReadPoint,
+    ) -> Result<(), NotReady> {
         let table = table.to_owned();
         let not_ready = self.query(move |coordinator, _| {
             let state = coordinator.state();
             if let Some(stream) = state.unreadable(&table, position) {
-                return Some(NotReady::Copying { stream: state.stream_name(stream).to_owned(), table });
+                return Some(NotReady::Copying {
+                    stream: state.stream_name(stream).to_owned(),
+                    table,
+                });
             }
             if let Some((from, until)) = state.generation.gap_around(time) {
                 return Some(NotReady::Incomplete(format!(
-                    "the replica has no state of {time}: the source was copied at {until}, and nothing was read between {from} \
-                     and then; ask for a time outside of these"
+                    "the replica has no state of {time}: the source was copied at {until}, and \
+                     nothing was read between {from} and then; ask for a time outside of these"
                 )));
             }
             let (record, Absence { from, until, .. }) = state.absent(&table, time)?;
             Some(NotReady::Incomplete(format!(
-                "there is no complete {table} at {time}: {} was being copied again, and its rows are missing from {from} until \
-                 {until}; ask for an earlier or later time",
+                "there is no complete {table} at {time}: {} was being copied again, and its rows \
+                 are missing from {from} until {until}; ask for an earlier or later time",
                 record.name
             )))
         });
         not_ready.await?.map_or(Ok(()), Err)
     }
 
-    /// Returns `at` if the table is complete there. Safe time lags briefly behind a copy that has just become visible; with `may_wait`, this returns the first safe read point that includes the copy.
+    /// Returns `at` if the table is complete there. Safe time lags briefly behind a copy that has
+    /// just become visible; with `may_wait`, this returns the first safe read point that includes
+    /// the copy.
     pub async fn readable_point(
         &self,
         reader: &Reader,
@@ -111,7 +124,8 @@ impl LeaderHandle {
         while let Err(refusal) = self.check_readable(table, at).await {
             // Even the latest read point that readers know may lag behind the transaction log.
             let at_the_end = ReadPoint { position: LogPosition(u64::MAX), ..reader.latest()? };
-            let should_wait = may_wait && refusal.is_transient() && started_at.elapsed() < VISIBLE_COPY_TIMEOUT;
+            let should_wait =
+                may_wait && refusal.is_transient() && started_at.elapsed() < VISIBLE_COPY_TIMEOUT;
             if !should_wait || self.check_readable(table, at_the_end).await.is_err() {
                 return Err(refusal);
             }
@@ -146,7 +160,11 @@ impl Reader {
             let state = self.read_state.borrow();
             (state.latest, state.safe)
         };
-        let safe = latest.and(safe).ok_or(if latest.is_none() { NotReady::Start } else { NotReady::NoSafePoint })?;
+        let safe = latest.and(safe).ok_or(if latest.is_none() {
+            NotReady::Start
+        } else {
+            NotReady::NoSafePoint
+        })?;
         self.check_tablets_ready()?;
         Ok(safe)
     }
@@ -168,7 +186,10 @@ impl Reader {
             }
             let emptied = tablet.leader.emptied_tables();
             if !emptied.is_empty() {
-                return Err(NotReady::Emptied { tablet: tablet.name.clone(), tables: emptied.join(", ") });
+                return Err(NotReady::Emptied {
+                    tablet: tablet.name.clone(),
+                    tables: emptied.join(", "),
+                });
             }
         }
         Ok(())
@@ -186,7 +207,8 @@ impl Reader {
         Ok(ReadPoint { time, ..safe })
     }
 
-    /// Whether the replica stores old versions, so that any read point can be read. Otherwise only its current state can.
+    /// Whether the replica stores old versions, so that any read point can be read. Otherwise only
+    /// its current state can.
     #[must_use]
     pub fn keeps_versions(&self) -> bool {
         self.tablets.named().iter().all(|tablet| tablet.leader.keeps_versions())
@@ -218,14 +240,17 @@ impl Reader {
         self.read_state.borrow().map.tablets.len()
     }
 
-    /// Reads a page from the replica tablet at this index in the map. Retries for a while if the tablet is lagging or unreachable.
+    /// Reads a page from the replica tablet at this index in the map. Retries for a while if the
+    /// tablet is lagging or unreachable.
     pub async fn page(&self, tablet: usize, request: ReadRequest) -> Result<ReadPage, TabletError> {
         let tablet = self.mapped(tablet)?;
         let deadline = Instant::now() + Duration::from_millis(READ_RETRY_TIMEOUT_MS);
         loop {
             // Waiting does not bring back data that a tablet has lost.
             let mut failures = self.queues.iter().filter_map(|queue| queue.failure());
-            if let Some(failure) = failures.find(|hold| hold.tablet == tablet.name && hold.cause.kind == Kind::ReplicaLost) {
+            if let Some(failure) = failures
+                .find(|hold| hold.tablet == tablet.name && hold.cause.kind == Kind::ReplicaLost)
+            {
                 return Err(TabletError::Refused(failure.cause));
             }
             match tablet.leader.read(request.clone()).await {
@@ -249,7 +274,8 @@ impl Reader {
         tablets.into_iter().nth(tablet).ok_or_else(not_found)
     }
 
-    /// Returns the versions of one key at or before a read point, newest first and including deletes: as many as fit in a page, and whether that is all of them.
+    /// Returns the versions of one key at or before a read point, newest first and including
+    /// deletes: as many as fit in a page, and whether that is all of them.
     pub async fn history(
         &self,
         table: TableId,
@@ -259,14 +285,17 @@ impl Reader {
         let map = Arc::clone(&self.read_state.borrow().map);
         let tablet_id = Router::new(TabletMap::clone(&map)).route(table, key);
         let index = map.tablets.iter().position(|tablet| Some(tablet.id) == tablet_id);
-        let index = index.ok_or_else(|| TabletError::Refused("the map names no replica tablets".into()))?;
+        let index =
+            index.ok_or_else(|| TabletError::Refused("the map names no replica tablets".into()))?;
         let key = Some(key.clone());
-        let request = ReadRequest { table, at, key, after: None, history: true, max_bytes: PAGE_BYTES };
+        let request =
+            ReadRequest { table, at, key, after: None, history: true, max_bytes: PAGE_BYTES };
         let page = self.page(index, request).await?;
         Ok((page.rows, page.more_after.is_none()))
     }
 
-    /// Reads these keys from a snapshot taken at or after a read point. For a replica that stores no old versions.
+    /// Reads these keys from a snapshot taken at or after a read point. For a replica that stores
+    /// no old versions.
     pub async fn current_rows(
         &self,
         table: &TableSchema,
@@ -275,7 +304,11 @@ impl Reader {
     ) -> Result<Vec<VersionedRow>, TabletError> {
         let mut rows = Vec::new();
         for tablet in 0..self.tablet_count() {
-            let mut snapshot = self.mapped(tablet)?.leader.snapshot(table.clone(), at.position, Some(keys)).await?;
+            let mut snapshot = self
+                .mapped(tablet)?
+                .leader
+                .snapshot(table.clone(), at.position, Some(keys))
+                .await?;
             loop {
                 match snapshot.next().await? {
                     page if page.is_empty() => break,
@@ -289,7 +322,15 @@ impl Reader {
     /// Scans all rows of a table at one read point, tablet by tablet, a page at a time.
     #[must_use]
     pub fn scan(&self, table: TableId, at: ReadPoint, history: bool) -> TableScan {
-        TableScan { reader: self.clone(), table, at, history, tablet: 0, after: None, snapshot: None }
+        TableScan {
+            reader: self.clone(),
+            table,
+            at,
+            history,
+            tablet: 0,
+            after: None,
+            snapshot: None,
+        }
     }
 }
 
@@ -348,7 +389,8 @@ impl TableScan {
             Some(snapshot) => snapshot,
             None => {
                 let schemas = self.reader.schemas();
-                let unknown = || TabletError::Refused(format!("table {} is not known", self.table).into());
+                let unknown =
+                    || TabletError::Refused(format!("table {} is not known", self.table).into());
                 let schema = schemas.of(self.table).last().ok_or_else(unknown)?.clone();
                 self.snapshot.insert(tablet.leader.snapshot(schema, self.at.position, None).await?)
             }

@@ -1,9 +1,10 @@
-//! Operator actions for a write that the replica refuses: inspect it, retry it after fixing the cause, or skip its transaction.
+//! Operator actions for a write that the replica refuses: inspect it, retry it after fixing the
+//! cause, or skip its transaction.
 
 use super::inspector::Inspector;
 use super::leader::LeaderCommand;
-use super::tablets::{ApplyQueue, ApplyFailure};
-use crate::coordinator::{Coordinator, SkipResult, IncidentItem, Promise};
+use super::tablets::{ApplyFailure, ApplyQueue};
+use crate::coordinator::{Coordinator, IncidentItem, Promise, SkipResult};
 use crate::record::{HybridTime, TransactionId};
 use crate::tablet::SkipEffects;
 use std::sync::Arc;
@@ -50,7 +51,8 @@ fn transaction_name(coordinator: &Coordinator, transaction: TransactionId) -> Tr
 }
 
 impl Inspector {
-    /// Returns the failure of each replica tablet that is not accepting decisions. Empty if another process leads.
+    /// Returns the failure of each replica tablet that is not accepting decisions. Empty if another
+    /// process leads.
     #[must_use]
     pub fn apply_failures(&self) -> Vec<ApplyFailure> {
         self.local_leader
@@ -60,7 +62,8 @@ impl Inspector {
             .collect()
     }
 
-    /// Immediately retries everything that is waiting or stopped: replica tablets that do not accept decisions, and this process's streams and copies. Returns their names.
+    /// Immediately retries everything that is waiting or stopped: replica tablets that do not
+    /// accept decisions, and this process's streams and copies. Returns their names.
     pub async fn retry(&self) -> Retried {
         if let Some(view) = &self.local_leader {
             // A stalled transaction log must not keep the rest from being retried.
@@ -80,7 +83,10 @@ impl Inspector {
         let waiting = self.streams.iter().filter(|context| context.request_retry());
         let streams = waiting.map(|context| context.name.clone()).collect();
         let copies = self.streams.iter().flat_map(|context| {
-            context.request_copies().into_iter().map(move |table| format!("{table} of {}", context.name))
+            context
+                .request_copies()
+                .into_iter()
+                .map(move |table| format!("{table} of {}", context.name))
         });
         Retried { tablets, streams, copies: copies.collect() }
     }
@@ -93,17 +99,26 @@ impl Inspector {
         view.leader.update(update).await.map_err(|error| error.to_string())
     }
 
-    /// Accepts that a table, or every table with `*`, differs from its source as status reports. Returns the tables.
+    /// Accepts that a table, or every table with `*`, differs from its source as status reports.
+    /// Returns the tables.
     ///
     /// # Errors
     /// Status reports no acceptable difference for that table.
     pub async fn accept_table(&self, table: &str) -> Result<Vec<String>, String> {
         let name = table.to_owned();
-        let tables = self.update(move |coordinator, now| coordinator.handle_accept_table(now, &name)).await?;
+        let tables = self
+            .update(move |coordinator, now| coordinator.handle_accept_table(now, &name))
+            .await?;
         if tables.is_empty() {
-            return Err(format!("{table} has not left a publication, and lacks no skipped changes: see untorn status"));
+            return Err(format!(
+                "{table} has not left a publication, and lacks no skipped changes: see untorn \
+                 status"
+            ));
         }
-        warn!(tables = tables.join(", "), "an operator has accepted that tables differ from their source");
+        warn!(
+            tables = tables.join(", "),
+            "an operator has accepted that tables differ from their source"
+        );
         Ok(tables)
     }
 
@@ -120,7 +135,8 @@ impl Inspector {
             leader.request(|reply| LeaderCommand::Skip { transaction, reply }).await.ok()??;
         warn!(source_id = %source, left_out = left_out.join("; "), "an operator gave up a transaction: the replica lacks it");
         self.streams.iter().for_each(|context| _ = context.request_retry());
-        let transaction = TransactionName { transaction: id.unwrap_or_default(), source_id: source.to_string() };
+        let transaction =
+            TransactionName { transaction: id.unwrap_or_default(), source_id: source.to_string() };
         Some(Skipped { transaction, dependents: Vec::new(), left_out, was_visible: false })
     }
 
@@ -133,9 +149,16 @@ impl Inspector {
             return Ok(skipped);
         }
         if self.accept_partial(transaction).await? {
-            let transaction =
-                TransactionName { transaction: TransactionId::default(), source_id: transaction.to_owned() };
-            return Ok(Skipped { transaction, dependents: Vec::new(), left_out: Vec::new(), was_visible: true });
+            let transaction = TransactionName {
+                transaction: TransactionId::default(),
+                source_id: transaction.to_owned(),
+            };
+            return Ok(Skipped {
+                transaction,
+                dependents: Vec::new(),
+                left_out: Vec::new(),
+                was_visible: true,
+            });
         }
         let name = transaction.to_owned();
         let matching = move |coordinator: &Coordinator, _: HybridTime| {
@@ -143,20 +166,30 @@ impl Inspector {
         };
         let matching = self.query(matching).await.map_err(|error| error.to_string())?;
         for queue in self.local_leader.iter().flat_map(|local_leader| &local_leader.queues) {
-            let Some(ApplyFailure { tablet, refused: Some(write), .. }) = queue.failure() else { continue };
+            let Some(ApplyFailure { tablet, refused: Some(write), .. }) = queue.failure() else {
+                continue;
+            };
             if !matching.contains(&write.transaction) {
                 continue;
             }
             let reader = self.reader();
-            let named = reader.iter().flat_map(|reader| reader.tablets.named()).find(|named| named.name == tablet);
+            let named = reader
+                .iter()
+                .flat_map(|reader| reader.tablets.named())
+                .find(|named| named.name == tablet);
             let Some(named) = named else { continue };
-            let effects = named.leader.skip(write.transaction).await.map_err(|error| error.to_string())?;
+            let effects =
+                named.leader.skip(write.transaction).await.map_err(|error| error.to_string())?;
             let SkipEffects { tables, dependents } = effects;
-            let skipped = IncidentItem::Skipped { transaction: write.transaction.to_string(), tables };
+            let skipped =
+                IncidentItem::Skipped { transaction: write.transaction.to_string(), tables };
             self.update(|coordinator, now| coordinator.handle_incident(now, skipped)).await?;
             let names = move |coordinator: &Coordinator, _: HybridTime| Skipped {
                 transaction: transaction_name(coordinator, write.transaction),
-                dependents: dependents.iter().map(|&dependent| transaction_name(coordinator, dependent)).collect(),
+                dependents: dependents
+                    .iter()
+                    .map(|&dependent| transaction_name(coordinator, dependent))
+                    .collect(),
                 left_out: Vec::new(),
                 was_visible: false,
             };
@@ -168,11 +201,15 @@ impl Inspector {
             queue.request_retry();
             return Ok(skipped);
         }
-        let refused: Vec<_> = self.apply_failures().into_iter().filter_map(|failure| failure.refused).collect();
+        let refused: Vec<_> =
+            self.apply_failures().into_iter().filter_map(|failure| failure.refused).collect();
         let hint = match refused.first() {
             Some(write) => format!("refused is {}", write.transaction),
             None => "no transaction is refused".to_owned(),
         };
-        Err(format!("the replica does not refuse {transaction}: {hint}; only what is refused can be skipped"))
+        Err(format!(
+            "the replica does not refuse {transaction}: {hint}; only what is refused can be \
+             skipped"
+        ))
     }
 }

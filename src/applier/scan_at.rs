@@ -25,9 +25,11 @@ impl FromStr for ScanAt {
             time => {
                 let hybrid = time.parse().ok();
                 // A timestamp includes all commits within its microsecond.
-                let from_timestamp = || Some(HybridTime::from_micros(timestamp::from_text(time)? + 1).previous());
+                let from_timestamp =
+                    || Some(HybridTime::from_micros(timestamp::from_text(time)? + 1).previous());
                 hybrid.or_else(from_timestamp).map(Self::Time).ok_or_else(|| {
-                    "write safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid time (a number)"
+                    "write safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid \
+                     time (a number)"
                         .to_owned()
                 })
             }
@@ -36,11 +38,14 @@ impl FromStr for ScanAt {
 }
 
 impl ScanAt {
-    /// Returns safe time itself if it falls within the requested microsecond, because users copy it from `untorn status`.
+    /// Returns safe time itself if it falls within the requested microsecond, because users copy it
+    /// from `untorn status`.
     #[must_use]
     pub fn or_safe(self, safe: Option<HybridTime>) -> Self {
         match (self, safe) {
-            (Self::Time(time), Some(safe)) if time.next().logical() == 0 && time.micros() == safe.micros() => {
+            (Self::Time(time), Some(safe))
+                if time.next().logical() == 0 && time.micros() == safe.micros() =>
+            {
                 Self::Time(safe)
             }
             _ => self,

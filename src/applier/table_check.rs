@@ -1,6 +1,10 @@
-//! Verifies that the replica has every published table as its source currently defines it, even while nothing is written.
+//! Verifies that the replica has every published table as its source currently defines it, even
+//! while nothing is written.
 //!
-//! Each copier reads its publication every two seconds, and the leader requests any copies that are needed. This task then compares the definitions with the replica's, and checks what happened to the tables that left the publication. A table without a result does not count as replicated. Nothing is compared while neither catalog changes.
+//! Each copier reads its publication every two seconds, and the leader requests any copies that are
+//! needed. This task then compares the definitions with the replica's, and checks what happened to
+//! the tables that left the publication. A table without a result does not count as replicated.
+//! Nothing is compared while neither catalog changes.
 
 use super::host::Clock;
 use super::inspector::LeaderView;
@@ -69,8 +73,12 @@ impl LoggedTables {
         let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
         let open = state.incidents.tables.iter().filter(|(_, incident)| incident.is_open);
         Self {
-            visible: visible.fold(Default::default(), |(count, last), (_, copy)| (count + 1, copy.visible_at.max(last))),
-            incidents: open.map(|((stream, table), incident)| (*stream, table.clone(), incident.clone())).collect(),
+            visible: visible.fold(Default::default(), |(count, last), (_, copy)| {
+                (count + 1, copy.visible_at.max(last))
+            }),
+            incidents: open
+                .map(|((stream, table), incident)| (*stream, table.clone(), incident.clone()))
+                .collect(),
         }
     }
 }
@@ -80,7 +88,8 @@ fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &T
     live.flat_map(|record| record.copies.iter().map(|copy| (record.stream, copy)))
 }
 
-/// A stopped stream does not read its publication, from which the replica learns how to create a missing type.
+/// A stopped stream does not read its publication, from which the replica learns how to create a
+/// missing type.
 fn awaits_type_definition(state: &StreamState) -> bool {
     matches!(state, StreamState::Stopped { cause } if cause.kind == Kind::TypeMissing && cause.sql.is_none())
 }
@@ -103,7 +112,15 @@ impl TableChecker {
         clock: Clock,
         checks: watch::Sender<TableChecks>,
     ) -> Self {
-        Self { view, streams, clock, checks, definitions: BTreeMap::new(), logged: LoggedTables::default(), is_complete: false }
+        Self {
+            view,
+            streams,
+            clock,
+            checks,
+            definitions: BTreeMap::new(),
+            logged: LoggedTables::default(),
+            is_complete: false,
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -132,11 +149,15 @@ impl TableChecker {
         let before = self.definitions.clone();
         self.refresh_definitions().await?;
         let differs = |same: fn(&SourceDefinitions, &SourceDefinitions) -> bool| {
-            self.definitions.iter().any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
+            self.definitions
+                .iter()
+                .any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
         };
-        let lacks_definition = self.streams.iter().any(|context| awaits_type_definition(&context.progress().state));
+        let lacks_definition =
+            self.streams.iter().any(|context| awaits_type_definition(&context.progress().state));
         let is_due = lacks_definition || differs(|before, now| before.as_of == now.as_of);
-        let is_redefined = lacks_definition || differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
+        let is_redefined =
+            lacks_definition || differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
         if !is_due && self.is_complete {
             return Ok(());
         }
@@ -150,10 +171,18 @@ impl TableChecker {
             Some(replica) => replica.refresh().await?,
             None => false,
         };
-        if is_redefined || log_changed || is_altered || !self.is_complete || !logged.incidents.is_empty() {
+        if is_redefined
+            || log_changed
+            || is_altered
+            || !self.is_complete
+            || !logged.incidents.is_empty()
+        {
             let is_visible = self.view.reader.is_visible(logged.visible.1);
             let mut results = self.compare().await?;
-            self.is_complete = self.definitions.iter().all(|(name, definitions)| results[name].len() == definitions.tables.len());
+            self.is_complete = self
+                .definitions
+                .iter()
+                .all(|(name, definitions)| results[name].len() == definitions.tables.len());
             self.review_incidents(&logged, &mut results).await?;
             self.log_new_problems(&results);
             self.checks.send_modify(|checks| {
@@ -169,7 +198,10 @@ impl TableChecker {
         }
         self.checks.send_modify(|checks| {
             checks.error = None;
-            checks.streams.iter_mut().for_each(|(name, check)| check.as_of = self.definitions[name].as_of);
+            checks
+                .streams
+                .iter_mut()
+                .for_each(|(name, check)| check.as_of = self.definitions[name].as_of);
         });
         Ok(())
     }
@@ -178,38 +210,61 @@ impl TableChecker {
     async fn refresh_definitions(&mut self) -> Result<(), Problem> {
         let published = self.view.pullers.borrow().published.clone();
         let is_newer = |(stream, at): (&SourceTabletId, &HybridTime)| {
-            self.definitions.values().all(|known| known.stream != *stream || known.received_at < *at)
+            self.definitions
+                .values()
+                .all(|known| known.stream != *stream || known.received_at < *at)
         };
-        let streams: Vec<_> = published.iter().filter(|heard| is_newer(*heard)).map(|(stream, at)| (*stream, *at)).collect();
+        let streams: Vec<_> = published
+            .iter()
+            .filter(|heard| is_newer(*heard))
+            .map(|(stream, at)| (*stream, *at))
+            .collect();
         for (stream, received_at) in streams {
             let name = self.query(move |coordinator, _| {
                 Some(coordinator.state().stream(stream).filter(|s| !s.left)?.name.clone())
             });
             let name = name.await?;
-            let Some(context) = self.streams.iter().find(|context| Some(&context.name) == name.as_ref()) else {
+            let Some(context) =
+                self.streams.iter().find(|context| Some(&context.name) == name.as_ref())
+            else {
                 continue;
             };
             let Some(source) = context.source.tables() else { continue };
-            let (as_of, tables) = match context.progress().publication_read_at.filter(|_| !context.is_elsewhere()) {
-                // The copier records the time once the leader has responded.
-                Some(at) if self.definitions.get(&context.name).is_some_and(|known| known.as_of == at) => continue,
-                Some(at) => (at, source.last_definitions()),
-                None if context.opened().is_some() => continue,
-                // Another process pulls the stream.
-                None => (received_at.min(self.clock.now()), source.definitions().await.ok()),
-            };
-            let definitions =
-                tables.map(|tables| SourceDefinitions { context: Arc::clone(context), stream, as_of, received_at, tables });
+            let (as_of, tables) =
+                match context.progress().publication_read_at.filter(|_| !context.is_elsewhere()) {
+                    // The copier records the time once the leader has responded.
+                    Some(at)
+                        if self
+                            .definitions
+                            .get(&context.name)
+                            .is_some_and(|known| known.as_of == at) =>
+                    {
+                        continue;
+                    }
+                    Some(at) => (at, source.last_definitions()),
+                    None if context.opened().is_some() => continue,
+                    // Another process pulls the stream.
+                    None => (received_at.min(self.clock.now()), source.definitions().await.ok()),
+                };
+            let definitions = tables.map(|tables| SourceDefinitions {
+                context: Arc::clone(context),
+                stream,
+                as_of,
+                received_at,
+                tables,
+            });
             self.definitions.extend(definitions.map(|defined| (context.name.clone(), defined)));
         }
         Ok(())
     }
 
-    /// Returns the results, keyed by stream name and table name. A table that cannot be checked yet is omitted.
+    /// Returns the results, keyed by stream name and table name. A table that cannot be checked yet
+    /// is omitted.
     async fn compare(&mut self) -> Result<BTreeMap<String, BTreeMap<String, TableCheck>>, Problem> {
         let mut is_current = true;
         if self.replica().is_some() {
-            // Read the source after the replica's catalog, so that a column that was widened on the replica is compared with the source's current definition.
+            // Read the source after the replica's catalog, so that a column that was widened on the
+            // replica is compared with the source's current definition.
             for definitions in self.definitions.values_mut() {
                 let Some(source) = definitions.context.source.tables() else { continue };
                 match tokio::time::timeout(4 * TABLE_CHECK_TICK, source.definitions()).await {
@@ -220,10 +275,13 @@ impl TableChecker {
         }
         let visible = |coordinator: &Coordinator, _| {
             let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
-            visible.map(|(stream, copy)| ((stream, copy.table.clone()), copy.visible_at)).collect::<HashMap<_, _>>()
+            visible
+                .map(|(stream, copy)| ((stream, copy.table.clone()), copy.visible_at))
+                .collect::<HashMap<_, _>>()
         };
         let (visible, schemas) = (self.query(visible).await?, self.view.reader.schemas());
-        let schemas: HashMap<&str, &TableSchema> = schemas.iter().map(|schema| (&*schema.name, schema)).collect();
+        let schemas: HashMap<&str, &TableSchema> =
+            schemas.iter().map(|schema| (&*schema.name, schema)).collect();
         let (mut expected, mut streams) = (Vec::new(), Vec::new());
         for (name, definitions) in &self.definitions {
             for definition in definitions.tables.iter() {
@@ -248,7 +306,8 @@ impl TableChecker {
         for ((table, stream), comparison) in expected.iter().zip(streams).zip(comparisons) {
             let name = table.definition.name.clone();
             let check = match comparison {
-                SchemaComparison::Same => unlogged(stream, table.definition).map_or(TableCheck::Same, TableCheck::Different),
+                SchemaComparison::Same => unlogged(stream, table.definition)
+                    .map_or(TableCheck::Same, TableCheck::Different),
                 SchemaComparison::Different(problem) => TableCheck::Different(problem),
                 SchemaComparison::Unknown => continue,
                 SchemaComparison::NeedsCopy(cause) => {
@@ -260,8 +319,11 @@ impl TableChecker {
         }
         for (table, cause) in &to_copy {
             warn!(table, "{cause}: the table is copied again");
-            let request =
-                self.view.leader.request(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply });
+            let request = self.view.leader.request(|reply| LeaderCommand::Recopy {
+                stream: None,
+                table: Some(table.clone()),
+                reply,
+            });
             request.await.map_err(|error| error.to_string())?.ok();
         }
         if let Some(replica) = self.replica().filter(|_| is_current || !to_copy.is_empty()) {
@@ -281,17 +343,22 @@ impl TableChecker {
                 .get(&*table.definition.name)
                 .is_none_or(|schema| table.definition.logged_columns().eq(&schema.columns))
         };
-        // Skip tables that are being copied, since a copy carries its own columns, and tables for which some source still has the current columns.
-        let unchanged: BTreeSet<_> =
-            expected.iter().filter(|table| !table.is_copied || is_current(table)).map(|table| table.id).collect();
-        let mut changed: BTreeMap<_, _> = expected.iter().map(|table| (table.id, table.definition)).collect();
+        // Skip tables that are being copied, since a copy carries its own columns, and tables for
+        // which some source still has the current columns.
+        let unchanged: BTreeSet<_> = expected
+            .iter()
+            .filter(|table| !table.is_copied || is_current(table))
+            .map(|table| table.id)
+            .collect();
+        let mut changed: BTreeMap<_, _> =
+            expected.iter().map(|table| (table.id, table.definition)).collect();
         changed.retain(|table, _| !unchanged.contains(table));
         for definition in changed.into_values() {
-            let (name, columns) = (definition.name.clone(), definition.logged_columns().cloned().collect());
-            let updated = self
-                .view
-                .leader
-                .update(move |coordinator, now| coordinator.handle_current_columns(now, &name, columns));
+            let (name, columns) =
+                (definition.name.clone(), definition.logged_columns().cloned().collect());
+            let updated = self.view.leader.update(move |coordinator, now| {
+                coordinator.handle_current_columns(now, &name, columns)
+            });
             updated.await.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -310,31 +377,52 @@ impl TableChecker {
                 .filter(|(.., incident)| incident.event == TableEvent::Left)
                 .map(|(_, table, _)| table.clone())
                 .collect();
-            let absences = if left.is_empty() { Ok(BTreeMap::new()) } else { source.absences(&left).await };
+            let absences =
+                if left.is_empty() { Ok(BTreeMap::new()) } else { source.absences(&left).await };
             let mut absences = absences.map_err(SourceError::into_problem)?;
             for (_, table, incident) in open() {
                 let problem = match (&incident.event, absences.remove(table)) {
                     (TableEvent::Restricted, _) => Some(source.restricted_problem()),
-                    (TableEvent::Skipped(transaction), _) => Some(lacks_skipped(table, transaction)),
+                    (TableEvent::Skipped(transaction), _) => {
+                        Some(lacks_skipped(table, transaction))
+                    }
                     (TableEvent::Left, Some(Absence::Unpublished(problem))) => Some(problem),
                     // The table's last changes may still be in flight to the replica.
-                    (TableEvent::Left, _) if !self.view.reader.is_visible(incident.position) => continue,
-                    (TableEvent::Left, Some(Absence::Dropped)) => self.dropped(name, table, incident.position).await?,
+                    (TableEvent::Left, _) if !self.view.reader.is_visible(incident.position) => {
+                        continue;
+                    }
+                    (TableEvent::Left, Some(Absence::Dropped)) => {
+                        self.dropped(name, table, incident.position).await?
+                    }
                     (TableEvent::Left, _) => None,
                 };
                 let Some(problem) = problem else {
-                    let closed = IncidentItem::TableClosed { stream: *stream, table: table.clone() };
-                    self.view.leader.update(|coordinator, now| coordinator.handle_incident(now, closed)).await.ok();
+                    let closed =
+                        IncidentItem::TableClosed { stream: *stream, table: table.clone() };
+                    self.view
+                        .leader
+                        .update(|coordinator, now| coordinator.handle_incident(now, closed))
+                        .await
+                        .ok();
                     continue;
                 };
-                results.entry(name.clone()).or_default().insert(table.clone(), TableCheck::Incident(problem));
+                results
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(table.clone(), TableCheck::Incident(problem));
             }
         }
         Ok(())
     }
 
-    /// Returns the problem for a table that was dropped at one source. Only a PostgreSQL replica keeps its rows.
-    async fn dropped(&self, stream: &str, table: &str, at: LogPosition) -> Result<Option<Problem>, Problem> {
+    /// Returns the problem for a table that was dropped at one source. Only a PostgreSQL replica
+    /// keeps its rows.
+    async fn dropped(
+        &self,
+        stream: &str,
+        table: &str,
+        at: LogPosition,
+    ) -> Result<Option<Problem>, Problem> {
         let Some(replica) = self.replica() else { return Ok(None) };
         let name = table.to_owned();
         let others = self.query(move |coordinator, _| {
@@ -345,22 +433,28 @@ impl TableChecker {
         if are_replaced.is_empty() {
             return replica.leftover(table).await;
         }
-        let message =
-            format!("table {table} was dropped or renamed there, and the replica still has that server's rows");
+        let message = format!(
+            "table {table} was dropped or renamed there, and the replica still has that server's \
+             rows"
+        );
         let problem = Server::named(stream).problem(Kind::TableDropped, message);
-        let remedy =
-            format!("keep them with `{}`, or copy the table from the other servers", command("skip --table", table));
+        let remedy = format!(
+            "keep them with `{}`, or copy the table from the other servers",
+            command("skip --table", table)
+        );
         Ok(are_replaced.contains(&false).then(|| problem.with_remedy(remedy).with_recopy(table)))
     }
 
     /// Logs each problem once.
     fn log_new_problems(&self, results: &BTreeMap<String, BTreeMap<String, TableCheck>>) {
         let (known, mut logged) = (self.checks.borrow(), std::collections::HashSet::new());
-        for (stream, (table, check)) in
-            results.iter().flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))
+        for (stream, (table, check)) in results
+            .iter()
+            .flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))
         {
             if let TableCheck::Different(problem) | TableCheck::Incident(problem) = check
-                && known.streams.get(stream).and_then(|known| known.tables.get(table)) != Some(check)
+                && known.streams.get(stream).and_then(|known| known.tables.get(table))
+                    != Some(check)
                 && logged.insert(problem)
             {
                 warn!(stream, table, kind = problem.kind.name(), cause = %problem, "a table differs from its source");
@@ -375,8 +469,17 @@ fn unlogged(stream: &str, table: &TableDefinition) -> Option<Problem> {
         table.unlogged.first()?,
         table.name
     );
-    let sql: Vec<_> = table.unlogged.iter().map(|partition| format!("ALTER TABLE {partition} SET LOGGED;")).collect();
-    Some(Server::named(stream).problem(Kind::TableUnpublished, message).with_table(&table.name).with_sql(sql.join("\n")))
+    let sql: Vec<_> = table
+        .unlogged
+        .iter()
+        .map(|partition| format!("ALTER TABLE {partition} SET LOGGED;"))
+        .collect();
+    Some(
+        Server::named(stream)
+            .problem(Kind::TableUnpublished, message)
+            .with_table(&table.name)
+            .with_sql(sql.join("\n")),
+    )
 }
 
 fn lacks_skipped(table: &str, transaction: &str) -> Problem {
@@ -384,6 +487,9 @@ fn lacks_skipped(table: &str, transaction: &str) -> Problem {
         Kind::TransactionSkipped,
         format!("table {table} lacks the writes of the skipped transaction {transaction}"),
     )
-    .with_remedy(format!("accept that with `{}`, or copy the table again", command("skip --table", table)))
+    .with_remedy(format!(
+        "accept that with `{}`, or copy the table again",
+        command("skip --table", table)
+    ))
     .with_recopy(table)
 }

@@ -1,10 +1,13 @@
-//! A synthetic CDC source of any size. It stores nothing: each tablet's change records are generated when they are read.
+//! A synthetic CDC source of any size. It stores nothing: each tablet's change records are
+//! generated when they are read.
 //!
-//! Transaction `n` writes to up to four consecutive tablets, starting at `n` modulo the tablet count. The waiting transactions come first: each has all of its records except the Commit record. The records after them become readable once the source is opened.
+//! Transaction `n` writes to up to four consecutive tablets, starting at `n` modulo the tablet
+//! count. The waiting transactions come first: each has all of its records except the Commit
+//! record. The records after them become readable once the source is opened.
 
 use crate::proto::cdc::{
-    Applying, CdcRecord, Column, Commit, Created, InvolvedTablet, OpId as WireOpId, Row, SafeTime, Schema,
-    SourceTransactionId as WireTransactionId, Write, cdc_record::Record, write::Operation,
+    Applying, CdcRecord, Column, Commit, Created, InvolvedTablet, OpId as WireOpId, Row, SafeTime,
+    Schema, SourceTransactionId as WireTransactionId, Write, cdc_record::Record, write::Operation,
 };
 use crate::record::{HybridTime, OpId, SourceTransactionId};
 use crate::tablet::change_log::{ChangeLog, ChangeLogError, ChangePage, NotRunning, ReadChanges};
@@ -78,7 +81,8 @@ impl BacklogSpec {
         format!("source-{tablet}")
     }
 
-    /// The number of a tablet's records before the first transaction that commits: a Created, a Write and an Applying record per waiting transaction, plus one SafeTime record.
+    /// The number of a tablet's records before the first transaction that commits: a Created, a
+    /// Write and an Applying record per waiting transaction, plus one SafeTime record.
     fn records_before(&self, tablet: u64) -> u64 {
         3 * self.waiting_at(tablet) + 1
     }
@@ -95,7 +99,11 @@ impl BacklogSpec {
             let name = format!("waiting-{tablet}-{waiting_index}");
             let id = || Some(WireTransactionId { id: name.clone().into(), incarnation: 0 });
             let applying = Record::Applying(Applying { transaction: id(), records: Some(1) });
-            [Record::Created(Created { transaction: id() }), write(id(), name.clone().into(), &waiting_value), applying]
+            [
+                Record::Created(Created { transaction: id() }),
+                write(id(), name.clone().into(), &waiting_value),
+                applying,
+            ]
         });
         let begin = Record::SafeTime(SafeTime { hybrid_time: Self::begin().to_u64() });
         let branches = self.branches();
@@ -112,7 +120,9 @@ impl BacklogSpec {
                 records.push(Record::Created(Created { transaction: id() }));
             }
             let keys = self.keys_at(n, branch, branches);
-            records.extend(keys.map(|key| write(id(), text.format(format_args!("{key:016x}")), &value)));
+            records.extend(
+                keys.map(|key| write(id(), text.format(format_args!("{key:016x}")), &value)),
+            );
             let writes = records.len() as u64 - u64::from(is_home);
             records.push(Record::Applying(Applying { transaction: id(), records: Some(writes) }));
             if is_home {
@@ -136,7 +146,8 @@ impl BacklogSpec {
     }
 }
 
-/// Allocates short strings from a shared buffer, because the source competes for CPU with the code being measured.
+/// Allocates short strings from a shared buffer, because the source competes for CPU with the code
+/// being measured.
 struct StringArena(BytesMut);
 
 impl StringArena {
@@ -153,12 +164,21 @@ impl StringArena {
 
 fn write(transaction: Option<WireTransactionId>, key: Bytes, value: &Bytes) -> Record {
     let row = Row { schema_version: 1, values: vec![key.clone(), value.clone()], ..Row::default() };
-    Record::Write(Write { transaction, table: TABLE.into(), key: vec![key], operation: Some(Operation::Put(row)) })
+    Record::Write(Write {
+        transaction,
+        table: TABLE.into(),
+        key: vec![key],
+        operation: Some(Operation::Put(row)),
+    })
 }
 
 fn schema() -> Schema {
     let column = |name: &str, key| Column { name: name.into(), type_name: "text".into(), key };
-    Schema { table: TABLE.into(), version: 1, columns: vec![column("id", true), column("body", false)] }
+    Schema {
+        table: TABLE.into(),
+        version: 1,
+        columns: vec![column("id", true), column("body", false)],
+    }
 }
 
 /// A reader's position in one tablet's records.
@@ -185,7 +205,13 @@ impl Backlog {
     pub fn new(spec: BacklogSpec) -> Arc<Self> {
         let names = (0..spec.tablets).map(BacklogSpec::name).collect();
         let cursors = (0..spec.tablets).map(|_| Mutex::default()).collect();
-        Arc::new(Self { spec, names, cursors, open: watch::Sender::new(false), long_polls: true.into() })
+        Arc::new(Self {
+            spec,
+            names,
+            cursors,
+            open: watch::Sender::new(false),
+            long_polls: true.into(),
+        })
     }
 
     #[must_use]
@@ -218,7 +244,8 @@ impl Backlog {
             }
             ReaderPosition { index: after, records: Box::new(records), next: None }
         };
-        let mut cursor = cached.take().filter(|cursor| cursor.index == after).unwrap_or_else(new_cursor);
+        let mut cursor =
+            cached.take().filter(|cursor| cursor.index == after).unwrap_or_else(new_cursor);
         let (mut page, mut bytes) = (Vec::new(), 0);
         while bytes < max_bytes && cursor.index < limit {
             let Some(record) = cursor.next.take().or_else(|| cursor.records.next()) else { break };
@@ -229,7 +256,10 @@ impl Backlog {
             }
             bytes += size;
             cursor.index += 1;
-            page.push(CdcRecord { at: Some(WireOpId { term: TERM, index: cursor.index }), record: Some(record) });
+            page.push(CdcRecord {
+                at: Some(WireOpId { term: TERM, index: cursor.index }),
+                record: Some(record),
+            });
         }
         *cached = Some(cursor);
         page
@@ -247,7 +277,10 @@ impl ChangeLog for Backlog {
         let mut opened = self.open.subscribe();
         let mut records = self.page(tablet, request.after.index, request.max_bytes);
         // After the last record nothing more arrives, so the wait just times out.
-        if records.is_empty() && self.long_polls.load(Relaxed) && timeout(request.wait, opened.changed()).await.is_ok() {
+        if records.is_empty()
+            && self.long_polls.load(Relaxed)
+            && timeout(request.wait, opened.changed()).await.is_ok()
+        {
             records = self.page(tablet, request.after.index, request.max_bytes);
         }
         let upto = OpId::new(TERM, request.after.index + records.len() as u64);
@@ -255,7 +288,11 @@ impl ChangeLog for Backlog {
         Ok(ChangePage { records, upto, schemas })
     }
 
-    async fn check_transactions(&self, _: &str, _: Vec<SourceTransactionId>) -> Result<NotRunning, ChangeLogError> {
+    async fn check_transactions(
+        &self,
+        _: &str,
+        _: Vec<SourceTransactionId>,
+    ) -> Result<NotRunning, ChangeLogError> {
         // The waiting transactions are still running, and the others end with their Commit records.
         Ok(NotRunning { transactions: Vec::new(), as_of: OpId::new(TERM, 0) })
     }
@@ -278,7 +315,9 @@ mod tests {
                 assert!(!before.iter().any(|record| matches!(record, Record::Commit(_))));
                 for record in records {
                     match record {
-                        Record::Write(write) if write.transaction.as_ref().unwrap().id[0] != b'w' => {
+                        Record::Write(write)
+                            if write.transaction.as_ref().unwrap().id[0] != b'w' =>
+                        {
                             *counted
                                 .entry((write.transaction.unwrap().id, BacklogSpec::name(tablet)))
                                 .or_default() += 1;
@@ -286,7 +325,10 @@ mod tests {
                         Record::Commit(commit) => {
                             let id = commit.transaction.unwrap().id;
                             for involved in commit.involved {
-                                declared.insert((id.clone(), involved.tablet), involved.records.unwrap());
+                                declared.insert(
+                                    (id.clone(), involved.tablet),
+                                    involved.records.unwrap(),
+                                );
                             }
                         }
                         _ => {}
@@ -300,7 +342,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_restarted_reader_receives_the_same_records() {
-        let backlog = Backlog::new(BacklogSpec { tablets: 2, waiting: 3, transactions: 50, rows: 4 });
+        let backlog =
+            Backlog::new(BacklogSpec { tablets: 2, waiting: 3, transactions: 50, rows: 4 });
         assert_eq!(backlog.page(0, 0, usize::MAX).len() as u64, backlog.spec.records_before(0));
         backlog.open();
         let all = backlog.page(0, 0, usize::MAX);

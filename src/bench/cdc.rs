@@ -1,4 +1,5 @@
-//! Reads a replaying CDC service three times in one run: discarding the records, validating them as untorn's streams do, and applying them.
+//! Reads a replaying CDC service three times in one run: discarding the records, validating them as
+//! untorn's streams do, and applying them.
 
 use super::CdcArgs;
 use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION};
@@ -40,7 +41,8 @@ struct CdcResult {
     /// The rate at which records become durable and visible in embedded tablets.
     applied_per_second: f64,
     applied_times_discarded: f64,
-    /// The fraction of a core that the replica and the service use while every poll immediately returns an empty page.
+    /// The fraction of a core that the replica and the service use while every poll immediately
+    /// returns an empty page.
     idle_cores: f64,
 }
 
@@ -54,13 +56,20 @@ pub async fn cdc(
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<()> {
     if args.output.format == Format::Text {
-        writeln!(out, "streams  discarded/s      read/s  × discarded   applied/s  × discarded  idle cores")?;
+        writeln!(
+            out,
+            "streams  discarded/s      read/s  × discarded   applied/s  × discarded  idle cores"
+        )?;
     }
     for &streams in &args.streams {
         let name = format!("untorn-cdc-{}", std::process::id());
         let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
-        let spec =
-            BacklogSpec { tablets: streams.into(), waiting: 0, transactions: args.transactions, rows: TABLETS_PER_TRANSACTION };
+        let spec = BacklogSpec {
+            tablets: streams.into(),
+            waiting: 0,
+            transactions: args.transactions,
+            rows: TABLETS_PER_TRANSACTION,
+        };
         let (records, discarded) = with_server(Backlog::new(spec), &dir.0, discard).await?;
         let (_, read) = with_server(Backlog::new(spec), &dir.0, read).await?;
         let applied = replicate(spec, &dir.0.join("applied"), &spawn).await?;
@@ -93,7 +102,8 @@ pub async fn cdc(
     Ok(())
 }
 
-/// Runs the readers, each until it gets an empty page. Returns the total number of records read and the elapsed seconds.
+/// Runs the readers, each until it gets an empty page. Returns the total number of records read and
+/// the elapsed seconds.
 async fn timed(
     backlog: &Backlog,
     readers: impl IntoIterator<Item = impl Future<Output = io::Result<u64>> + Send + 'static>,
@@ -101,18 +111,30 @@ async fn timed(
     backlog.open();
     backlog.disable_long_polls();
     let started_at = Instant::now();
-    let records = readers.into_iter().collect::<JoinSet<_>>().join_all().await.into_iter().sum::<io::Result<u64>>()?;
+    let records = readers
+        .into_iter()
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
+        .into_iter()
+        .sum::<io::Result<u64>>()?;
     Ok((records, started_at.elapsed().as_secs_f64()))
 }
 
 async fn discard(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     let readers = plan.source_tablets.into_iter().map(|tablet| async move {
-        let channel = Address::from(&plan.source.to_string()).channel().map_err(io::Error::other)?;
-        let mut client = CdcServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        let channel =
+            Address::from(&plan.source.to_string()).channel().map_err(io::Error::other)?;
+        let mut client =
+            CdcServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
         let (reader, max_bytes, mut records) = ("bench".to_owned(), BATCH_BYTES as u64, 0);
         let mut request = GetCdcRecordsRequest { tablet, reader, max_bytes, ..Default::default() };
         loop {
-            let page = client.get_cdc_records(request.clone()).await.map_err(io::Error::other)?.into_inner();
+            let page = client
+                .get_cdc_records(request.clone())
+                .await
+                .map_err(io::Error::other)?
+                .into_inner();
             if page.records.is_empty() {
                 return Ok(records);
             }
@@ -124,9 +146,14 @@ async fn discard(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
 
 async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     let readers = plan.sources().map_err(io::Error::other)?.into_iter().map(|source| {
-        let resume = Resume { identity: "bench".to_owned(), streams: plan.source_tablets.clone(), ..Resume::default() };
+        let resume = Resume {
+            identity: "bench".to_owned(),
+            streams: plan.source_tablets.clone(),
+            ..Resume::default()
+        };
         async move {
-            let (mut stream, background) = source.open(resume, Arc::new(OneTable)).await.map_err(io::Error::other)?;
+            let (mut stream, background) =
+                source.open(resume, Arc::new(OneTable)).await.map_err(io::Error::other)?;
             let (_background, mut records) = (JoinSet::from_iter([background]), 0);
             while let StreamEvent::Batch(batch) = stream.next().await.map_err(io::Error::other)?
                 && !batch.records.is_empty()
@@ -139,7 +166,11 @@ async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     timed(&backlog, readers).await
 }
 
-async fn idle(backlog: Arc<Backlog>, plan: Plan, spawn: impl Fn(Worker) -> io::Result<()>) -> io::Result<f64> {
+async fn idle(
+    backlog: Arc<Backlog>,
+    plan: Plan,
+    spawn: impl Fn(Worker) -> io::Result<()>,
+) -> io::Result<f64> {
     backlog.disable_long_polls();
     let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
     sleep(IDLE / 3).await;
@@ -155,7 +186,12 @@ struct OneTable;
 
 #[async_trait]
 impl Catalog for OneTable {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        _: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError> {
         Ok(TableSchema { table: TableId(0), name: name.to_owned(), version: 1, columns })
     }
 }

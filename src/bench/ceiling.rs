@@ -1,4 +1,5 @@
-//! Measures how fast a source streams a workload to a client that discards it: the upper bound for any streaming consumer.
+//! Measures how fast a source streams a workload to a client that discards it: the upper bound for
+//! any streaming consumer.
 
 use super::server::BenchServer;
 use crate::postgres::Target;
@@ -13,11 +14,16 @@ const HEADER_BYTES: usize = 25;
 
 /// Returns the seconds needed to stream the workload, up to the transaction that marks its end.
 pub async fn seconds(source: &BenchServer) -> io::Result<f64> {
-    let target = Target::parse("source", &source.url("postgres"), None).map_err(io::Error::other)?;
+    let target =
+        Target::parse("source", &source.url("postgres"), None).map_err(io::Error::other)?;
     let started_at = Instant::now();
-    let mut session = target.replication(Duration::ZERO).await.map_err(|error| io::Error::other(error.to_string()))?;
+    let mut session = target
+        .replication(Duration::ZERO)
+        .await
+        .map_err(|error| io::Error::other(error.to_string()))?;
     let start = format!(
-        "START_REPLICATION SLOT {SLOT} LOGICAL 0/0 (proto_version '2', publication_names 'untorn', streaming 'on')"
+        "START_REPLICATION SLOT {SLOT} LOGICAL 0/0 (proto_version '2', publication_names \
+         'untorn', streaming 'on')"
     );
     // This client sends no feedback, so the server would otherwise time the session out.
     let disabled = session.command("SET wal_sender_timeout = 0").await;
@@ -32,7 +38,8 @@ pub async fn seconds(source: &BenchServer) -> io::Result<f64> {
     }
 }
 
-/// Whether `message` is the Relation message for `over`, the table that the last transaction writes to.
+/// Whether `message` is the Relation message for `over`, the table that the last transaction writes
+/// to.
 fn is_end_of_workload(message: &[u8]) -> bool {
     message.first() == Some(&b'R') && message.windows(6).any(|bytes| bytes == b"\0over\0")
 }

@@ -1,9 +1,11 @@
-//! Replicates one server's rows into embedded tablets. Compares the initial copy with `pg_dump | psql`, and draining a backlog with `pg_recvlogical` writing to a file, on the same data in the same run.
+//! Replicates one server's rows into embedded tablets. Compares the initial copy with
+//! `pg_dump | psql`, and draining a backlog with `pg_recvlogical` writing to a file, on the same
+//! data in the same run.
 
 use super::CopyArgs;
 use super::daemon::{Daemon, write_embedded_config};
 use super::process::{cpu_seconds, memory_bytes};
-use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS, as_server_user};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir, as_server_user};
 use super::wait::until;
 use crate::admin::Format;
 use crate::admin::client::AdminClient;
@@ -22,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// One measurement of untorn, compared with the equivalent PostgreSQL tool.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct CopyResult {
-    /// `copy`: every row is durable and visible. `stage`: the backlog is durable at the replica. `show`: the backlog is visible. `shards`: like `copy`, but from several servers.
+    /// `copy`: every row is durable and visible. `stage`: the backlog is durable at the replica.
+    /// `show`: the backlog is visible. `shards`: like `copy`, but from several servers.
     pub point: &'static str,
     pub rows: u64,
     /// The name of the baseline.
@@ -48,10 +51,15 @@ struct TimedDaemon {
 
 impl TimedDaemon {
     fn start(admin: &str, dir: &Path) -> io::Result<Self> {
-        Ok(Self { daemon: Daemon::start(NAME, dir)?, admin: admin.to_owned(), started_at: Instant::now() })
+        Ok(Self {
+            daemon: Daemon::start(NAME, dir)?,
+            admin: admin.to_owned(),
+            started_at: Instant::now(),
+        })
     }
 
-    /// Waits until the daemon's status satisfies `is_done`, and returns the measurement at that time.
+    /// Waits until the daemon's status satisfies `is_done`, and returns the measurement at that
+    /// time.
     async fn until(
         &self,
         (point, rows): (&'static str, u64),
@@ -103,7 +111,8 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
 
     let dumped = dump(args, &source, dir).await?;
     let admin = write_embedded_config(NAME, &[source.url("postgres")], dir)?;
-    let measured = initial_copy(&admin, dir, ("copy", args.rows), ("pg_dump | psql", dumped)).await?;
+    let measured =
+        initial_copy(&admin, dir, ("copy", args.rows), ("pg_dump | psql", dumped)).await?;
     print(args, out, &measured)?;
     if let Some(shards) = args.shards {
         print(args, out, &copy_shards(args, &dir.join("shards"), shards, measured.seconds).await?)?;
@@ -112,17 +121,21 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
         return Ok(());
     }
 
-    at_source.run("SELECT pg_create_logical_replication_slot('file', 'pgoutput', false, true)").await?;
+    at_source
+        .run("SELECT pg_create_logical_replication_slot('file', 'pgoutput', false, true)")
+        .await?;
     let end = backlog(&at_source, args).await?;
     let received = receive(args, &source, dir, &end).await?;
     let end = end.parse::<Position>().map_err(io::Error::other)?.gauge();
     let mut timed = TimedDaemon::start(&admin, dir)?;
     let baseline = ("pg_recvlogical", received);
-    let is_staged = |status: &Status| status.streams.iter().all(|stream| stream.durable.gauge() >= end);
+    let is_staged =
+        |status: &Status| status.streams.iter().all(|stream| stream.durable.gauge() >= end);
     let staged = timed.until(("stage", args.changes), baseline, is_staged).await?;
     let is_visible = |status: &Status| {
         let counts = &status.transactions;
-        is_staged(status) && counts.pending + counts.waiting_to_commit + counts.committed_not_applied == 0
+        is_staged(status)
+            && counts.pending + counts.waiting_to_commit + counts.committed_not_applied == 0
     };
     let visible = timed.until(("show", args.changes), baseline, is_visible).await?;
     timed.verify()?;
@@ -136,7 +149,9 @@ async fn start_with_rows(args: &CopyArgs, dir: &Path, condition: &str) -> io::Re
     let server = BenchServer::start(&args.pg_bin, dir, &PUBLISHER_SETTINGS).await?;
     let session = server.connect("postgres").await?;
     // About 110 bytes a row.
-    session.run("CREATE TABLE items (id int8 PRIMARY KEY, n int8, body text, changed timestamptz)").await?;
+    session
+        .run("CREATE TABLE items (id int8 PRIMARY KEY, n int8, body text, changed timestamptz)")
+        .await?;
     session.run(&format!("{} WHERE {condition}", insert("1", &args.rows.to_string()))).await?;
     session.run("VACUUM ANALYZE items").await?;
     session.run("CREATE PUBLICATION untorn FOR ALL TABLES").await?;
@@ -151,14 +166,21 @@ async fn initial_copy(
     baseline: (&'static str, f64),
 ) -> io::Result<CopyResult> {
     let mut timed = TimedDaemon::start(admin, dir)?;
-    let copied = |status: &Status| status.ready && status.streams.iter().all(|s| s.copy.state == CopyPhase::Done);
+    let copied = |status: &Status| {
+        status.ready && status.streams.iter().all(|s| s.copy.state == CopyPhase::Done)
+    };
     let measured = timed.until(point, baseline, copied).await?;
     timed.verify()?;
     timed.daemon.stop().map(|()| measured)
 }
 
 /// Copies the same rows from several servers, across which they are distributed by hash.
-async fn copy_shards(args: &CopyArgs, dir: &Path, shards: u64, one_server: f64) -> io::Result<CopyResult> {
+async fn copy_shards(
+    args: &CopyArgs,
+    dir: &Path,
+    shards: u64,
+    one_server: f64,
+) -> io::Result<CopyResult> {
     let mut servers = Vec::new();
     for shard in 0..shards {
         let condition = format!("abs(hashint8(s) % {shards}) = {shard}");
@@ -172,34 +194,56 @@ async fn copy_shards(args: &CopyArgs, dir: &Path, shards: u64, one_server: f64) 
 /// Returns the SQL that inserts the rows numbered `from` through `to`.
 fn insert(from: &str, to: &str) -> String {
     format!(
-        "INSERT INTO items SELECT s, s::int8 * 7919 % 1000003, md5(s::text) || md5((s + 1)::text), \
-         timestamptz '2026-01-01 00:00:00Z' + s * interval '1 ms' FROM generate_series({from}, {to}) s"
+        "INSERT INTO items SELECT s, s::int8 * 7919 % 1000003, md5(s::text) || md5((s + \
+         1)::text), timestamptz '2026-01-01 00:00:00Z' + s * interval '1 ms' FROM \
+         generate_series({from}, {to}) s"
     )
 }
 
-/// Writes 40% of the changes as single-row transactions and the rest as one transaction. Returns the WAL position after them.
-async fn backlog(at_source: &BenchSession, CopyArgs { rows, changes, .. }: &CopyArgs) -> io::Result<String> {
+/// Writes 40% of the changes as single-row transactions and the rest as one transaction. Returns
+/// the WAL position after them.
+async fn backlog(
+    at_source: &BenchSession,
+    CopyArgs { rows, changes, .. }: &CopyArgs,
+) -> io::Result<String> {
     let single_row = changes * 2 / 5;
     at_source.run("SET synchronous_commit = off").await?;
     let number = format!("{rows} + t");
     let each = insert(&number, &number);
-    at_source.run(&format!("DO $$ BEGIN FOR t IN 1..{single_row} LOOP {each}; COMMIT; END LOOP; END $$")).await?;
+    at_source
+        .run(&format!("DO $$ BEGIN FOR t IN 1..{single_row} LOOP {each}; COMMIT; END LOOP; END $$"))
+        .await?;
     at_source.run("SET synchronous_commit = on").await?;
-    at_source.run(&insert(&(rows + single_row + 1).to_string(), &(rows + changes).to_string())).await?;
+    at_source
+        .run(&insert(&(rows + single_row + 1).to_string(), &(rows + changes).to_string()))
+        .await?;
     let end = at_source.run("SELECT pg_current_wal_flush_lsn()").await?;
     end.ok_or_else(|| io::Error::other("a server without a position"))
 }
 
 /// Returns the seconds that `pg_dump | psql` takes to load a second server.
 async fn dump(args: &CopyArgs, source: &BenchServer, dir: &Path) -> io::Result<f64> {
-    let target =
-        BenchServer::start(&args.pg_bin, &dir.join("target"), &["autovacuum=off", "max_wal_size=16GB"]).await?;
+    let target = BenchServer::start(
+        &args.pg_bin,
+        &dir.join("target"),
+        &["autovacuum=off", "max_wal_size=16GB"],
+    )
+    .await?;
     let started_at = Instant::now();
     let mut dump = as_server_user(Command::new(args.pg_bin.join("pg_dump")))?;
-    let mut dump =
-        dump.args(["--table", "items", "--dbname", &source.url("postgres")]).stdout(Stdio::piped()).spawn()?;
+    let mut dump = dump
+        .args(["--table", "items", "--dbname", &source.url("postgres")])
+        .stdout(Stdio::piped())
+        .spawn()?;
     let mut restore = as_server_user(Command::new(args.pg_bin.join("psql")))?;
-    restore.args(["--quiet", "--no-psqlrc", "--set", "ON_ERROR_STOP=1", "--dbname", &target.url("postgres")]);
+    restore.args([
+        "--quiet",
+        "--no-psqlrc",
+        "--set",
+        "ON_ERROR_STOP=1",
+        "--dbname",
+        &target.url("postgres"),
+    ]);
     restore.stdin(dump.stdout.take().map_or_else(Stdio::null, Stdio::from));
     run_checked("psql", restore)?;
     if !dump.wait()?.success() {
@@ -208,17 +252,30 @@ async fn dump(args: &CopyArgs, source: &BenchServer, dir: &Path) -> io::Result<f
     let seconds = started_at.elapsed().as_secs_f64();
     let count = target.connect("postgres").await?.run("SELECT count(*) FROM items").await?;
     if count != Some(args.rows.to_string()) {
-        return Err(io::Error::other(format!("pg_dump | psql brought {count:?} of {} rows", args.rows)));
+        return Err(io::Error::other(format!(
+            "pg_dump | psql brought {count:?} of {} rows",
+            args.rows
+        )));
     }
     Ok(seconds)
 }
 
-/// Returns the seconds that `pg_recvlogical` takes to write the backlog to a file, in the format that untorn requests.
+/// Returns the seconds that `pg_recvlogical` takes to write the backlog to a file, in the format
+/// that untorn requests.
 async fn receive(args: &CopyArgs, source: &BenchServer, dir: &Path, end: &str) -> io::Result<f64> {
     let file = dir.join("source").join("received");
     let started_at = Instant::now();
     let mut receive = as_server_user(Command::new(args.pg_bin.join("pg_recvlogical")))?;
-    receive.args(["--start", "--no-loop", "--slot", "file", "--endpos", end, "--dbname", &source.url("postgres")]);
+    receive.args([
+        "--start",
+        "--no-loop",
+        "--slot",
+        "file",
+        "--endpos",
+        end,
+        "--dbname",
+        &source.url("postgres"),
+    ]);
     for option in ["proto_version=3", "publication_names=untorn", "streaming=on"] {
         receive.args(["--option", option]);
     }

@@ -10,7 +10,8 @@ pub(super) fn config_file(database: &str, dir: &Path) -> PathBuf {
     dir.join(format!("{database}.toml"))
 }
 
-/// Writes a configuration that replicates `sources` into `database` on `replica`. Each source's slot is named after the database, with the source's index appended if there are several.
+/// Writes a configuration that replicates `sources` into `database` on `replica`. Each source's
+/// slot is named after the database, with the source's index appended if there are several.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
@@ -22,13 +23,16 @@ pub fn write_config(
     dir: &Path,
 ) -> io::Result<()> {
     let to = replica.url(database);
-    let replica =
-        format!("\"postgres\"\nsynchronous_commit = {durable}\n[[replica.tablets]]\nname = \"replica\"\nurl = {to:?}");
+    let replica = format!(
+        "\"postgres\"\nsynchronous_commit = {durable}\n[[replica.tablets]]\nname = \"replica\"\n\
+         url = {to:?}"
+    );
     let urls: Vec<_> = sources.iter().map(|source| source.url("postgres")).collect();
     write(database, &urls, &replica, dir).map(|_| ())
 }
 
-/// Writes a configuration that replicates `sources` into embedded tablets. Returns the admin address.
+/// Writes a configuration that replicates `sources` into embedded tablets. Returns the admin
+/// address.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
@@ -36,21 +40,29 @@ pub fn write_embedded_config(name: &str, sources: &[String], dir: &Path) -> io::
     write(name, sources, "\"embedded\"", dir)
 }
 
-/// Writes a configuration and returns its admin address. `replica` is the replica's kind, followed by its other settings.
-pub(super) fn write(database: &str, sources: &[String], replica: &str, dir: &Path) -> io::Result<String> {
+/// Writes a configuration and returns its admin address. `replica` is the replica's kind, followed
+/// by its other settings.
+pub(super) fn write(
+    database: &str,
+    sources: &[String],
+    replica: &str,
+    dir: &Path,
+) -> io::Result<String> {
     // Both ports are bound at the same time, or the OS could assign the same one twice.
     let ports = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
     let admin = ports[0].local_addr()?;
     let tablets = sources.iter().enumerate().map(|(index, source)| {
-        let slot = if sources.len() > 1 { format!("{database}_{index}") } else { database.to_owned() };
+        let slot =
+            if sources.len() > 1 { format!("{database}_{index}") } else { database.to_owned() };
         format!(
-            "[[source.tablets]]\nname = \"source-{index}\"\nurl = {:?}\npublication = \"untorn\"\nslot = {slot:?}\n",
+            "[[source.tablets]]\nname = \"source-{index}\"\nurl = {:?}\npublication = \
+             \"untorn\"\nslot = {slot:?}\n",
             source
         )
     });
     let text = format!(
-        "data_dir = {data:?}\n[source]\nkind = \"postgres\"\n{tablets}[replica]\nkind = {replica}\n[admin]\n\
-         listen = \"{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n",
+        "data_dir = {data:?}\n[source]\nkind = \"postgres\"\n{tablets}[replica]\nkind = \
+         {replica}\n[admin]\nlisten = \"{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n",
         data = dir.join(database),
         tablets = tablets.collect::<String>(),
         metrics = ports[1].local_addr()?.port(),
@@ -75,7 +87,8 @@ impl Daemon {
     pub(super) fn start_as(subcommand: &str, name: &str, dir: &Path) -> io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(subcommand).arg("--config").arg(config_file(name, dir));
-        let log = std::fs::File::options().create(true).append(true).open(dir.join("untorn.log"))?;
+        let log =
+            std::fs::File::options().create(true).append(true).open(dir.join("untorn.log"))?;
         Ok(Self(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()?))
     }
 
@@ -85,7 +98,11 @@ impl Daemon {
     }
 
     pub(super) fn signal(&self, signal: &str) -> io::Result<()> {
-        Command::new("kill").arg(format!("-{signal}")).arg(self.0.id().to_string()).status().map(drop)
+        Command::new("kill")
+            .arg(format!("-{signal}"))
+            .arg(self.0.id().to_string())
+            .status()
+            .map(drop)
     }
 
     /// Shuts the daemon down gracefully and waits for it to exit.

@@ -1,4 +1,5 @@
-//! Measures durable multi-tablet transactions end to end, including gRPC. The baseline writes the same rows directly to the store, with the same durability and in the same run.
+//! Measures durable multi-tablet transactions end to end, including gRPC. The baseline writes the
+//! same rows directly to the store, with the same durability and in the same run.
 
 use super::EmbeddedArgs;
 use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION, VALUE_BYTES};
@@ -26,7 +27,8 @@ use tonic::transport::server::TcpIncoming;
 const TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The number of replica tablets, and of keyspaces in the baseline.
 const REPLICA_TABLETS: u16 = 4;
-/// Transactions per sync in the baseline: about as many as untorn's tablets sync together under load.
+/// Transactions per sync in the baseline: about as many as untorn's tablets sync together under
+/// load.
 const TRANSACTIONS_PER_SYNC: u64 = 256;
 
 /// One point of a curve.
@@ -41,7 +43,8 @@ pub struct CurvePoint {
     pub rows_per_transaction: u64,
     /// Transactions that were committed.
     pub transactions: u64,
-    /// Seconds from the first record being readable at the source until the last transaction is visible and durable everywhere.
+    /// Seconds from the first record being readable at the source until the last transaction is
+    /// visible and durable everywhere.
     pub seconds: f64,
     pub transactions_per_second: f64,
     pub rows_per_second: f64,
@@ -65,15 +68,26 @@ pub async fn embedded(
     let name = format!("untorn-embedded-{}", std::process::id());
     let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
     let rows = args.transactions * TABLETS_PER_TRANSACTION;
-    let base = BacklogSpec { tablets: 4, waiting: 0, transactions: args.transactions, rows: TABLETS_PER_TRANSACTION };
-    let tablets = args.tablets.iter().map(|&tablets| ("tablets", BacklogSpec { tablets: tablets.into(), ..base }));
-    let waiting = args.waiting.iter().map(|&waiting| ("waiting", BacklogSpec { waiting, ..base }));
-    let row_counts = args
-        .rows
+    let base = BacklogSpec {
+        tablets: 4,
+        waiting: 0,
+        transactions: args.transactions,
+        rows: TABLETS_PER_TRANSACTION,
+    };
+    let tablets = args
+        .tablets
         .iter()
-        .map(|&per_txn| ("rows", BacklogSpec { rows: per_txn, transactions: (rows / per_txn).max(1), ..base }));
+        .map(|&tablets| ("tablets", BacklogSpec { tablets: tablets.into(), ..base }));
+    let waiting = args.waiting.iter().map(|&waiting| ("waiting", BacklogSpec { waiting, ..base }));
+    let row_counts = args.rows.iter().map(|&per_txn| {
+        ("rows", BacklogSpec { rows: per_txn, transactions: (rows / per_txn).max(1), ..base })
+    });
     if args.output.format == Format::Text {
-        writeln!(out, "curve    tablets   waiting  rows/txn      txn/s     rows/s  store rows/s  × store       MiB")?;
+        writeln!(
+            out,
+            "curve    tablets   waiting  rows/txn      txn/s     rows/s  store rows/s  × \
+             store       MiB"
+        )?;
     }
     for (index, (curve, spec)) in tablets.chain(waiting).chain(row_counts).enumerate() {
         let point = dir.0.join(index.to_string());
@@ -115,7 +129,8 @@ pub async fn embedded(
     Ok(())
 }
 
-/// Returns the seconds needed to write the rows directly to the store: one atomic batch per transaction, one sync per group.
+/// Returns the seconds needed to write the rows directly to the store: one atomic batch per
+/// transaction, one sync per group.
 fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
     std::fs::create_dir_all(dir)?;
     // Configured like the tablets' store, which also syncs only on explicit request.
@@ -123,7 +138,8 @@ fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
     let memtable_bytes = memtable_bytes(REPLICA_TABLETS.into());
     let options = |index: u16| keyspace_options(index.into(), memtable_bytes);
     let space = |index: u16| database.keyspace(&format!("tablet-{index}"), || options(index));
-    let spaces = (0..REPLICA_TABLETS).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
+    let spaces =
+        (0..REPLICA_TABLETS).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
     let (value, started_at) = ([b'x'; VALUE_BYTES], Instant::now());
     for n in 0..spec.transactions {
         let mut batch = database.batch();
@@ -132,7 +148,9 @@ fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
         }
         batch.commit().map_err(io::Error::other)?;
         // A group has the same number of rows, whatever the transaction size.
-        if n % (TRANSACTIONS_PER_SYNC * TABLETS_PER_TRANSACTION / spec.rows).max(1) == 0 || n + 1 == spec.transactions {
+        if n % (TRANSACTIONS_PER_SYNC * TABLETS_PER_TRANSACTION / spec.rows).max(1) == 0
+            || n + 1 == spec.transactions
+        {
             database.persist(PersistMode::SyncData).map_err(io::Error::other)?;
         }
     }

@@ -1,14 +1,17 @@
-//! Measures how long a commit at the source takes to become visible at the replica under load. The load is half of the competitor's throughput; untorn is also measured at half of the native subscription's.
+//! Measures how long a commit at the source takes to become visible at the replica under load. The
+//! load is half of the competitor's throughput; untorn is also measured at half of the native
+//! subscription's.
 
-use super::workload::paced;
 use super::report::Latency;
 use super::server::{BenchServer, BenchSession};
 use super::wait::until;
+use super::workload::paced;
 use std::io;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// The interval between probe commits. Probes do not wait for earlier ones, so a stall counts against every commit that it delays.
+/// The interval between probe commits. Probes do not wait for earlier ones, so a stall counts
+/// against every commit that it delays.
 const PROBE_EVERY: Duration = Duration::from_millis(10);
 /// The interval between polls of the replica.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -19,7 +22,8 @@ const PROBES_WAITING: usize = 3_000;
 /// How long a probe may take to become visible.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Measures commit latency for `seconds`, under a load of two-update transactions at the given rate. The competitor must be running.
+/// Measures commit latency for `seconds`, under a load of two-update transactions at the given
+/// rate. The competitor must be running.
 ///
 /// # Errors
 /// Fails if a server fails or a commit does not become visible.
@@ -31,7 +35,8 @@ pub async fn measure(
     seconds: u64,
 ) -> io::Result<Latency> {
     let (load, probe) = (source.connect("postgres").await?, source.connect("postgres").await?);
-    // Once the first probe is visible, the backlog is applied. By the last one, a competitor with a separate catch-up mode has left it.
+    // Once the first probe is visible, the backlog is applied. By the last one, a competitor with a
+    // separate catch-up mode has left it.
     let started_at = Instant::now();
     while started_at.elapsed() < WARM_UP {
         let id = commit(&probe).await?;
@@ -51,9 +56,12 @@ pub async fn measure(
         Ok::<_, io::Error>(())
     };
     let workload = paced(transactions_per_second, seconds);
-    let (mut millis, (), _) = tokio::try_join!(watch(replica, commits), writing, load.run(&workload))?;
+    let (mut millis, (), _) =
+        tokio::try_join!(watch(replica, commits), writing, load.run(&workload))?;
     millis.sort_unstable_by(f64::total_cmp);
-    let quantile = |fraction: f64| millis.get((millis.len() as f64 * fraction) as usize).copied().unwrap_or_default();
+    let quantile = |fraction: f64| {
+        millis.get((millis.len() as f64 * fraction) as usize).copied().unwrap_or_default()
+    };
     Ok(Latency {
         point: "latency",
         competitor,
@@ -65,8 +73,12 @@ pub async fn measure(
     })
 }
 
-/// Returns, for each commit, the milliseconds from its acknowledgment until a poll of the replica finds it.
-async fn watch(replica: &BenchSession, mut commits: mpsc::Receiver<(u64, Instant)>) -> io::Result<Vec<f64>> {
+/// Returns, for each commit, the milliseconds from its acknowledgment until a poll of the replica
+/// finds it.
+async fn watch(
+    replica: &BenchSession,
+    mut commits: mpsc::Receiver<(u64, Instant)>,
+) -> io::Result<Vec<f64>> {
     let mut millis = Vec::new();
     while let Some((id, at)) = commits.recv().await {
         while newest(replica).await? < id {

@@ -1,10 +1,11 @@
-//! Measures the cost of markers: the same transfers between two databases are replicated alternately with and without them.
+//! Measures the cost of markers: the same transfers between two databases are replicated
+//! alternately with and without them.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, write};
-use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
-use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
 use super::wait::until;
+use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
 use crate::admin::Format;
 use clap::Args;
 use std::io::{self, Write};
@@ -44,12 +45,15 @@ pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::R
             let best = &mut best[turn as usize % 2];
             *best = best.min(drain(args, part_rows, turn % 2 == 1, &dir.0).await?);
         }
-        let [plain, marked] = best.map(|seconds| (2 * (args.rows / part_rows * part_rows)) as f64 / seconds);
+        let [plain, marked] =
+            best.map(|seconds| (2 * (args.rows / part_rows * part_rows)) as f64 / seconds);
         let times = marked / plain;
         match args.output.format {
-            Format::Text => {
-                writeln!(out, "{part_rows} rows a part: {plain:.0} rows/s unmarked, {marked:.0} marked, {times:.2} times")?
-            }
+            Format::Text => writeln!(
+                out,
+                "{part_rows} rows a part: {plain:.0} rows/s unmarked, {marked:.0} marked, \
+                 {times:.2} times"
+            )?,
             Format::Json => {
                 let line = serde_json::json!({"part_rows": part_rows, "unmarked_rows_per_second": plain, "marked_rows_per_second": marked, "times": times});
                 writeln!(out, "{line}")?;
@@ -59,16 +63,24 @@ pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::R
     Ok(())
 }
 
-/// Returns the seconds needed to drain one backlog into a PostgreSQL replica, on newly created servers.
+/// Returns the seconds needed to drain one backlog into a PostgreSQL replica, on newly created
+/// servers.
 async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) -> io::Result<f64> {
-    let start = async |name: &str| BenchServer::start(&args.pg_bin, &dir.join(name), &PUBLISHER_SETTINGS).await;
+    let start = async |name: &str| {
+        BenchServer::start(&args.pg_bin, &dir.join(name), &PUBLISHER_SETTINGS).await
+    };
     let (a, b, replica) = (start("a").await?, start("b").await?, start("replica").await?);
-    let (sources, at_replica) =
-        ([a.connect("postgres").await?, b.connect("postgres").await?], replica.connect("postgres").await?);
+    let (sources, at_replica) = (
+        [a.connect("postgres").await?, b.connect("postgres").await?],
+        replica.connect("postgres").await?,
+    );
     at_replica.run(TABLES).await?;
     for (source, ids) in sources.iter().zip(["s % 2 = 0", "s % 2 = 1"]) {
         source
-            .run(&format!("{TABLES}; {} WHERE {ids}; CREATE PUBLICATION untorn FOR ALL TABLES", initial_rows()))
+            .run(&format!(
+                "{TABLES}; {} WHERE {ids}; CREATE PUBLICATION untorn FOR ALL TABLES",
+                initial_rows()
+            ))
             .await?;
     }
     let to = format!(
@@ -88,7 +100,8 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
     let started_at = Instant::now();
     let _daemon = Daemon::start(NAME, dir)?;
     until_true(&at_replica, "SELECT count(*) = 2 FROM over").await?;
-    until_true(&at_replica, &format!("SELECT sum(n) = {} FROM race", 2 * transfers * part_rows)).await?;
+    until_true(&at_replica, &format!("SELECT sum(n) = {} FROM race", 2 * transfers * part_rows))
+        .await?;
     Ok(started_at.elapsed().as_secs_f64())
 }
 
@@ -96,11 +109,12 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
 fn workload(server: u64, transfers: u64, part_rows: u64, is_marked: bool) -> String {
     let (rows, part) = (INITIAL_ROWS / 2, server + 1);
     let marker = format!(
-        "PERFORM pg_logical_emit_message(true, 'untorn.part', json_build_object('id', 'transfer-' || t, 'part', {part}, 'of', 2)::text);"
+        "PERFORM pg_logical_emit_message(true, 'untorn.part', json_build_object('id', \
+         'transfer-' || t, 'part', {part}, 'of', 2)::text);"
     );
     format!(
-        "DO $$ BEGIN FOR t IN 1..{transfers} LOOP FOR s IN 1..{part_rows} LOOP \
-         {UPDATE} = 2 * ((t::int8 * 7919 + s * 31) % {rows}) + 2 - {server}; END LOOP; {} COMMIT; END LOOP; \
+        "DO $$ BEGIN FOR t IN 1..{transfers} LOOP FOR s IN 1..{part_rows} LOOP {UPDATE} = 2 * \
+         ((t::int8 * 7919 + s * 31) % {rows}) + 2 - {server}; END LOOP; {} COMMIT; END LOOP; \
          INSERT INTO over VALUES ({server}); END $$",
         if is_marked { &marker } else { "" }
     )

@@ -1,6 +1,13 @@
 //! `untorn bench`: repeatable benchmarks, each of which measures its baseline in the same run.
 //!
-//! [`race`] applies one workload to a PostgreSQL server, with a native subscription and with untorn, and reports how fast the source can stream it ([`ceiling`]). Results are comparable only within one run, where both competitors share the machine. [`torn`] has both replicate two-phase transfers between several servers, and checks at the replica a sum that no transfer may change. [`embedded`] applies multi-tablet transactions to embedded tablets, compared with writing the same rows directly to the store. [`copy`] compares the initial copy with `pg_dump | psql`, and draining a backlog with `pg_recvlogical`. [`scale`] compares untorn with itself at a tenth of the size.
+//! [`race`] applies one workload to a PostgreSQL server, with a native subscription and with
+//! untorn, and reports how fast the source can stream it ([`ceiling`]). Results are comparable only
+//! within one run, where both competitors share the machine. [`torn`] has both replicate two-phase
+//! transfers between several servers, and checks at the replica a sum that no transfer may change.
+//! [`embedded`] applies multi-tablet transactions to embedded tablets, compared with writing the
+//! same rows directly to the store. [`copy`] compares the initial copy with `pg_dump | psql`, and
+//! draining a backlog with `pg_recvlogical`. [`scale`] compares untorn with itself at a tenth of
+//! the size.
 
 pub mod backlog;
 pub mod cdc;
@@ -10,7 +17,6 @@ pub mod console;
 pub mod copy;
 pub mod daemon;
 pub mod embedded;
-pub mod workload;
 pub mod latency;
 #[cfg(feature = "shared-log")]
 pub mod log;
@@ -25,36 +31,43 @@ pub mod takeover;
 pub mod torn;
 mod transfers;
 mod wait;
+pub mod workload;
 
 use crate::admin::Format;
 use clap::{Args, Subcommand, ValueEnum};
-use workload::RaceWorkload;
 use scale::Dimension;
 use std::path::PathBuf;
+use workload::RaceWorkload;
 
 /// The benchmark to run.
 #[derive(Subcommand, Debug)]
 pub enum Bench {
     /// Apply the same changes to a PostgreSQL server with a native subscription and with untorn
     Race(RaceArgs),
-    /// Replicate two-phase transfers between several servers with native subscriptions and with untorn, and count the replica reads that see a partial transfer
+    /// Replicate two-phase transfers between several servers with native subscriptions and with
+    /// untorn, and count the replica reads that see a partial transfer
     Torn(TornArgs),
     /// Replicate the same transfers between two servers with and without markers
     Markers(markers::MarkersArgs),
-    /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store directly
+    /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store
+    /// directly
     Embedded(EmbeddedArgs),
     /// Write and read local tables, compared with using the store directly at the same durability
     Tablet(tablet::TabletArgs),
-    /// Read from a CDC service that replays generated records, compared with a client that discards them
+    /// Read from a CDC service that replays generated records, compared with a client that discards
+    /// them
     Cdc(CdcArgs),
-    /// Copy a server's rows into embedded tablets, compared with `pg_dump | psql`; then drain a backlog, compared with `pg_recvlogical`
+    /// Copy a server's rows into embedded tablets, compared with `pg_dump | psql`; then drain a
+    /// backlog, compared with `pg_recvlogical`
     Copy(CopyArgs),
     /// Append to a shared transaction log, compared with the minimal requests that an append needs
     #[cfg(feature = "shared-log")]
     Log(log::LogBenchArgs),
-    /// Kill, freeze and disconnect the leader, and measure how soon its standby makes a new commit visible
+    /// Kill, freeze and disconnect the leader, and measure how soon its standby makes a new commit
+    /// visible
     Takeover(takeover::TakeoverArgs),
-    /// Query the same rows in the console and in PostgreSQL, and measure replication while an endless query runs
+    /// Query the same rows in the console and in PostgreSQL, and measure replication while an
+    /// endless query runs
     #[cfg(feature = "sql")]
     Console(console::ConsoleArgs),
     /// Repeat a task at ten times the size, and compare the cost
@@ -64,7 +77,8 @@ pub enum Bench {
 /// Options common to all benchmarks.
 #[derive(Args, Debug)]
 pub struct CommonArgs {
-    /// Directory under which servers and stores keep their data during the run [default: a temporary directory]
+    /// Directory under which servers and stores keep their data during the run [default: a
+    /// temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// Output format: human-readable text, or one JSON object per line
@@ -92,7 +106,8 @@ pub struct CopyArgs {
     /// Rows to copy, about 110 bytes each
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub rows: u64,
-    /// Rows in the backlog: 40% in single-row transactions, the rest in one transaction; 0 skips the backlog
+    /// Rows in the backlog: 40% in single-row transactions, the rest in one transaction; 0 skips
+    /// the backlog
     #[arg(long, value_name = "N", default_value_t = 500_000)]
     pub changes: u64,
     /// Also copy the same rows from this many servers
@@ -126,7 +141,8 @@ pub struct ScaleArgs {
 /// `untorn bench embedded`.
 #[derive(Args, Debug)]
 pub struct EmbeddedArgs {
-    /// Transactions per measurement, each with four rows; proportionally fewer when --rows is larger
+    /// Transactions per measurement, each with four rows; proportionally fewer when --rows is
+    /// larger
     #[arg(long, value_name = "N", default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(100..))]
     pub transactions: u64,
     /// Numbers of source tablets; each value is one measurement
@@ -169,7 +185,8 @@ pub struct RaceArgs {
     /// Rows changed by each workload
     #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1_000..))]
     pub rows: u64,
-    /// Seconds to measure latency after `small`: each competitor at half of its own throughput, and untorn also at half of the subscription's; 0 skips this
+    /// Seconds to measure latency after `small`: each competitor at half of its own throughput, and
+    /// untorn also at half of the subscription's; 0 skips this
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=3600))]
     pub latency_seconds: u64,
     /// Directory that contains initdb and postgres

@@ -20,7 +20,11 @@ fn ticks(fields: &[String], from: usize, count: usize) -> f64 {
 pub fn cpu_seconds(pid: u32) -> f64 {
     loop {
         let Some(own) = stat(pid) else { return 0.0 };
-        let running = children(pid).into_iter().filter_map(stat).map(|fields| ticks(&fields, 11, 2)).sum::<f64>();
+        let running = children(pid)
+            .into_iter()
+            .filter_map(stat)
+            .map(|fields| ticks(&fields, 11, 2))
+            .sum::<f64>();
         // Retry if a child exited in the meantime: its time would be counted twice or not at all.
         let exited = |fields: &[String]| ticks(fields, 13, 2);
         if stat(pid).is_none_or(|again| exited(&again) == exited(&own)) {
@@ -55,6 +59,8 @@ pub fn reset_peak(pid: u32) {
 
 fn status_bytes(pid: u32, field: &str) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let kib = text.lines().find_map(|line| line.strip_prefix(field)?.trim().strip_suffix("kB")?.trim().parse().ok());
+    let kib = text
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.trim().strip_suffix("kB")?.trim().parse().ok());
     kib.map_or(0, |kib: u64| kib << 10)
 }

@@ -1,21 +1,24 @@
-//! Applies one workload with each competitor. The workload is drained as a backlog while the source is idle, and a result counts only if the rows match the source.
+//! Applies one workload with each competitor. The workload is drained as a backlog while the source
+//! is idle, and a result counts only if the rows match the source.
 //!
-//! Each competitor has its own database on one replica server, and its slot is created before the workload runs. All of them therefore drain the same WAL, one after the other.
+//! Each competitor has its own database on one replica server, and its slot is created before the
+//! workload runs. All of them therefore drain the same WAL, one after the other.
 
 use super::daemon::{Daemon, write_config};
-use super::workload::{RaceWorkload, TABLES, initial_rows};
 use super::latency;
 use super::process::{cpu_seconds, memory_bytes};
 use super::report::{Drain, Latency, latency_table, table};
-use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
 use super::wait::{POLL_INTERVAL, TIMEOUT, until};
+use super::workload::{RaceWorkload, TABLES, initial_rows};
 use super::{RaceArgs, ceiling};
 use crate::admin::Format;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Instant;
 
-/// The first `server_version_num` at which a subscription applies large transactions while they are being streamed.
+/// The first `server_version_num` at which a subscription applies large transactions while they are
+/// being streamed.
 const PARALLEL_SINCE: u32 = 160_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +51,10 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
         for drain in &drains {
             match args.output.format {
                 Format::Json => writeln!(out, "{}", serde_json::to_string(drain)?)?,
-                Format::Text => eprintln!("{} {}: {:.0} rows/s", drain.point, drain.competitor, drain.rows_per_second),
+                Format::Text => eprintln!(
+                    "{} {}: {:.0} rows/s",
+                    drain.point, drain.competitor, drain.rows_per_second
+                ),
             }
             out.flush()?;
         }
@@ -63,15 +69,26 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
     }
     out.flush()?;
     match all.iter().find(|drain| !drain.equal) {
-        Some(drain) => Err(io::Error::other(format!("{} at {}: the rows differ", drain.competitor, drain.point))),
+        Some(drain) => Err(io::Error::other(format!(
+            "{} at {}: the rows differ",
+            drain.competitor, drain.point
+        ))),
         None => Ok(()),
     }
 }
 
-async fn run_point(args: &RaceArgs, point: RaceWorkload, dir: &Path) -> io::Result<(Vec<Drain>, Vec<Latency>)> {
+async fn run_point(
+    args: &RaceArgs,
+    point: RaceWorkload,
+    dir: &Path,
+) -> io::Result<(Vec<Drain>, Vec<Latency>)> {
     let source = BenchServer::start(&args.pg_bin, &dir.join("source"), &PUBLISHER_SETTINGS).await?;
-    let replica =
-        BenchServer::start(&args.pg_bin, &dir.join("replica"), &["autovacuum=off", "max_wal_size=16GB"]).await?;
+    let replica = BenchServer::start(
+        &args.pg_bin,
+        &dir.join("replica"),
+        &["autovacuum=off", "max_wal_size=16GB"],
+    )
+    .await?;
     let at_source = source.connect("postgres").await?;
     at_source.run(TABLES).await?;
     at_source.run(&initial_rows()).await?;
@@ -101,18 +118,26 @@ async fn run_point(args: &RaceArgs, point: RaceWorkload, dir: &Path) -> io::Resu
         drain.times_source = source_seconds / drain.seconds;
     }
     let mut latencies = Vec::new();
-    let latency_runs = if point == RaceWorkload::Small && args.latency_seconds > 0 { &drains[..] } else { &[] };
+    let latency_runs =
+        if point == RaceWorkload::Small && args.latency_seconds > 0 { &drains[..] } else { &[] };
     let mut native_load = None;
     for (competitor, drain) in COMPETITORS.into_iter().zip(latency_runs) {
         let half = (drain.transactions_per_second / 2.0).max(1.0) as u64;
-        // untorn also runs at the preceding subscription's load, because latencies are comparable only at equal load.
-        let loads = if competitor.untorn { native_load.into_iter().chain([half]).collect() } else { vec![half] };
+        // untorn also runs at the preceding subscription's load, because latencies are comparable
+        // only at equal load.
+        let loads = if competitor.untorn {
+            native_load.into_iter().chain([half]).collect()
+        } else {
+            vec![half]
+        };
         native_load = Some(half);
         let at_replica = replica.connect(competitor.database).await?;
         let daemon = start(competitor, &at_replica, dir).await?;
         for load in loads {
             let seconds = args.latency_seconds;
-            latencies.push(latency::measure(competitor.name, &source, &at_replica, load, seconds).await?);
+            latencies.push(
+                latency::measure(competitor.name, &source, &at_replica, load, seconds).await?,
+            );
         }
         stop(competitor, daemon, &at_replica, &source).await?;
     }
@@ -120,7 +145,12 @@ async fn run_point(args: &RaceArgs, point: RaceWorkload, dir: &Path) -> io::Resu
 }
 
 /// Creates a competitor's database and slot.
-async fn prepare(competitor: Competitor, source: &BenchServer, replica: &BenchServer, dir: &Path) -> io::Result<()> {
+async fn prepare(
+    competitor: Competitor,
+    source: &BenchServer,
+    replica: &BenchServer,
+    dir: &Path,
+) -> io::Result<()> {
     let Competitor { database, untorn, durable, .. } = competitor;
     replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
     let at_replica = replica.connect(database).await?;
@@ -135,8 +165,9 @@ async fn prepare(competitor: Competitor, source: &BenchServer, replica: &BenchSe
     let commit = if durable { "on" } else { "off" };
     let streaming = if at_replica.version().await? >= PARALLEL_SINCE { "parallel" } else { "on" };
     let subscribe = format!(
-        "CREATE SUBSCRIPTION {database} CONNECTION '{}' PUBLICATION untorn WITH (copy_data = false, enabled = false, \
-         create_slot = false, slot_name = '{database}', streaming = {streaming}, synchronous_commit = {commit})",
+        "CREATE SUBSCRIPTION {database} CONNECTION '{}' PUBLICATION untorn WITH (copy_data = \
+         false, enabled = false, create_slot = false, slot_name = '{database}', streaming = \
+         {streaming}, synchronous_commit = {commit})",
         source.conninfo("postgres")
     );
     source.connect("postgres").await?.run(&create_slot(database)).await?;
@@ -161,15 +192,22 @@ async fn drain(
     let cpu_before = cpu_seconds(replica.pid());
     let started_at = Instant::now();
     let daemon = start(competitor, &at_replica, dir).await?;
-    let applying =
-        if competitor.untorn { "SELECT backend FROM untorn.progress" } else { "SELECT pid FROM pg_stat_subscription" };
+    let applying = if competitor.untorn {
+        "SELECT backend FROM untorn.progress"
+    } else {
+        "SELECT pid FROM pg_stat_subscription"
+    };
     let mut peak = 0;
     let daemon_pid = daemon.as_ref().map(|daemon| daemon.pid());
     while count(&at_replica, "over").await? == 0 {
         let pid = at_replica.run(applying).await?.and_then(|pid| pid.parse::<u32>().ok());
         peak = peak.max([pid, daemon_pid].into_iter().flatten().map(memory_bytes).sum());
         if started_at.elapsed() > TIMEOUT {
-            return Err(io::Error::other(format!("{} does not drain {}", competitor.name, point.name())));
+            return Err(io::Error::other(format!(
+                "{} does not drain {}",
+                competitor.name,
+                point.name()
+            )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -177,8 +215,10 @@ async fn drain(
     let daemon_cpu = daemon_pid.map_or(0.0, cpu_seconds);
     let cpu = cpu_seconds(replica.pid()) - cpu_before + daemon_cpu;
     stop(competitor, daemon, &at_replica, source).await?;
-    let (transactions, rows) =
-        (point.transactions(args.rows), point.transactions(args.rows) * point.rows_per_transaction(args.rows));
+    let (transactions, rows) = (
+        point.transactions(args.rows),
+        point.transactions(args.rows) * point.rows_per_transaction(args.rows),
+    );
     Ok(Drain {
         point: point.name(),
         competitor: competitor.name,
@@ -196,7 +236,11 @@ async fn drain(
 }
 
 /// Starts a competitor. Returns the daemon if the competitor is untorn.
-async fn start(competitor: Competitor, at_replica: &BenchSession, dir: &Path) -> io::Result<Option<Daemon>> {
+async fn start(
+    competitor: Competitor,
+    at_replica: &BenchSession,
+    dir: &Path,
+) -> io::Result<Option<Daemon>> {
     if competitor.untorn {
         return Daemon::start(competitor.database, dir).map(Some);
     }
@@ -213,11 +257,14 @@ async fn stop(
 ) -> io::Result<()> {
     match daemon {
         Some(mut daemon) => daemon.stop()?,
-        None => at_replica.run(&format!("ALTER SUBSCRIPTION {database} DISABLE")).await.map(|_| ())?,
+        None => {
+            at_replica.run(&format!("ALTER SUBSCRIPTION {database} DISABLE")).await.map(|_| ())?
+        }
     }
     let at_source = source.connect("postgres").await?;
     until(async || {
-        let free = format!("SELECT NOT active FROM pg_replication_slots WHERE slot_name = '{database}'");
+        let free =
+            format!("SELECT NOT active FROM pg_replication_slots WHERE slot_name = '{database}'");
         Ok(at_source.run(&free).await?.as_deref() == Some("t"))
     })
     .await
@@ -225,7 +272,11 @@ async fn stop(
 
 /// Returns the row count and an order-independent hash of the rows.
 async fn hash(session: &BenchSession) -> io::Result<Option<String>> {
-    session.run("SELECT count(*) || ' ' || coalesce(sum(hashtextextended(race::text, 0)), 0) FROM race").await
+    session
+        .run(
+            "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(race::text, 0)), 0) FROM race",
+        )
+        .await
 }
 
 async fn count(session: &BenchSession, table: &str) -> io::Result<u64> {

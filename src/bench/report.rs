@@ -20,11 +20,14 @@ pub struct Drain {
     pub cpu_seconds_per_million_rows: f64,
     /// The peak combined private memory of the applying processes.
     pub peak_memory_bytes: u64,
-    /// Whether the replica's rows match the source's by count and hash. The timing is valid only if they do.
+    /// Whether the replica's rows match the source's by count and hash. The timing is valid only if
+    /// they do.
     pub equal: bool,
-    /// Throughput as a multiple of the native subscription's with the same `synchronous_commit`. `None` for the subscription itself.
+    /// Throughput as a multiple of the native subscription's with the same `synchronous_commit`.
+    /// `None` for the subscription itself.
     pub times_native: Option<f64>,
-    /// Throughput as a fraction of the rate at which the source streams to a client that applies nothing.
+    /// Throughput as a fraction of the rate at which the source streams to a client that applies
+    /// nothing.
     pub times_source: f64,
 }
 
@@ -55,11 +58,13 @@ pub fn latency_table(latencies: &[Latency]) -> String {
             "point", "competitor", "commits", "rows/s", "p50 ms", "p99 ms", "max ms"
         );
     }
-    for Latency { point, competitor, rows_per_second, commits, p50_ms, p99_ms, max_ms } in latencies {
+    for Latency { point, competitor, rows_per_second, commits, p50_ms, p99_ms, max_ms } in latencies
+    {
         // Writing to a string cannot fail.
         let _ = writeln!(
             out,
-            "{point:<8} {competitor:<14} {commits:>10} {rows_per_second:>12} {p50_ms:>9.1} {p99_ms:>9.1} {max_ms:>9.1}"
+            "{point:<8} {competitor:<14} {commits:>10} {rows_per_second:>12} {p50_ms:>9.1} \
+             {p99_ms:>9.1} {max_ms:>9.1}"
         );
     }
     out
@@ -70,7 +75,15 @@ pub fn latency_table(latencies: &[Latency]) -> String {
 pub fn table(drains: &[Drain]) -> String {
     let mut out = format!(
         "{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>14} {:>9}  {}\n",
-        "point", "competitor", "txn/s", "rows/s", "× native", "× source", "CPU s/M rows", "peak MiB", "equal"
+        "point",
+        "competitor",
+        "txn/s",
+        "rows/s",
+        "× native",
+        "× source",
+        "CPU s/M rows",
+        "peak MiB",
+        "equal"
     );
     for drain in drains {
         let times = drain.times_native.map_or_else(String::new, |times| format!("{times:.2}"));

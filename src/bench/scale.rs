@@ -1,11 +1,14 @@
-//! Checks how cost grows with size: each dimension of an installation is measured small and ten times larger in one run.
+//! Checks how cost grows with size: each dimension of an installation is measured small and ten
+//! times larger in one run.
 //!
-//! The replica is embedded, and all sources are databases on one server. Time runs from the daemon's start, or from the first commit of the changes, until everything is visible. What matters is the ratio: cost should grow no faster than size.
+//! The replica is embedded, and all sources are databases on one server. Time runs from the
+//! daemon's start, or from the first commit of the changes, until everything is visible. What
+//! matters is the ratio: cost should grow no faster than size.
 
 use super::ScaleArgs;
 use super::daemon::{Daemon, write_embedded_config};
-use super::process::{cpu_seconds, reset_peak, peak_memory_bytes};
-use super::server::{BenchServer, ScratchDir, PUBLISHER_SETTINGS};
+use super::process::{cpu_seconds, peak_memory_bytes, reset_peak};
+use super::server::{BenchServer, PUBLISHER_SETTINGS, ScratchDir};
 use super::wait::until;
 use crate::admin::Format;
 use crate::admin::client::AdminClient;
@@ -80,15 +83,21 @@ impl Dimension {
         };
         let one = "UPDATE items SET n = n + 1 WHERE id = 1 + t % 1000";
         let all = "UPDATE items SET n = n + 1";
-        let work = |setup, changes, transactions| ScaledWork { sources: 1, setup, changes, transactions };
+        let work =
+            |setup, changes, transactions| ScaledWork { sources: 1, setup, changes, transactions };
         match self {
             Self::Tables => {
                 let table = "EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY, n int, body text)', t);
                      EXECUTE format('INSERT INTO t%s SELECT s, 0, md5(s::text) FROM generate_series(1, 10) s', t)";
-                work(repeat(size, table), repeat(size, "EXECUTE format('UPDATE t%s SET n = 1 WHERE id = 1', t)"), size)
+                work(
+                    repeat(size, table),
+                    repeat(size, "EXECUTE format('UPDATE t%s SET n = 1 WHERE id = 1', t)"),
+                    size,
+                )
             }
             Self::Columns => {
-                let columns: Vec<_> = (0..size).map(|index| format!("c{index} text DEFAULT 'some text'")).collect();
+                let columns: Vec<_> =
+                    (0..size).map(|index| format!("c{index} text DEFAULT 'some text'")).collect();
                 let setup = format!(
                     "CREATE TABLE items (id int PRIMARY KEY, n int, {});
                      INSERT INTO items (id, n) SELECT s, 0 FROM generate_series(1, 1000) s",
@@ -96,7 +105,9 @@ impl Dimension {
                 );
                 work(setup, all.into(), 1)
             }
-            Self::Sources => ScaledWork { sources: size, ..work(rows(1_000), repeat(200, one), 200 * size) },
+            Self::Sources => {
+                ScaledWork { sources: size, ..work(rows(1_000), repeat(200, one), 200 * size) }
+            }
             Self::Rows => work(rows(size), all.into(), 1),
             Self::Transactions => work(rows(1_000), repeat(size, one), size),
             Self::Values => {
@@ -176,12 +187,22 @@ pub async fn scale(args: &ScaleArgs, out: &mut (impl Write + Send)) -> io::Resul
         writeln!(
             out,
             "{:<13} {:<8} {:>19}  {:>16} {:>6}  {:>16} {:>6}  {:>16}  {:>13} {:>6}",
-            "dimension", "step", "size", "seconds", "times", "cpu s", "times", "source's cpu s", "MiB", "times"
+            "dimension",
+            "step",
+            "size",
+            "seconds",
+            "times",
+            "cpu s",
+            "times",
+            "source's cpu s",
+            "MiB",
+            "times"
         )?;
     }
     for &dimension in &args.only {
         let small = measure(args, dimension, dimension.small(), &dir.0.join("small")).await?;
-        let large = measure(args, dimension, dimension.small() * args.times, &dir.0.join("large")).await?;
+        let large =
+            measure(args, dimension, dimension.small() * args.times, &dir.0.join("large")).await?;
         for ((step, small), (_, large)) in small.into_iter().zip(large) {
             print(args.output.format, out, &ScaleResult { dimension, step, small, large })?;
         }
@@ -200,7 +221,8 @@ async fn measure(
     let work = dimension.work(size);
     let slots = format!("max_replication_slots={}", 2 * work.sources + 10);
     let senders = format!("max_wal_senders={}", 2 * work.sources + 10);
-    let settings = [&PUBLISHER_SETTINGS[..], &[&slots, &senders, "max_connections=400", "fsync=off"]].concat();
+    let settings =
+        [&PUBLISHER_SETTINGS[..], &[&slots, &senders, "max_connections=400", "fsync=off"]].concat();
     let server = BenchServer::start(&args.pg_bin, &dir.0.join("source"), &settings).await?;
     let at_server = server.connect("postgres").await?;
     let databases: Vec<String> = (0..work.sources).map(|index| format!("source_{index}")).collect();
@@ -222,7 +244,9 @@ async fn measure(
     let mut steps = Vec::new();
 
     let step = CostMeter::begin(&daemon, &server, size);
-    let copied = |status: &Status| status.ready && status.streams.iter().all(|s| s.copy.state == CopyPhase::Done);
+    let copied = |status: &Status| {
+        status.ready && status.streams.iter().all(|s| s.copy.state == CopyPhase::Done)
+    };
     until_status(&admin, copied).await?;
     steps.push(("copy", step.end()));
 
@@ -233,7 +257,8 @@ async fn measure(
         at_source.run(&for_database(&work.changes, database)).await?;
     }
     let is_visible = |status: &Status| {
-        status.transactions.committed_total >= work.transactions && status.transactions.committed_not_applied == 0
+        status.transactions.committed_total >= work.transactions
+            && status.transactions.committed_not_applied == 0
     };
     until_status(&admin, is_visible).await?;
     steps.push(("changes", step.end()));
@@ -283,14 +308,19 @@ fn print(format: Format, out: &mut impl Write, result: &ScaleResult) -> io::Resu
     let ScaleResult { dimension, step, small, large } = result;
     let mib = |cost: &Cost| cost.memory_bytes as f64 / f64::from(1 << 20);
     // Values below 0.01 are too small for a meaningful ratio.
-    let times = |small: f64, large: f64| if small < 0.01 { "-".to_owned() } else { format!("{:.1}", large / small) };
+    let times = |small: f64, large: f64| {
+        if small < 0.01 { "-".to_owned() } else { format!("{:.1}", large / small) }
+    };
     let both = |small: f64, large: f64| format!("{small:.2} → {large:.2}");
     match format {
         Format::Json => writeln!(out, "{}", serde_json::to_string(result)?)?,
         Format::Text => writeln!(
             out,
             "{:<13} {step:<8} {:>19}  {:>16} {:>6}  {:>16} {:>6}  {:>16}  {:>13} {:>6}",
-            dimension.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default(),
+            dimension
+                .to_possible_value()
+                .map(|value| value.get_name().to_owned())
+                .unwrap_or_default(),
             format!("{} → {}", small.size, large.size),
             both(small.seconds, large.seconds),
             times(small.seconds, large.seconds),

@@ -27,7 +27,8 @@ pub struct BenchServer {
     process: Child,
 }
 
-/// Prepares `command` to run as the server's user. PostgreSQL refuses to run as root, so root switches to `postgres`.
+/// Prepares `command` to run as the server's user. PostgreSQL refuses to run as root, so root
+/// switches to `postgres`.
 pub(super) fn as_server_user(mut command: Command) -> io::Result<Command> {
     let id = |flag: &str, user: &[&str]| -> io::Result<u32> {
         let output = Command::new("id").arg(flag).args(user).output()?;
@@ -51,16 +52,32 @@ impl BenchServer {
         chown.ok();
         let data = dir.join("data");
         let mut initdb = as_server_user(Command::new(pg_bin.join("initdb")))?;
-        initdb.arg("-D").arg(&data).args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8", "--locale=C"]);
+        initdb.arg("-D").arg(&data).args([
+            "-U",
+            "postgres",
+            "-A",
+            "trust",
+            "-N",
+            "-E",
+            "UTF8",
+            "--locale=C",
+        ]);
         let status = initdb.status().map_err(|error| {
-            io::Error::other(format!("{}: {error}; name PostgreSQL's programs with --pg-bin", pg_bin.display()))
+            io::Error::other(format!(
+                "{}: {error}; name PostgreSQL's programs with --pg-bin",
+                pg_bin.display()
+            ))
         })?;
         if !status.success() {
             return Err(io::Error::other(format!("initdb in {}: {status}", data.display())));
         }
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let mut command = as_server_user(Command::new(pg_bin.join("postgres")))?;
-        command.arg("-D").arg(&data).args(["-p", &port.to_string(), "-h", "127.0.0.1", "-k"]).arg(dir);
+        command
+            .arg("-D")
+            .arg(&data)
+            .args(["-p", &port.to_string(), "-h", "127.0.0.1", "-k"])
+            .arg(dir);
         for setting in settings {
             command.args(["-c", setting]);
         }
@@ -68,7 +85,10 @@ impl BenchServer {
         let deadline = tokio::time::Instant::now() + START_TIMEOUT;
         while let Err(error) = server.connect("postgres").await {
             if tokio::time::Instant::now() > deadline {
-                return Err(io::Error::other(format!("{} does not start: {error}", data.display())));
+                return Err(io::Error::other(format!(
+                    "{} does not start: {error}",
+                    data.display()
+                )));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -103,7 +123,8 @@ impl BenchServer {
 
 impl Drop for BenchServer {
     fn drop(&mut self) {
-        // Request an immediate shutdown, which stops all of the server's processes. SIGKILL would leave its children running.
+        // Request an immediate shutdown, which stops all of the server's processes. SIGKILL would
+        // leave its children running.
         Command::new("kill").arg("-QUIT").arg(self.process.id().to_string()).status().ok();
         self.process.wait().ok();
     }
@@ -133,7 +154,9 @@ impl BenchSession {
     /// Returns the server's `server_version_num`.
     pub async fn version(&self) -> io::Result<u32> {
         let version = self.run("SHOW server_version_num").await?;
-        version.and_then(|version| version.parse().ok()).ok_or_else(|| io::Error::other("a server without a version"))
+        version
+            .and_then(|version| version.parse().ok())
+            .ok_or_else(|| io::Error::other("a server without a version"))
     }
 }
 

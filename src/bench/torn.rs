@@ -1,8 +1,11 @@
-//! Counts torn reads. Two-phase commits transfer money between accounts on different servers. Native subscriptions and untorn replicate them concurrently into two databases on one server, and a reader in each database repeatedly sums all balances. The sum never changes at the source, so a read with a different sum has seen a partial transfer.
+//! Counts torn reads. Two-phase commits transfer money between accounts on different servers.
+//! Native subscriptions and untorn replicate them concurrently into two databases on one server,
+//! and a reader in each database repeatedly sums all balances. The sum never changes at the source,
+//! so a read with a different sum has seen a partial transfer.
 
 use super::TornArgs;
 use super::daemon::{Daemon, write_config};
-use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
 use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
 use super::wait::until;
 use crate::admin::Format;
@@ -34,7 +37,8 @@ pub struct TornResult {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// Fails if a server or a competitor fails, if untorn's replica has a torn read, or if rows differ at the end.
+/// Fails if a server or a competitor fails, if untorn's replica has a torn read, or if rows differ
+/// at the end.
 pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let name = format!("untorn-torn-{}", std::process::id());
     let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
@@ -45,24 +49,33 @@ pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<
     for &servers in &args.servers {
         for result in run(args, servers, &dir.0.join(servers.to_string())).await? {
             failed |= !result.equal || (result.competitor == "untorn" && result.torn_reads > 0);
-            let TornResult { competitor, transactions, reads, torn_reads, worst, equal, .. } = &result;
+            let TornResult { competitor, transactions, reads, torn_reads, worst, equal, .. } =
+                &result;
             match args.output.format {
                 Format::Json => writeln!(out, "{}", serde_json::to_string(&result)?)?,
                 Format::Text => writeln!(
                     out,
-                    "{servers:>7}  {competitor:<10}  {transactions:>9}  {reads:>9}  {torn_reads:>10}  {worst:>5}  {equal}"
+                    "{servers:>7}  {competitor:<10}  {transactions:>9}  {reads:>9}  \
+                     {torn_reads:>10}  {worst:>5}  {equal}"
                 )?,
             }
             out.flush()?;
         }
     }
-    if failed { Err(io::Error::other("untorn's replica was torn, or rows differ in the end")) } else { Ok(()) }
+    if failed {
+        Err(io::Error::other("untorn's replica was torn, or rows differ in the end"))
+    } else {
+        Ok(())
+    }
 }
 
 async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornResult>> {
     let sources = start_sources(&args.pg_bin, servers, dir).await?;
-    let workers =
-        ["max_logical_replication_workers=30", "max_worker_processes=40", "max_sync_workers_per_subscription=1"];
+    let workers = [
+        "max_logical_replication_workers=30",
+        "max_worker_processes=40",
+        "max_sync_workers_per_subscription=1",
+    ];
     let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
     let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
     let mut readers = Vec::new();
@@ -77,7 +90,8 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     let native = replica.connect("native").await?;
     for (index, source) in sources.iter().enumerate() {
         let subscribe = format!(
-            "CREATE SUBSCRIPTION native_{index} CONNECTION '{}' PUBLICATION untorn WITH (two_phase = true)",
+            "CREATE SUBSCRIPTION native_{index} CONNECTION '{}' PUBLICATION untorn WITH \
+             (two_phase = true)",
             source.conninfo("postgres")
         );
         native.run(&subscribe).await?;
@@ -95,7 +109,9 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
 
     let (stop, transferred) = (Cell::new(false), Cell::new(0));
     let deadline = Instant::now() + Duration::from_secs(args.seconds);
-    let tellers = (0..TELLERS).map(|teller| transfers(&sources, teller, async || Instant::now() < deadline, &transferred));
+    let tellers = (0..TELLERS).map(|teller| {
+        transfers(&sources, teller, async || Instant::now() < deadline, &transferred)
+    });
     let writing = async {
         let written = try_join_all(tellers).await;
         let equal = async {
@@ -114,7 +130,8 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
         stop.set(true);
         equal
     };
-    let (equal, first, second) = join3(writing, read(&readers[0], total, &stop), read(&readers[1], total, &stop)).await;
+    let (equal, first, second) =
+        join3(writing, read(&readers[0], total, &stop), read(&readers[1], total, &stop)).await;
     let (equal, seen) = (equal?, [first?, second?]);
     daemon.stop()?;
     for index in 0..servers {
@@ -134,8 +151,13 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
         .collect())
 }
 
-/// Sums the balances until `stop` is set. Returns the number of reads, the number of wrong sums, and the largest deviation.
-async fn read(session: &BenchSession, total: u64, stop: &Cell<bool>) -> io::Result<(u64, u64, u64)> {
+/// Sums the balances until `stop` is set. Returns the number of reads, the number of wrong sums,
+/// and the largest deviation.
+async fn read(
+    session: &BenchSession,
+    total: u64,
+    stop: &Cell<bool>,
+) -> io::Result<(u64, u64, u64)> {
     let (mut reads, mut wrong, mut worst) = (0, 0, 0);
     while !stop.get() {
         let deviation = sum(session).await?.abs_diff(total);
@@ -156,7 +178,9 @@ async fn hash(servers: &[&BenchServer], database: &str) -> io::Result<i128> {
     let mut hash = 0;
     for server in servers {
         let part = server.connect(database).await?;
-        let part = part.run("SELECT coalesce(sum(hashtextextended(accounts::text, 0)), 0) FROM accounts").await?;
+        let part = part
+            .run("SELECT coalesce(sum(hashtextextended(accounts::text, 0)), 0) FROM accounts")
+            .await?;
         hash += part.and_then(|part| part.parse::<i128>().ok()).unwrap_or_default();
     }
     Ok(hash)

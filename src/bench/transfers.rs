@@ -1,4 +1,5 @@
-//! Transfers money between accounts on different servers with two-phase commit. The total never changes.
+//! Transfers money between accounts on different servers with two-phase commit. The total never
+//! changes.
 
 use super::server::{BenchServer, PUBLISHER_SETTINGS};
 use futures::future::{join, try_join_all};
@@ -13,10 +14,16 @@ pub(super) const BALANCE: u64 = 100;
 pub(super) const TELLERS: u64 = 4;
 
 /// Starts source servers that publish their accounts.
-pub(super) async fn start_sources(pg_bin: &Path, servers: u16, dir: &Path) -> io::Result<Vec<BenchServer>> {
+pub(super) async fn start_sources(
+    pg_bin: &Path,
+    servers: u16,
+    dir: &Path,
+) -> io::Result<Vec<BenchServer>> {
     let mut sources = Vec::new();
     for index in 0..servers {
-        let source = BenchServer::start(pg_bin, &dir.join(format!("source-{index}")), &PUBLISHER_SETTINGS).await?;
+        let source =
+            BenchServer::start(pg_bin, &dir.join(format!("source-{index}")), &PUBLISHER_SETTINGS)
+                .await?;
         let first = u64::from(index) * ACCOUNTS;
         let accounts = format!(
             "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL);
@@ -45,15 +52,21 @@ pub(super) async fn transfers(
         let random = (number * TELLERS + teller).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16;
         let from = random % servers;
         let to = (from + 1 + (random >> 8) % (servers - 1)) % servers;
-        let account = |server: u64, of: u64| server * ACCOUNTS + of % (ACCOUNTS / TELLERS) * TELLERS + teller;
+        let account =
+            |server: u64, of: u64| server * ACCOUNTS + of % (ACCOUNTS / TELLERS) * TELLERS + teller;
         let gid = format!("t{teller}-{number}");
         let branch = |account: u64, by: &str| {
             format!(
-                "BEGIN; UPDATE accounts SET balance = balance {by} 1 WHERE id = {account}; PREPARE TRANSACTION '{gid}'"
+                "BEGIN; UPDATE accounts SET balance = balance {by} 1 WHERE id = {account}; \
+                 PREPARE TRANSACTION '{gid}'"
             )
         };
-        let (debit, credit) = (branch(account(from, random >> 20), "-"), branch(account(to, random >> 32), "+"));
-        let (Some(payer), Some(payee)) = (sessions.get(from as usize), sessions.get(to as usize)) else { continue };
+        let (debit, credit) =
+            (branch(account(from, random >> 20), "-"), branch(account(to, random >> 32), "+"));
+        let (Some(payer), Some(payee)) = (sessions.get(from as usize), sessions.get(to as usize))
+        else {
+            continue;
+        };
         let (debited, credited) = join(payer.run(&debit), payee.run(&credit)).await;
         debited.and(credited)?;
         let commit = format!("COMMIT PREPARED '{gid}'");

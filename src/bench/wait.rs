@@ -22,5 +22,8 @@ pub(super) async fn until(mut done: impl AsyncFnMut() -> io::Result<bool>) -> io
 /// Returns the value that `fraction` of the samples do not exceed, or 0 if there are none.
 pub(super) fn percentile(samples: &mut [f64], fraction: f64) -> f64 {
     samples.sort_by(f64::total_cmp);
-    samples.get(((samples.len() as f64 * fraction).ceil() as usize).saturating_sub(1)).copied().unwrap_or_default()
+    samples
+        .get(((samples.len() as f64 * fraction).ceil() as usize).saturating_sub(1))
+        .copied()
+        .unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! The workloads of `untorn bench race`. They are deterministic, so every run changes the same rows.
+//! The workloads of `untorn bench race`. They are deterministic, so every run changes the same
+//! rows.
 
 use clap::ValueEnum;
 
@@ -52,7 +53,8 @@ impl RaceWorkload {
         rows.div_ceil(self.rows_per_transaction(rows))
     }
 
-    /// Returns the SQL that runs the workload at the source, and a final transaction that marks its end.
+    /// Returns the SQL that runs the workload at the source, and a final transaction that marks its
+    /// end.
     #[must_use]
     pub fn sql(self, rows: u64) -> [String; 2] {
         let (transactions, each) = (self.transactions(rows), self.rows_per_transaction(rows));
@@ -62,12 +64,13 @@ impl RaceWorkload {
             Self::Hot => format!("{update} = 1 + t % 10; {update} = 1 + (t + 5) % 10;"),
             Self::Rows => {
                 format!(
-                    "{update} IN (SELECT 1 + (t::int8 * 7919 + s * 31) % {INITIAL_ROWS} FROM generate_series(1, {each}) s);"
+                    "{update} IN (SELECT 1 + (t::int8 * 7919 + s * 31) % {INITIAL_ROWS} FROM \
+                     generate_series(1, {each}) s);"
                 )
             }
             Self::Inserts | Self::Single => format!(
-                "INSERT INTO race SELECT {INITIAL_ROWS} + t::int8 * {each} + s, s, md5(s::text), now() \
-                 FROM generate_series(1, {each}) s;"
+                "INSERT INTO race SELECT {INITIAL_ROWS} + t::int8 * {each} + s, s, md5(s::text), \
+                 now() FROM generate_series(1, {each}) s;"
             ),
             Self::Wide => format!(
                 "INSERT INTO race SELECT {INITIAL_ROWS} + s, s, repeat(md5(s::text), 32), now() \
@@ -82,35 +85,41 @@ impl RaceWorkload {
     }
 }
 
-pub(super) const UPDATE: &str = "UPDATE race SET n = n + 1, changed = changed + interval '1 s' WHERE id";
+pub(super) const UPDATE: &str =
+    "UPDATE race SET n = n + 1, changed = changed + interval '1 s' WHERE id";
 
-/// The updates of transaction `t`. They use a formula instead of `random()`, because a volatile condition is evaluated for every row of the table.
+/// The updates of transaction `t`. They use a formula instead of `random()`, because a volatile
+/// condition is evaluated for every row of the table.
 fn two_updates() -> String {
-    format!("{UPDATE} = 1 + t::int8 * 7919 % {INITIAL_ROWS}; {UPDATE} = 1 + (t::int8 * 6113 + 31) % {INITIAL_ROWS};")
+    format!(
+        "{UPDATE} = 1 + t::int8 * 7919 % {INITIAL_ROWS}; {UPDATE} = 1 + (t::int8 * 6113 + 31) % \
+         {INITIAL_ROWS};"
+    )
 }
 
-/// Returns the SQL that commits [`RaceWorkload::Small`] transactions at the given rate for the given time.
+/// Returns the SQL that commits [`RaceWorkload::Small`] transactions at the given rate for the
+/// given time.
 #[must_use]
 pub fn paced(transactions_per_second: u64, seconds: u64) -> String {
     let transactions = transactions_per_second * seconds;
     format!(
-        "DO $$ DECLARE begun timestamptz := clock_timestamp(); BEGIN \
-         FOR t IN 1..{transactions} LOOP {body} COMMIT; \
-         PERFORM pg_sleep(t::float8 / {transactions_per_second} - extract(epoch FROM clock_timestamp() - begun)); \
-         END LOOP; END $$",
+        "DO $$ DECLARE begun timestamptz := clock_timestamp(); BEGIN FOR t IN 1..{transactions} \
+         LOOP {body} COMMIT; PERFORM pg_sleep(t::float8 / {transactions_per_second} - \
+         extract(epoch FROM clock_timestamp() - begun)); END LOOP; END $$",
         body = two_updates()
     )
 }
 
 /// The SQL that creates the tables, at both source and replica.
-pub const TABLES: &str = "CREATE TABLE race (id int8 PRIMARY KEY, n int8, body text, changed timestamptz);
+pub const TABLES: &str =
+    "CREATE TABLE race (id int8 PRIMARY KEY, n int8, body text, changed timestamptz);
     CREATE TABLE over (id int PRIMARY KEY); CREATE TABLE probe (id serial PRIMARY KEY)";
 
 /// Returns the SQL that inserts the initial rows.
 #[must_use]
 pub fn initial_rows() -> String {
     format!(
-        "INSERT INTO race SELECT s, 0, md5(s::text), timestamptz '2026-01-01 00:00:00Z' + s * interval '1 ms' \
-         FROM generate_series(1, {INITIAL_ROWS}) s"
+        "INSERT INTO race SELECT s, 0, md5(s::text), timestamptz '2026-01-01 00:00:00Z' + s * \
+         interval '1 ms' FROM generate_series(1, {INITIAL_ROWS}) s"
     )
 }

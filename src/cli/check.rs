@@ -9,7 +9,8 @@ use super::data_dir::{self, DataDirOwner};
 use super::{CheckArgs, CommandError, Format};
 use crate::admin::connect::{self, ConnectReport};
 use crate::config::{
-    self, Configuration, ConsoleConfig, DaemonConfig, ConfigErrors, LeaderConfig, ReplicaConfig, SourceConfig,
+    self, ConfigErrors, Configuration, ConsoleConfig, DaemonConfig, LeaderConfig, ReplicaConfig,
+    SourceConfig,
 };
 use crate::coordinator::Coordinator;
 use crate::txn_log::EngineConfig;
@@ -25,7 +26,8 @@ struct CheckReport<'a> {
     faults: &'a ConfigErrors,
     warnings: &'a ConfigErrors,
     servers: &'a [String],
-    /// A description of the daemon that is running with this configuration, or null if there is none.
+    /// A description of the daemon that is running with this configuration, or null if there is
+    /// none.
     runs: Option<&'a str>,
     /// A summary of the configuration, or null if it cannot be read.
     summary: Option<&'a str>,
@@ -38,11 +40,13 @@ struct CheckFindings {
     warnings: ConfigErrors,
     /// A description of the daemon that is running with this configuration, if any.
     running_daemon: Option<String>,
-    /// The state of the transaction log. `None` if the log is in use, stored elsewhere, or unreadable.
+    /// The state of the transaction log. `None` if the log is in use, stored elsewhere, or
+    /// unreadable.
     log: Option<Coordinator>,
 }
 
-/// Checks a configuration, the data directory, the ports and, with `--connect`, the configured servers. Prints a summary of the configuration. Changes nothing.
+/// Checks a configuration, the data directory, the ports and, with `--connect`, the configured
+/// servers. Prints a summary of the configuration. Changes nothing.
 ///
 /// # Errors
 /// [`CommandError::Configuration`] with every error. The JSON report is still written to `out`.
@@ -76,7 +80,14 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
     match args.format {
         Format::Json => {
             let (runs, summary) = (runs.as_deref(), summary.as_deref());
-            let report = CheckReport { ok, faults: &faults, warnings: &warnings, servers: &servers, runs, summary };
+            let report = CheckReport {
+                ok,
+                faults: &faults,
+                warnings: &warnings,
+                servers: &servers,
+                runs,
+                summary,
+            };
             writeln!(out, "{}", serde_json::to_string(&report)?)?;
         }
         Format::Text => {
@@ -102,16 +113,27 @@ impl CheckFindings {
         };
         let unusable = data_dir::unusable_reason(data_dir);
         if let Some(free) = data_dir::low_free_space(data_dir) {
-            let what = format!("the disk of {} has only {} MiB free", display_path(data_dir), free >> 20);
-            // Only a warning: the reserve file may allow recovery, so a service that runs this check before starting must still start.
-            self.warnings.push("data_dir", what, "free some space: untorn stops when the disk is full");
+            let what =
+                format!("the disk of {} has only {} MiB free", display_path(data_dir), free >> 20);
+            // Only a warning: the reserve file may allow recovery, so a service that runs this
+            // check before starting must still start.
+            self.warnings.push(
+                "data_dir",
+                what,
+                "free some space: untorn stops when the disk is full",
+            );
         }
         let owner = DataDirOwner::of(data_dir);
         let is_running = ports::check(configuration, owner.as_ref(), &mut self.errors);
         match (owner, unusable) {
-            (Some(owner), _) if is_running => self.running_daemon = Some(format!("untorn runs with this data folder{owner}")),
+            (Some(owner), _) if is_running => {
+                self.running_daemon = Some(format!("untorn runs with this data folder{owner}"))
+            }
             (Some(owner), _) if needs_exclusive_dir(configuration) => {
-                let what = format!("{} is in use by untorn{owner}, which listens on other ports", display_path(data_dir));
+                let what = format!(
+                    "{} is in use by untorn{owner}, which listens on other ports",
+                    display_path(data_dir)
+                );
                 self.errors.push("data_dir", what, "stop it, or name another folder");
             }
             (Some(_), _) => {}
@@ -127,9 +149,13 @@ impl CheckFindings {
             }
         }
         if let Configuration::Daemon(config) = configuration
-            && matches!((&config.source, &config.leader), (SourceConfig::None, LeaderConfig::InProcess { listen: None, .. }))
+            && matches!(
+                (&config.source, &config.leader),
+                (SourceConfig::None, LeaderConfig::InProcess { listen: None, .. })
+            )
         {
-            let remedy = "name the servers in [source], each in a [[source.servers]] of its own, unless it is for tables of one's own alone";
+            let remedy = "name the servers in [source], each in a [[source.servers]] of its own, unless \
+                 it is for tables of one's own alone";
             self.warnings.push("source", "names no server, so nothing is replicated", remedy);
         }
     }
@@ -141,10 +167,15 @@ impl CheckFindings {
         self.log = Some(log);
     }
 
-    /// Checks a shared transaction log. Like any other server, its server is contacted with `--connect`. It is also contacted whenever the replica allows only one daemon, because this might be a second one.
+    /// Checks a shared transaction log. Like any other server, its server is contacted with
+    /// `--connect`. It is also contacted whenever the replica allows only one daemon, because this
+    /// might be a second one.
     async fn check_shared_log(&mut self, configuration: &Configuration, connect: bool) {
         let Configuration::Daemon(config) = configuration else { return };
-        let LeaderConfig::InProcess { log: log @ EngineConfig::Shared(_), .. } = &config.leader else { return };
+        let LeaderConfig::InProcess { log: log @ EngineConfig::Shared(_), .. } = &config.leader
+        else {
+            return;
+        };
         if !connect && matches!(config.replica, ReplicaConfig::Grpc(_)) {
             return;
         }
@@ -168,7 +199,11 @@ impl CheckFindings {
                 self.errors.push("data_dir", what, remedy);
             }
             Err(LogReadError::CopyFailed(what)) => {
-                self.warnings.push("data_dir", what, "free some space for temporary files, and check again");
+                self.warnings.push(
+                    "data_dir",
+                    what,
+                    "free some space for temporary files, and check again",
+                );
             }
         }
     }
@@ -177,7 +212,8 @@ impl CheckFindings {
 /// Whether the process needs the data directory to itself.
 fn needs_exclusive_dir(configuration: &Configuration) -> bool {
     let Configuration::Daemon(config) = configuration else { return true };
-    let has_sled_log = matches!(&config.leader, LeaderConfig::InProcess { log: EngineConfig::Sled { .. }, .. });
+    let has_sled_log =
+        matches!(&config.leader, LeaderConfig::InProcess { log: EngineConfig::Sled { .. }, .. });
     has_sled_log || !matches!(config.replica, ReplicaConfig::Grpc(_))
 }
 
@@ -194,7 +230,9 @@ fn summary(config: &DaemonConfig) -> String {
     };
     let leader = match &config.leader {
         LeaderConfig::InProcess { .. } => "the transaction leader is here".to_owned(),
-        LeaderConfig::Remote { urls, .. } => format!("the transaction leader is at {}", urls.join(" or ")),
+        LeaderConfig::Remote { urls, .. } => {
+            format!("the transaction leader is at {}", urls.join(" or "))
+        }
     };
     let (streams, pulled) = (config.source.names().len(), config.poll.len());
     let console = config.console.iter().flat_map(ConsoleConfig::addresses);

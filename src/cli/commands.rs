@@ -30,7 +30,9 @@ pub(super) fn manual(out: &mut impl Write) -> io::Result<()> {
         let help = command.render_long_help().to_string();
         writeln!(out, ".SS untorn {}\n.nf", command.get_name())?;
         // In roff, a line that begins with a dot would be a request.
-        help.lines().try_for_each(|line| writeln!(out, "\\&{}", line.replace('\\', "\\e").replace('-', "\\-")))?;
+        help.lines().try_for_each(|line| {
+            writeln!(out, "\\&{}", line.replace('\\', "\\e").replace('-', "\\-"))
+        })?;
         writeln!(out, ".fi")?;
     }
     page.render_version_section(out)

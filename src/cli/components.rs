@@ -6,8 +6,8 @@ use crate::access::{Address, ClientFiles, Keyring};
 use crate::applier::leader::grpc::GrpcLeader;
 use crate::applier::{Components, CopyOptions, Leadership, NamedTablet, Tablets};
 use crate::config::{
-    CdcTabletConfig, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig, ReplicaConfig,
-    SourceConfig,
+    CdcTabletConfig, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
+    ReplicaConfig, SourceConfig,
 };
 use crate::coordinator::Settings;
 use crate::limits::{COPY_PARALLEL, SLOT_LOCK_TIMEOUT};
@@ -37,7 +37,8 @@ pub(super) fn components(
     assemble(config, tablets, leadership(config, keys)?, keys)
 }
 
-/// Like `components`, but for a daemon on a shared transaction log, which builds a new applier for each term as leader.
+/// Like `components`, but for a daemon on a shared transaction log, which builds a new applier for
+/// each term as leader.
 pub(super) fn candidacy(
     config: &DaemonConfig,
     log: &EngineConfig,
@@ -47,7 +48,8 @@ pub(super) fn candidacy(
     let tablets = tablets(config, keys, spawn)?;
     let captured = (config.clone(), tablets.clone());
     let components = move |leadership| {
-        assemble(&captured.0, captured.1.clone(), leadership, &mut Keyring::default()).map_err(|error| error.to_string())
+        assemble(&captured.0, captured.1.clone(), leadership, &mut Keyring::default())
+            .map_err(|error| error.to_string())
     };
     Ok(CandidateConfig {
         profile: Profile::new(&absolute(&config.data_dir), config.admin.address),
@@ -78,25 +80,36 @@ fn assemble(
 
 fn leadership(config: &DaemonConfig, keys: &mut Keyring) -> Result<Leadership, CommandError> {
     Ok(match &config.leader {
-        LeaderConfig::InProcess { log, .. } => Leadership::Local { log: log_engine(log)?, settings: settings(config) },
+        LeaderConfig::InProcess { log, .. } => {
+            Leadership::Local { log: log_engine(log)?, settings: settings(config) }
+        }
         LeaderConfig::Remote { urls, tls } => {
             let mut addresses = urls.iter().map(|url| address(url, tls.as_ref(), keys));
-            let first = addresses.next().ok_or_else(|| CommandError::of("leader.url names no leader"))??;
-            let leader = GrpcLeader::among(first, addresses.collect::<Result<_, _>>()?).map_err(CommandError::of)?;
+            let first = addresses
+                .next()
+                .ok_or_else(|| CommandError::of("leader.url names no leader"))??;
+            let leader = GrpcLeader::among(first, addresses.collect::<Result<_, _>>()?)
+                .map_err(CommandError::of)?;
             Leadership::Remote(Arc::new(leader))
         }
     })
 }
 
 /// Returns a server's address with its TLS keys.
-fn address(url: &str, tls: Option<&ClientFiles>, keys: &mut Keyring) -> Result<Address, CommandError> {
+fn address(
+    url: &str,
+    tls: Option<&ClientFiles>,
+    keys: &mut Keyring,
+) -> Result<Address, CommandError> {
     let loaded = tls.map(|files| keys.client(files.clone())).transpose();
     Ok(Address::new(url, loaded.map_err(CommandError::of)?))
 }
 
 fn copy_options(config: &DaemonConfig) -> CopyOptions {
     match &config.source {
-        SourceConfig::Postgres(source) => CopyOptions { rate: source.copy_rate, parallel: source.copy_parallel },
+        SourceConfig::Postgres(source) => {
+            CopyOptions { rate: source.copy_rate, parallel: source.copy_parallel }
+        }
         _ => CopyOptions { rate: None, parallel: COPY_PARALLEL },
     }
 }
@@ -104,11 +117,14 @@ fn copy_options(config: &DaemonConfig) -> CopyOptions {
 /// Returns the coordinator settings with which this configuration's transaction log is replayed.
 pub(super) fn settings(config: &DaemonConfig) -> Settings {
     let clock_skew_micros = match &config.source {
-        SourceConfig::Postgres(source) => u64::try_from(source.clock_skew.as_micros()).unwrap_or(u64::MAX),
+        SourceConfig::Postgres(source) => {
+            u64::try_from(source.clock_skew.as_micros()).unwrap_or(u64::MAX)
+        }
         _ => 0,
     };
     let read_directly = matches!(config.replica, ReplicaConfig::Postgres(_));
-    // With a leader listener, a remote puller may have a source, and that source must be of this transaction log's kind.
+    // With a leader listener, a remote puller may have a source, and that source must be of this
+    // transaction log's kind.
     let pulls_itself = matches!(config.leader, LeaderConfig::InProcess { listen: None, .. });
     let is_without_source = pulls_itself && matches!(config.source, SourceConfig::None);
     Settings {
@@ -125,10 +141,12 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
 }
 
 pub(super) fn log_engine(log: &EngineConfig) -> Result<Box<dyn TransactionLog>, CommandError> {
-    txn_log::engine(log.clone()).map_err(|error| CommandError::Failed(format!("the transaction log: {error}")))
+    txn_log::engine(log.clone())
+        .map_err(|error| CommandError::Failed(format!("the transaction log: {error}")))
 }
 
-/// Returns the replica tablets as they appear in the transaction log's map: each one's name and, if they are partitioned by range, its first key.
+/// Returns the replica tablets as they appear in the transaction log's map: each one's name and, if
+/// they are partitioned by range, its first key.
 pub(super) fn tablet_names(config: &DaemonConfig) -> Vec<(String, Option<Vec<u8>>)> {
     match &config.replica {
         ReplicaConfig::Embedded { tablet_count } => {
@@ -167,7 +185,8 @@ pub(super) fn tablets(
             );
             let (engines, workers) = opened.map_err(CommandError::of)?;
             for worker in workers {
-                spawn(worker).map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
+                spawn(worker)
+                    .map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
             }
             let tablets = names.into_iter().zip(engines).map(|(name, engine)| {
                 let leader: Arc<dyn TabletLeader> = Arc::new(engine);
@@ -177,24 +196,37 @@ pub(super) fn tablets(
         }
         ReplicaConfig::Postgres(server) => postgres_replica(config, server, spawn),
         ReplicaConfig::Grpc(tablets) => {
-            let remote = tablets.iter().zip(tablet_names(config)).map(|(tablet, (name, from_key))| {
-                let leader = GrpcTablet::new(address(&tablet.url, tablet.tls.as_ref(), keys)?, &tablet.name)
-                    .map_err(|error| CommandError::Failed(format!("replica tablet {:?}: {error}", tablet.name)))?;
-                let leader: Arc<dyn TabletLeader> = Arc::new(leader);
-                Ok(NamedTablet { name, from_key, leader })
-            });
+            let remote =
+                tablets.iter().zip(tablet_names(config)).map(|(tablet, (name, from_key))| {
+                    let leader = GrpcTablet::new(
+                        address(&tablet.url, tablet.tls.as_ref(), keys)?,
+                        &tablet.name,
+                    )
+                    .map_err(|error| {
+                        CommandError::Failed(format!("replica tablet {:?}: {error}", tablet.name))
+                    })?;
+                    let leader: Arc<dyn TabletLeader> = Arc::new(leader);
+                    Ok(NamedTablet { name, from_key, leader })
+                });
             Ok(Tablets::new(remote.collect::<Result<Vec<_>, CommandError>>()?, false))
         }
     }
 }
 
-/// Returns the options for tablets that retain versions for `history_retention` and may be the source of a downstream replica.
+/// Returns the options for tablets that retain versions for `history_retention` and may be the
+/// source of a downstream replica.
 pub(super) fn tablet_options(history_retention: Duration, read_cache: u64) -> TabletOptions {
     let history = Some(rand::rngs::SmallRng::from_os_rng().next_u64());
-    TabletOptions { history, keep_age: Some(history_retention), read_cache, ..TabletOptions::default() }
+    TabletOptions {
+        history,
+        keep_age: Some(history_retention),
+        read_cache,
+        ..TabletOptions::default()
+    }
 }
 
-/// Builds the single replica tablet that stands for the PostgreSQL replica servers. The writes to apply are staged in the data directory.
+/// Builds the single replica tablet that stands for the PostgreSQL replica servers. The writes to
+/// apply are staged in the data directory.
 fn postgres_replica(
     config: &DaemonConfig,
     replica: &PostgresReplicaConfig,
@@ -210,21 +242,28 @@ fn postgres_replica(
         add_columns: replica.add_columns,
         ..Default::default()
     };
-    let options = replica::ReplicaOptions { synchronous_commit: replica.synchronous_commit, missing };
+    let options =
+        replica::ReplicaOptions { synchronous_commit: replica.synchronous_commit, missing };
     let name = replica.name();
-    let opened = embedded::open(&config.data_dir.join("tablets"), &[&name], TabletOptions::default());
+    let opened =
+        embedded::open(&config.data_dir.join("tablets"), &[&name], TabletOptions::default());
     let (engines, workers) = opened.map_err(CommandError::of)?;
     for worker in workers {
-        spawn(worker).map_err(|error| CommandError::Failed(format!("the staging thread: {error}")))?;
+        spawn(worker)
+            .map_err(|error| CommandError::Failed(format!("the staging thread: {error}")))?;
     }
     let tablets = engines.into_iter().map(|engine| {
-        let leader: Arc<dyn TabletLeader> = Arc::new(PostgresTablet::new(engine, servers.clone(), options));
+        let leader: Arc<dyn TabletLeader> =
+            Arc::new(PostgresTablet::new(engine, servers.clone(), options));
         NamedTablet { name: name.clone(), from_key: None, leader }
     });
     Ok(Tablets::new(tablets.collect::<Vec<_>>(), true))
 }
 
-fn sources(config: &DaemonConfig, keys: &mut Keyring) -> Result<Vec<Arc<dyn Source>>, CommandError> {
+fn sources(
+    config: &DaemonConfig,
+    keys: &mut Keyring,
+) -> Result<Vec<Arc<dyn Source>>, CommandError> {
     match &config.source {
         SourceConfig::None => Ok(Vec::new()),
         SourceConfig::Postgres(source) => {
@@ -240,8 +279,10 @@ fn sources(config: &DaemonConfig, keys: &mut Keyring) -> Result<Vec<Arc<dyn Sour
 
 /// Builds the source tablets of a PostgreSQL source.
 pub(super) fn postgres(source: &PostgresSourceConfig) -> Result<Vec<PostgresSource>, CommandError> {
-    let gids = source.gid_pattern.as_deref().map_or_else(|| Ok(GidPattern::default()), GidPattern::parse);
-    let gids = gids.map_err(|error| CommandError::Failed(format!("source.gid_pattern: {error}")))?;
+    let gids =
+        source.gid_pattern.as_deref().map_or_else(|| Ok(GidPattern::default()), GidPattern::parse);
+    let gids =
+        gids.map_err(|error| CommandError::Failed(format!("source.gid_pattern: {error}")))?;
     let gid_watch = GidWatch::default();
     let build = |tablet: &crate::config::PostgresTabletConfig| {
         let options = SourceOptions {

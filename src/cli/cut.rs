@@ -69,7 +69,8 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
         let (position, commit) = (lsn(*position), commit.len());
         writeln!(
             out,
-            "{name}: needs a backup that ended before {position} (timeline {timeline}); prepared transactions to commit: {commit}"
+            "{name}: needs a backup that ended before {position} (timeline {timeline}); prepared \
+             transactions to commit: {commit}"
         )?;
     }
     for id in &cut.partial {
@@ -81,7 +82,10 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
 /// Formats a time in ISO 8601 with a fixed length, so that directories sort by time.
 fn iso(micros: u64) -> String {
     let fraction = micros % 1_000_000;
-    format!("{}.{fraction:06}Z", timestamp::utc(micros - fraction).trim_end_matches(" UTC").replace(' ', "T"))
+    format!(
+        "{}.{fraction:06}Z",
+        timestamp::utc(micros - fraction).trim_end_matches(" UTC").replace(' ', "T")
+    )
 }
 
 /// Writes a directory of files durably. It gets its final name only once it is complete.

@@ -13,21 +13,25 @@ use std::path::{Path, PathBuf};
 /// An open data directory.
 pub(super) struct DataDir {
     path: PathBuf,
-    /// The directory itself, locked for the lifetime of the process. Only the lock's owner may delete the reserve file.
+    /// The directory itself, locked for the lifetime of the process. Only the lock's owner may
+    /// delete the reserve file.
     _lock: fs::File,
 }
 
 impl DataDir {
-    /// Creates the directory if needed, and deletes the reserve file, so that recovery has space to write even if the disk filled up.
+    /// Creates the directory if needed, and deletes the reserve file, so that recovery has space to
+    /// write even if the disk filled up.
     pub(super) fn open(path: &Path) -> Result<Self, CommandError> {
         let failed = |what, error| failed(path, what, &error);
         fs::create_dir_all(path).map_err(|error| failed("cannot be made", error))?;
         let handle = fs::File::open(path).map_err(|error| failed("cannot be opened", error))?;
-        // Some file systems do not support these locks. The transaction log and the tablets have their own.
+        // Some file systems do not support these locks. The transaction log and the tablets have
+        // their own.
         let is_ours = lock(&handle).unwrap_or(true);
         let dir = Self { path: path.to_owned(), _lock: handle };
         if !is_ours {
-            // Opening the transaction log or the tablets will report which process owns the directory.
+            // Opening the transaction log or the tablets will report which process owns the
+            // directory.
             return Ok(dir);
         }
         match fs::remove_file(dir.path.join("reserve")) {
@@ -38,7 +42,8 @@ impl DataDir {
         }
     }
 
-    /// Recreates the reserve file if there is space. Otherwise logs a warning, and the daemon runs without one.
+    /// Recreates the reserve file if there is space. Otherwise logs a warning, and the daemon runs
+    /// without one.
     pub(super) fn create_reserve(&self) {
         let file = self.path.join("reserve");
         let written = fs::File::create(&file).and_then(|mut reserve| {
@@ -55,10 +60,13 @@ impl DataDir {
     /// Adds advice for the operator to a storage error. For a full disk, it names the directory.
     pub(super) fn explain(&self, cause: &str) -> String {
         // SQLite words this error differently.
-        if ["No space left", "os error 28", "disk is full"].iter().any(|pattern| cause.contains(pattern)) {
+        if ["No space left", "os error 28", "disk is full"]
+            .iter()
+            .any(|pattern| cause.contains(pattern))
+        {
             return format!(
-                "{cause}; no space is left in {} (or where log.path is): free some and start again, nothing is lost (a reserve of {} \
-                 MiB lets recovery begin)",
+                "{cause}; no space is left in {} (or where log.path is): free some and start \
+                 again, nothing is lost (a reserve of {} MiB lets recovery begin)",
                 self.path.display(),
                 RESERVE_BYTES >> 20
             );
@@ -68,36 +76,48 @@ impl DataDir {
 }
 
 fn failed(path: &Path, what: &str, error: &io::Error) -> CommandError {
-    let remedy = if error.kind() == ErrorKind::PermissionDenied { format!("; {CREATE_DIR_REMEDY}") } else { String::new() };
+    let remedy = if error.kind() == ErrorKind::PermissionDenied {
+        format!("; {CREATE_DIR_REMEDY}")
+    } else {
+        String::new()
+    };
     CommandError::Failed(format!("data_dir {} {what}: {error}{remedy}", absolute(path).display()))
 }
 
 /// The remedy when the directory cannot be created or written.
-pub(super) const CREATE_DIR_REMEDY: &str =
-    "name another folder, or make this one for the user who runs untorn: sudo install -d -o USER FOLDER";
+pub(super) const CREATE_DIR_REMEDY: &str = "name another folder, or make this one for the user who runs untorn: sudo install -d -o USER \
+     FOLDER";
 
 /// Makes a path absolute, or returns it unchanged if that fails.
 pub(super) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Returns the reason, if any, why a process of this user could not store its data in `path`. Creates and changes nothing.
+/// Returns the reason, if any, why a process of this user could not store its data in `path`.
+/// Creates and changes nothing.
 pub(super) fn unusable_reason(path: &Path) -> Option<String> {
     let path = absolute(path);
-    let check_access =
-        |dir: &Path| access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from);
+    let check_access = |dir: &Path| {
+        access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from)
+    };
     match fs::metadata(&path) {
         Ok(found) if !found.is_dir() => Some(format!("{} is a file, not a folder", path.display())),
         Ok(_) => {
             let dirs = [path.clone(), path.join("log"), path.join("tablets")];
-            let mut errors =
-                dirs.iter().filter(|dir| dir.exists()).filter_map(|place| Some((place, check_access(place).err()?)));
-            errors.next().map(|(dir, error)| format!("{} cannot be written: {error}", dir.display()))
+            let mut errors = dirs
+                .iter()
+                .filter(|dir| dir.exists())
+                .filter_map(|place| Some((place, check_access(place).err()?)));
+            errors
+                .next()
+                .map(|(dir, error)| format!("{} cannot be written: {error}", dir.display()))
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
             // It would be created along with all its missing parents.
             let ancestor = path.ancestors().skip(1).find(|above| above.exists())?;
-            let error = access(ancestor, Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from).err()?;
+            let error = access(ancestor, Access::WRITE_OK | Access::EXEC_OK)
+                .map_err(io::Error::from)
+                .err()?;
             Some(format!("{} cannot be made in {}: {error}", path.display(), ancestor.display()))
         }
         Err(error) => Some(format!("{} cannot be made: {error}", path.display())),
@@ -107,14 +127,20 @@ pub(super) fn unusable_reason(path: &Path) -> Option<String> {
 /// Whether the directory does not exist, and only this user's permissions prevent creating it.
 pub(super) fn needs_other_user(path: &Path) -> bool {
     let path = absolute(path);
-    let parent = path.ancestors().find(|dir| dir.exists()).filter(|place| *place != path && place.is_dir());
-    parent.is_some_and(|parent| access(parent, Access::WRITE_OK | Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS))
+    let parent =
+        path.ancestors().find(|dir| dir.exists()).filter(|place| *place != path && place.is_dir());
+    parent.is_some_and(|parent| {
+        access(parent, Access::WRITE_OK | Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS)
+    })
 }
 
 /// Returns the free bytes on the directory's disk, if they are fewer than the reserve file needs.
 pub(super) fn low_free_space(path: &Path) -> Option<u64> {
     // A file system without a size limit reports zero blocks.
-    let disk = absolute(path).ancestors().find_map(|dir| statvfs(dir).ok()).filter(|disk| disk.f_blocks > 0)?;
+    let disk = absolute(path)
+        .ancestors()
+        .find_map(|dir| statvfs(dir).ok())
+        .filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize)).filter(|free| *free < RESERVE_BYTES as u64)
 }
 
@@ -128,17 +154,27 @@ impl DataDirOwner {
     /// Returns the process that has locked a directory, if any.
     pub(super) fn of(path: &Path) -> Option<Self> {
         let dir = fs::File::open(path).ok()?;
-        // This lock is released immediately, and a daemon that starts in the meantime waits longer than that for it.
+        // This lock is released immediately, and a daemon that starts in the meantime waits longer
+        // than that for it.
         let is_locked = matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock));
         let inode = dir.metadata().ok()?.ino().to_string();
-        is_locked.then(|| Self { pid: fs::read_to_string("/proc/locks").ok().and_then(|locks| locking_pid(&locks, &inode)) })
+        is_locked.then(|| Self {
+            pid: fs::read_to_string("/proc/locks")
+                .ok()
+                .and_then(|locks| locking_pid(&locks, &inode)),
+        })
     }
 
     /// Whether the process listens on a port. Returns `true` if that cannot be determined.
     pub(super) fn listens_on(&self, port: u16) -> bool {
-        let Some(open) = self.pid.and_then(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()) else { return true };
-        let open: Vec<PathBuf> = open.flatten().filter_map(|file| fs::read_link(file.path()).ok()).collect();
-        let sockets = ["/proc/net/tcp", "/proc/net/tcp6"].map(|table| fs::read_to_string(table).unwrap_or_default());
+        let Some(open) = self.pid.and_then(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok())
+        else {
+            return true;
+        };
+        let open: Vec<PathBuf> =
+            open.flatten().filter_map(|file| fs::read_link(file.path()).ok()).collect();
+        let sockets = ["/proc/net/tcp", "/proc/net/tcp6"]
+            .map(|table| fs::read_to_string(table).unwrap_or_default());
         let mut listening = sockets.iter().flat_map(|table| listeners(table, port));
         listening.any(|socket| open.contains(&PathBuf::from(format!("socket:[{socket}]"))))
     }
@@ -178,12 +214,17 @@ mod tests {
 
     #[test]
     fn lock_and_port_owners_are_parsed_from_proc() {
-        let locks = "1: POSIX  ADVISORY  WRITE 11 fe:01:131 0 EOF\n2: FLOCK  ADVISORY  WRITE 12 fe:01:131 0 EOF\n\
-                     2: -> FLOCK  ADVISORY  WRITE 13 fe:01:131 0 EOF\n3: FLOCK  ADVISORY  WRITE -1 00:2f:77 0 EOF\n";
-        assert_eq!((locking_pid(locks, "131"), locking_pid(locks, "31"), locking_pid(locks, "77")), (Some(12), None, None));
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-                     0: 0100007F:1BBC 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0 100\n\
-                     1: 0100007F:1BBC 0100007F:9999 01 00000000:00000000 00:00000000 00000000     0        0 4712 1 0 100\n";
+        let locks = "1: POSIX  ADVISORY  WRITE 11 fe:01:131 0 EOF\n2: FLOCK  ADVISORY  WRITE 12 \
+             fe:01:131 0 EOF\n2: -> FLOCK  ADVISORY  WRITE 13 fe:01:131 0 EOF\n3: FLOCK  \
+             ADVISORY  WRITE -1 00:2f:77 0 EOF\n";
+        assert_eq!(
+            (locking_pid(locks, "131"), locking_pid(locks, "31"), locking_pid(locks, "77")),
+            (Some(12), None, None)
+        );
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+             timeout inode\n0: 0100007F:1BBC 00000000:0000 0A 00000000:00000000 00:00000000 \
+             00000000     0        0 4711 1 0 100\n1: 0100007F:1BBC 0100007F:9999 01 \
+             00000000:00000000 00:00000000 00000000     0        0 4712 1 0 100\n";
         assert_eq!(listeners(table, 7100).collect::<Vec<_>>(), ["4711"]);
         assert_eq!(listeners(table, 7101).count(), 0);
     }

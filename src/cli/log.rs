@@ -4,7 +4,7 @@ mod copy;
 
 use super::components::{log_engine, settings};
 use super::{CommandError, ConfigArgs, Format};
-use crate::applier::{ReplayedLog, RecoveryError};
+use crate::applier::{RecoveryError, ReplayedLog};
 use crate::config::{self, Configuration, LeaderConfig};
 use crate::coordinator::{Coordinator, Entry, Settings, invariants};
 use crate::limits::LOG_RACE_ATTEMPTS;
@@ -22,7 +22,8 @@ pub enum LogTool {
     Dump(ReadLogArgs),
     /// Replay the transaction log and check every invariant; exit with 1 if one is violated
     Verify(ReadLogArgs),
-    /// Move the transaction log to a new location, and mark the old one as moved. If interrupted, run it again
+    /// Move the transaction log to a new location, and mark the old one as moved. If interrupted,
+    /// run it again
     Copy(copy::CopyLogArgs),
 }
 
@@ -59,7 +60,8 @@ impl ConfiguredLog {
         Self::with_vars(file, &config::process_vars())
     }
 
-    /// Loads the destination of a move. Environment variables for `[log]` are ignored, because they describe the current location.
+    /// Loads the destination of a move. Environment variables for `[log]` are ignored, because they
+    /// describe the current location.
     fn destination(file: &Path) -> Result<Self, CommandError> {
         let mut vars = config::process_vars();
         vars.retain(|name, _| !name.to_uppercase().starts_with("UNTORN__LOG__"));
@@ -69,9 +71,11 @@ impl ConfiguredLog {
     fn with_vars(file: &Path, vars: &config::Vars) -> Result<Self, CommandError> {
         let config = Configuration::load(file, vars)?.daemon()?;
         match &config.leader {
-            LeaderConfig::InProcess { log, .. } if *log != EngineConfig::Memory => {
-                Ok(Self { location: log.clone(), engine: log_engine(log)?, settings: settings(&config) })
-            }
+            LeaderConfig::InProcess { log, .. } if *log != EngineConfig::Memory => Ok(Self {
+                location: log.clone(),
+                engine: log_engine(log)?,
+                settings: settings(&config),
+            }),
             _ => Err(CommandError::Failed(format!(
                 "{} names no stored log; use the leader's configuration",
                 file.display()
@@ -85,9 +89,13 @@ impl ConfiguredLog {
     ) -> Result<ReplayedLog, CommandError> {
         let opened = self.engine.inspect().await.map_err(CommandError::of)?;
         let opened = opened.ok_or_else(|| {
-            CommandError::Failed(format!("there is no log in {}; check [log] and data_dir", self.location))
+            CommandError::Failed(format!(
+                "there is no log in {}; check [log] and data_dir",
+                self.location
+            ))
         })?;
-        let mut replay = ReplayedLog::from_snapshot(self.engine.as_mut(), opened, &self.settings).await?;
+        let mut replay =
+            ReplayedLog::from_snapshot(self.engine.as_mut(), opened, &self.settings).await?;
         replay.replay_remaining(self.engine.as_mut(), on_entry).await?;
         Ok(replay)
     }
@@ -104,7 +112,8 @@ impl ConfiguredLog {
     }
 
     async fn verified_once(&mut self) -> Result<ReplayedLog, CommandError> {
-        // Some invariants examine every transaction. Check them only at intervals, so that their cost is proportional to the size of the entries.
+        // Some invariants examine every transaction. Check them only at intervals, so that their
+        // cost is proportional to the size of the entries.
         let mut bytes = 0;
         let check = |record: &LogRecord, entry: &Entry, coordinator: &Coordinator| {
             bytes += record.entry.len();
@@ -115,7 +124,10 @@ impl ConfiguredLog {
             let owner = coordinator.state().epoch;
             // The entry that creates the transaction log is started before its owner is set.
             if record.epoch != owner || entry.epoch > owner {
-                broken.push(format!("it was appended under epoch {}, and {} owns the log", record.epoch.0, owner.0));
+                broken.push(format!(
+                    "it was appended under epoch {}, and {} owns the log",
+                    record.epoch.0, owner.0
+                ));
             }
             require_invariants(coordinator, &broken)
         };
@@ -131,7 +143,8 @@ fn require_invariants(coordinator: &Coordinator, broken: &[String]) -> Result<()
     }
     let (at, broken) = (coordinator.state().position.0, broken.join("; "));
     Err(CommandError::Failed(format!(
-        "the log is wrong at entry {at}: {broken}; compare the replica by untorn verify, and keep the log for a bug report"
+        "the log is wrong at entry {at}: {broken}; compare the replica by untorn verify, and \
+         keep the log for a bug report"
     )))
 }
 
@@ -139,12 +152,17 @@ pub(super) async fn log(tool: &LogTool, out: &mut impl Write) -> Result<(), Comm
     match tool {
         LogTool::Copy(args) => Box::pin(copy::copy(args, out)).await,
         LogTool::Dump(ReadLogArgs { config, format }) => {
-            let replay = ConfiguredLog::of(&config.config)?.replay(|_, entry, _| print_entry(entry, *format, out)).await?;
+            let replay = ConfiguredLog::of(&config.config)?
+                .replay(|_, entry, _| print_entry(entry, *format, out))
+                .await?;
             print_summary(&replay, *format, "", out)
         }
-        LogTool::Verify(ReadLogArgs { config, format }) => {
-            print_summary(&ConfiguredLog::of(&config.config)?.verified().await?, *format, "every invariant holds in ", out)
-        }
+        LogTool::Verify(ReadLogArgs { config, format }) => print_summary(
+            &ConfiguredLog::of(&config.config)?.verified().await?,
+            *format,
+            "every invariant holds in ",
+            out,
+        ),
     }
 }
 
@@ -152,20 +170,35 @@ fn print_entry(entry: &Entry, format: Format, out: &mut impl Write) -> Result<()
     if format == Format::Json {
         return Ok(writeln!(out, "{}", serde_json::to_string(entry)?)?);
     }
-    writeln!(out, "entry {}, epoch {}, {}", entry.position.0, entry.epoch.0, timestamp::utc(entry.time.micros()))?;
+    writeln!(
+        out,
+        "entry {}, epoch {}, {}",
+        entry.position.0,
+        entry.epoch.0,
+        timestamp::utc(entry.time.micros())
+    )?;
     Ok(entry.items.iter().try_for_each(|item| writeln!(out, "  {item:?}"))?)
 }
 
-fn print_summary(replay: &ReplayedLog, format: Format, prefix: &str, out: &mut impl Write) -> Result<(), CommandError> {
-    let (id, epoch, base, last) = (&replay.opened.log_id, replay.opened.epoch.0, replay.base.0, replay.position().0);
-    let (transaction_count, moved_to) = (replay.coordinator.state().transactions.len(), replay.moved.as_ref().map(|seal| &seal.to));
+fn print_summary(
+    replay: &ReplayedLog,
+    format: Format,
+    prefix: &str,
+    out: &mut impl Write,
+) -> Result<(), CommandError> {
+    let (id, epoch, base, last) =
+        (&replay.opened.log_id, replay.opened.epoch.0, replay.base.0, replay.position().0);
+    let (transaction_count, moved_to) =
+        (replay.coordinator.state().transactions.len(), replay.moved.as_ref().map(|seal| &seal.to));
     if format == Format::Json {
         let summary = json!({"log_id": id, "epoch": epoch, "snapshot": base, "last": last, "transactions": transaction_count, "moved_to": moved_to});
         return Ok(writeln!(out, "{summary}")?);
     }
-    let sealed = moved_to.map(|to| format!("; it is sealed, and has moved to {to}")).unwrap_or_default();
+    let sealed =
+        moved_to.map(|to| format!("; it is sealed, and has moved to {to}")).unwrap_or_default();
     Ok(writeln!(
         out,
-        "{prefix}log {id}: epoch {epoch}, snapshot at {base}, last entry {last}, {transaction_count} transactions held{sealed}"
+        "{prefix}log {id}: epoch {epoch}, snapshot at {base}, last entry {last}, \
+         {transaction_count} transactions held{sealed}"
     )?)
 }

@@ -1,8 +1,9 @@
 //! The command-line interface.
 //!
-//! Exit codes: 0 for success; 1 for a failure, a difference, an unknown transaction or a daemon that is not ready; 2 for a usage error; 64 for an invalid configuration. With `--format json`, standard output carries only JSON, and everything else goes to standard error.
+//! Exit codes: 0 for success; 1 for a failure, a difference, an unknown transaction or a daemon
+//! that is not ready; 2 for a usage error; 64 for an invalid configuration. With `--format json`,
+//! standard output carries only JSON, and everything else goes to standard error.
 
-mod remote;
 mod check;
 mod commands;
 mod components;
@@ -11,6 +12,7 @@ mod data_dir;
 mod import;
 mod log;
 mod program;
+mod remote;
 mod run;
 mod signals;
 mod source;
@@ -19,9 +21,9 @@ mod verify;
 mod version;
 
 pub use crate::admin::Format;
-pub use remote::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
 pub use check::check;
 pub use program::program;
+pub use remote::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
 pub use run::run;
 pub use source::drop_slots;
 pub use tablet::tablet;
@@ -40,13 +42,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The exit code for an invalid configuration (`EX_USAGE` in sysexits). A usage error on the command line is 2.
+/// The exit code for an invalid configuration (`EX_USAGE` in sysexits). A usage error on the
+/// command line is 2.
 pub const BAD_CONFIGURATION: u8 = 64;
 
-const FIRST_STEPS: &str = "To begin: untorn config > untorn.toml, edit it, untorn check --connect, untorn run.
+const FIRST_STEPS: &str =
+    "To begin: untorn config > untorn.toml, edit it, untorn check --connect, untorn run.
 The manual is the folder docs of untorn's sources; start with quickstart.md.";
 
-/// Replicates PostgreSQL servers into one consistent replica, where every transaction becomes visible atomically.
+/// Replicates PostgreSQL servers into one consistent replica, where every transaction becomes
+/// visible atomically.
 #[derive(Parser, Debug)]
 #[command(name = "untorn", version, arg_required_else_help = true, after_help = FIRST_STEPS)]
 pub struct Cli {
@@ -60,11 +65,13 @@ pub struct Cli {
 pub enum Command {
     /// Run a demo with a source, a replica and an auditor in one process; needs no setup
     Demo(DemoArgs),
-    /// Run the daemon. SIGTERM stops it after the work in progress; a second one stops it immediately
+    /// Run the daemon. SIGTERM stops it after the work in progress; a second one stops it
+    /// immediately
     Run(ConfigArgs),
     /// Run a tablet server, which stores replica tablets for a remote daemon
     Tablet(ConfigArgs),
-    /// Check a configuration and, with --connect, its servers. Reports all errors at once, with the SQL that fixes them
+    /// Check a configuration and, with --connect, its servers. Reports all errors at once, with the
+    /// SQL that fixes them
     Check(CheckArgs),
     /// Show the state of each stream, and the replication lag
     Status(WaitArgs),
@@ -89,7 +96,8 @@ pub enum Command {
     LogLevel(LogLevelArgs),
     /// Compare the replica with its sources, row by row, while writes continue
     Verify(VerifyArgs),
-    /// Save a consistent cut, for restoring the backups of all source servers to the same point in time
+    /// Save a consistent cut, for restoring the backups of all source servers to the same point in
+    /// time
     Cut(cut::CutArgs),
     /// Print, verify or move the transaction log
     #[command(subcommand)]
@@ -97,7 +105,8 @@ pub enum Command {
     /// Manage untorn's replication slots on the source servers
     #[command(subcommand)]
     Source(SourceCommand),
-    /// Print a sample configuration with every key, or one converted from PgDog's: untorn config > untorn.toml
+    /// Print a sample configuration with every key, or one converted from PgDog's: untorn config >
+    /// untorn.toml
     Config(import::ImportArgs),
     /// Print shell completions
     Completions {
@@ -138,7 +147,8 @@ pub struct AdminArgs {
 }
 
 impl AdminArgs {
-    /// Returns the daemon's address with its TLS keys. TLS settings, which may come from the environment, are ignored unless the address uses `https`.
+    /// Returns the daemon's address with its TLS keys. TLS settings, which may come from the
+    /// environment, are ignored unless the address uses `https`.
     fn address(&self) -> Result<Address, CommandError> {
         let https = self.admin.starts_with("https://");
         let keys = match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
@@ -167,8 +177,8 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 
 fn server_position(text: &str) -> Result<ServerPosition, &'static str> {
     let (server, lsn) = text.split_once('=').unwrap_or(("", text));
-    let position =
-        parse_lsn(lsn).ok_or("write it as in shard-a=0/1A2B3C8, with the server's pg_current_wal_insert_lsn()")?;
+    let position = parse_lsn(lsn)
+        .ok_or("write it as in shard-a=0/1A2B3C8, with the server's pg_current_wal_insert_lsn()")?;
     Ok(ServerPosition { server: server.trim().to_owned(), position })
 }
 
@@ -205,10 +215,12 @@ pub struct CheckArgs {
 pub struct WaitArgs {
     #[command(flatten)]
     pub status: StatusArgs,
-    /// Wait until every stream is running and earlier commits are visible to readers; meanwhile, print what is missing to standard error
+    /// Wait until every stream is running and earlier commits are visible to readers; meanwhile,
+    /// print what is missing to standard error
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: exit with 1 after this time, such as 30s or 5m. Without a timeout, --wait keeps waiting even while a stream is stopped at an error
+    /// With --wait: exit with 1 after this time, such as 30s or 5m. Without a timeout, --wait keeps
+    /// waiting even while a stream is stopped at an error
     #[arg(long, value_name = "DURATION", requires = "wait", value_parser = duration)]
     pub timeout: Option<Duration>,
 }
@@ -227,7 +239,8 @@ pub struct StatusArgs {
 /// `untorn log-level`.
 #[derive(Args, Debug)]
 pub struct LogLevelArgs {
-    /// The new log filter, such as info,untorn::source=debug; lasts until the daemon stops. If omitted, print the current filter
+    /// The new log filter, such as info,untorn::source=debug; lasts until the daemon stops. If
+    /// omitted, print the current filter
     #[arg(value_name = "FILTER")]
     pub filter: Option<String>,
     /// The connection to the daemon.
@@ -253,7 +266,8 @@ pub struct ExplainArgs {
 #[derive(Args, Debug)]
 #[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(["tablet", "table"])))]
 pub struct RecopyArgs {
-    /// Copy only from this source server: all its tables, unless --table is given. A CDC source is always copied from all its tablets
+    /// Copy only from this source server: all its tables, unless --table is given. A CDC source is
+    /// always copied from all its tablets
     #[arg(long = "server", visible_alias = "tablet", value_name = "NAME")]
     pub tablet: Option<String>,
     /// Copy only this table: from every source server that has it, unless --server is given
@@ -282,17 +296,20 @@ pub struct ScanArgs {
     /// The table to print
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub table: String,
-    /// The read point: safe (complete in the source's order), latest (with a CDC source, earlier transactions may be missing), a time
-    /// such as '2026-12-23 08:40:11.5+01' (UTC if it has no offset), or a hybrid time
+    /// The read point: safe (complete in the source's order), latest (with a CDC source, earlier
+    /// transactions may be missing), a time such as '2026-12-23 08:40:11.5+01' (UTC if it has no
+    /// offset), or a hybrid time
     #[arg(long, default_value = "safe", value_name = "safe|latest|TIME")]
     pub at: ScanAt,
-    /// Wait until everything that a source server committed up to this WAL position is visible; may be repeated
+    /// Wait until everything that a source server committed up to this WAL position is visible; may
+    /// be repeated
     #[arg(long, value_name = "SERVER=LSN", value_parser = server_position)]
     pub after: Vec<ServerPosition>,
     /// With --after: exit with 1 after this time
     #[arg(long, value_name = "DURATION", default_value = "30s", requires = "after", value_parser = duration)]
     pub timeout: Duration,
-    /// Add each row's commit time as `_hybrid_time`; null for a PostgreSQL replica, which does not store it
+    /// Add each row's commit time as `_hybrid_time`; null for a PostgreSQL replica, which does not
+    /// store it
     #[arg(long)]
     pub with_time: bool,
     /// The connection to the daemon.
@@ -309,7 +326,8 @@ pub struct SkipArgs {
     /// The rejected transaction: untorn's ID, the source's ID (a gid), or SERVER:xid
     #[arg(value_name = "TXN", required_unless_present = "table")]
     pub transaction: Option<String>,
-    /// Accept that this table was removed from the publication or lacks changes, as status reports; '*' for all tables
+    /// Accept that this table was removed from the publication or lacks changes, as status reports;
+    /// '*' for all tables
     #[arg(long, value_name = "NAME", conflicts_with = "transaction")]
     pub table: Option<String>,
     /// The connection to the daemon.
@@ -393,7 +411,8 @@ mod tests {
 
     #[test]
     fn a_read_point_is_validated_before_any_request() {
-        let cli = |at: &str| Cli::try_parse_from(["untorn", "scan", "--table", "public.t", "--at", at]);
+        let cli =
+            |at: &str| Cli::try_parse_from(["untorn", "scan", "--table", "public.t", "--at", at]);
         assert!(cli("latest").is_ok() && cli("7").is_ok() && cli("2026-12-23T07:40:11Z").is_ok());
         assert_eq!(cli("noon").unwrap_err().exit_code(), 2);
     }
@@ -402,6 +421,8 @@ mod tests {
     fn timeout_requires_wait_and_a_unit() {
         let cli = |args: &[&str]| Cli::try_parse_from(["untorn", "status"].iter().chain(args));
         assert!(cli(&["--wait", "--timeout", "30s"]).is_ok());
-        assert!(cli(&["--timeout", "30s"]).is_err() && cli(&["--wait", "--timeout", "30"]).is_err());
+        assert!(
+            cli(&["--timeout", "30s"]).is_err() && cli(&["--wait", "--timeout", "30"]).is_err()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The program's entry point: sets up arguments, configuration and logging first, then the async runtime.
+//! The program's entry point: sets up arguments, configuration and logging first, then the async
+//! runtime.
 
 use super::{Cli, Command, CommandError, SourceCommand, commands};
 use crate::bench::{self, Bench};
@@ -13,7 +14,8 @@ use tokio::runtime::{Builder, Runtime};
 /// Runs the command given on the command line, and returns the exit code.
 #[must_use]
 pub fn program() -> ExitCode {
-    // Two crypto providers are linked, so rustls cannot choose one by itself. This fails only if one is already installed.
+    // Two crypto providers are linked, so rustls cannot choose one by itself. This fails only if
+    // one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     run(Cli::parse().command).unwrap_or_else(|failure| {
         eprintln!("{failure}");
@@ -25,11 +27,13 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
     let mut out = io::BufWriter::new(io::stdout());
     match command {
         Command::Demo(args) => {
-            // Log only warnings and errors, and nothing while the screen is active, unless RUST_LOG overrides that.
+            // Log only warnings and errors, and nothing while the screen is active, unless RUST_LOG
+            // overrides that.
             let is_interactive = demo::output::is_interactive(args.format);
             match std::env::var("RUST_LOG") {
                 Ok(filter) => start_logging(&filter)?,
-                // Even the filter "off" lets audit events through, so a CREATE TABLE in psql would write over the screen.
+                // Even the filter "off" lets audit events through, so a CREATE TABLE in psql would
+                // write over the screen.
                 Err(_) if is_interactive && io::stderr().is_terminal() => {}
                 Err(_) => start_logging(if is_interactive { "off" } else { "warn" })?,
             }
@@ -38,12 +42,15 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         }
         Command::Run(args) => {
             let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
-            telemetry::start(&config.tracing.filter, config.tracing.json).map_err(CommandError::of)?;
+            telemetry::start(&config.tracing.filter, config.tracing.json)
+                .map_err(CommandError::of)?;
             runtime()?.block_on(super::run(config, spawn_worker))?;
         }
         Command::Tablet(args) => {
-            let config = Configuration::load(&args.config, &config::process_vars())?.tablet_server()?;
-            telemetry::start(&config.tracing.filter, config.tracing.json).map_err(CommandError::of)?;
+            let config =
+                Configuration::load(&args.config, &config::process_vars())?.tablet_server()?;
+            telemetry::start(&config.tracing.filter, config.tracing.json)
+                .map_err(CommandError::of)?;
             runtime()?.block_on(super::tablet(config, spawn_worker))?;
         }
         Command::Completions { shell } => commands::completions(shell, &mut out)?,
@@ -58,12 +65,16 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Skip(args) => runtime()?.block_on(super::skip(&args, &mut out))?,
         Command::Retry(args) => runtime()?.block_on(super::retry(&args, &mut out))?,
         Command::Trim(args) => runtime()?.block_on(super::trim(&args, &mut out))?,
-        Command::Bench(bench) => runtime()?.block_on(run_bench(bench, &mut out)).map_err(CommandError::of)?,
+        Command::Bench(bench) => {
+            runtime()?.block_on(run_bench(bench, &mut out)).map_err(CommandError::of)?
+        }
         Command::Scan(args) => runtime()?.block_on(super::scan(&args, &mut out))?,
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
         Command::Log(tool) => {
-            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,rskafka=off".into()))?;
+            start_logging(
+                &std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,rskafka=off".into()),
+            )?;
             runtime()?.block_on(super::log::log(&tool, &mut out))?;
         }
         Command::Source(SourceCommand::Drop(args)) => {
@@ -107,8 +118,7 @@ fn start_logging(filter: &str) -> Result<(), CommandError> {
 }
 
 fn runtime() -> Result<Runtime, CommandError> {
-    Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CommandError::Failed(format!("the async runtime could not start: {error}")))
+    Builder::new_multi_thread().enable_all().build().map_err(|error| {
+        CommandError::Failed(format!("the async runtime could not start: {error}"))
+    })
 }

@@ -1,8 +1,9 @@
-//! The commands that call a running daemon: `status`, `top`, `explain`, `scan`, `skip`, `retry`, `trim`, `recopy` and `log-level`.
+//! The commands that call a running daemon: `status`, `top`, `explain`, `scan`, `skip`, `retry`,
+//! `trim`, `recopy` and `log-level`.
 
 use super::{
-    AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs, SkipArgs, StatusArgs,
-    WaitArgs,
+    AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs,
+    SkipArgs, StatusArgs, WaitArgs,
 };
 use crate::admin::Trimmed;
 use crate::admin::client::{AdminClient, ClientError};
@@ -35,12 +36,14 @@ impl From<serde_json::Error> for CommandError {
 /// Prints the daemon's status.
 ///
 /// # Errors
-/// The daemon does not respond, or `--wait` times out. Otherwise, a daemon that is not ready is not an error.
+/// The daemon does not respond, or `--wait` times out. Otherwise, a daemon that is not ready is not
+/// an error.
 pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let WaitArgs { status: args, wait, timeout } = args;
     let address = args.admin.address()?;
     let fetch_status = async || AdminClient::connect(address.clone()).await?.status().await;
-    let status = if *wait { until_running(fetch_status, *timeout).await? } else { fetch_status().await? };
+    let status =
+        if *wait { until_running(fetch_status, *timeout).await? } else { fetch_status().await? };
     match args.format {
         Format::Text => write!(out, "{status}")?,
         Format::Json => writeln!(out, "{}", serde_json::to_string(&status)?)?,
@@ -48,7 +51,9 @@ pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<()
     Ok(out.flush()?)
 }
 
-/// Polls until every stream is running and earlier commits are visible to readers. Prints what is missing whenever that changes. It also waits for a stopped stream, which resumes by itself once an operator has fixed its error.
+/// Polls until every stream is running and earlier commits are visible to readers. Prints what is
+/// missing whenever that changes. It also waits for a stopped stream, which resumes by itself once
+/// an operator has fixed its error.
 async fn until_running(
     fetch_status: impl AsyncFn() -> Result<Status, ClientError>,
     timeout: Option<Duration>,
@@ -89,7 +94,10 @@ pub async fn top(args: &StatusArgs) -> Result<(), CommandError> {
 ///
 /// # Errors
 /// The filter is invalid, or the daemon does not respond.
-pub async fn log_level(args: &LogLevelArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+pub async fn log_level(
+    args: &LogLevelArgs,
+    out: &mut (impl Write + Send),
+) -> Result<(), CommandError> {
     let mut client = AdminClient::connect(args.admin.address()?).await?;
     writeln!(out, "{}", client.log_filter(args.filter.as_deref()).await?)?;
     Ok(out.flush()?)
@@ -99,13 +107,19 @@ pub async fn log_level(args: &LogLevelArgs, out: &mut (impl Write + Send)) -> Re
 ///
 /// # Errors
 /// None matches, or the daemon does not respond.
-pub async fn explain(args: &ExplainArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let explanations = AdminClient::connect(args.admin.address()?).await?.explain(&args.transaction).await?;
+pub async fn explain(
+    args: &ExplainArgs,
+    out: &mut (impl Write + Send),
+) -> Result<(), CommandError> {
+    let explanations =
+        AdminClient::connect(args.admin.address()?).await?.explain(&args.transaction).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = u64::try_from(now.as_micros()).unwrap_or_default();
     for (i, explanation) in explanations.iter().enumerate() {
         match args.format {
-            Format::Text => write!(out, "{}{}", if i > 0 { "\n" } else { "" }, explanation.format_at(now))?,
+            Format::Text => {
+                write!(out, "{}{}", if i > 0 { "\n" } else { "" }, explanation.format_at(now))?
+            }
             Format::Json => writeln!(out, "{}", serde_json::to_string(explanation)?)?,
         }
     }
@@ -117,7 +131,10 @@ pub async fn explain(args: &ExplainArgs, out: &mut (impl Write + Send)) -> Resul
 /// # Errors
 /// The replica is not rejecting that transaction, or the daemon does not respond.
 pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let request = SkipRequest { transaction: args.transaction.clone().unwrap_or_default(), table: args.table.clone() };
+    let request = SkipRequest {
+        transaction: args.transaction.clone().unwrap_or_default(),
+        table: args.table.clone(),
+    };
     let skipped = AdminClient::connect(args.admin.address()?).await?.skip(request).await?;
     if !skipped.accepted.is_empty() {
         skipped.accepted.iter().try_for_each(|name| writeln!(out, "accepted as it is: {name}"))?;
@@ -130,7 +147,11 @@ pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), 
     for part in &skipped.left_out {
         writeln!(out, "left out at {part}")?;
     }
-    writeln!(out, "the replica lacks the skipped writes; untorn recopy --table NAME or --server NAME brings them")?;
+    writeln!(
+        out,
+        "the replica lacks the skipped writes; untorn recopy --table NAME or --server NAME \
+         brings them"
+    )?;
     Ok(out.flush()?)
 }
 
@@ -141,7 +162,10 @@ pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), 
 pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let retried = AdminClient::connect(args.address()?).await?.retry().await?;
     if retried.tablets.is_empty() && retried.streams.is_empty() {
-        writeln!(out, "nothing is refused, and no stream or copy of this process waits to be tried again")?;
+        writeln!(
+            out,
+            "nothing is refused, and no stream or copy of this process waits to be tried again"
+        )?;
     }
     for name in retried.tablets.iter().chain(&retried.streams) {
         writeln!(out, "tries again: {name}")?;
@@ -154,7 +178,8 @@ pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<()
 /// # Errors
 /// The daemon or a tablet does not respond.
 pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    // Connect with the admin client first, because only its error says what to do when no daemon is running.
+    // Connect with the admin client first, because only its error says what to do when no daemon is
+    // running.
     AdminClient::connect(args.admin.address()?).await?;
     let client = LocalClient::new(args.admin.address()?).map_err(CommandError::of)?;
     let trimmed = client.trim().await.map_err(CommandError::of)?;
@@ -165,7 +190,8 @@ pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<()
         writeln!(out, "collected {versions} versions, {bytes} bytes")?;
         writeln!(
             out,
-            "{recent} old versions stay by local.max_versions, until twice local.max_transaction_duration has passed"
+            "{recent} old versions stay by local.max_versions, until twice \
+             local.max_transaction_duration has passed"
         )?;
         writeln!(out, "{pinned} more are pinned")?;
         pinned_by.iter().try_for_each(|who| writeln!(out, "  by {who}"))?;
@@ -181,8 +207,13 @@ pub async fn recopy(args: &RecopyArgs, out: &mut (impl Write + Send)) -> Result<
     let mut client = AdminClient::connect(args.admin.address()?).await?;
     for (tablet, table) in client.recopy(args.tablet.as_deref(), args.table.as_deref()).await? {
         match args.format {
-            Format::Text => writeln!(out, "{table} of {tablet} is copied again; untorn status shows how far it is")?,
-            Format::Json => writeln!(out, "{}", serde_json::json!({ "tablet": tablet, "table": table }))?,
+            Format::Text => writeln!(
+                out,
+                "{table} of {tablet} is copied again; untorn status shows how far it is"
+            )?,
+            Format::Json => {
+                writeln!(out, "{}", serde_json::json!({ "tablet": tablet, "table": table }))?
+            }
         }
     }
     Ok(out.flush()?)
@@ -236,7 +267,10 @@ mod tests {
     use std::cell::Cell;
 
     /// Waits for a daemon whose second stream is stopped until poll number `fixed_at`.
-    async fn wait_for_daemon(timeout: Option<Duration>, fixed_at: usize) -> Result<Status, CommandError> {
+    async fn wait_for_daemon(
+        timeout: Option<Duration>,
+        fixed_at: usize,
+    ) -> Result<Status, CommandError> {
         let polls = Cell::new(0);
         let fetch_status = async || {
             polls.set(polls.get() + 1);
@@ -251,9 +285,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waits_for_a_stopped_stream_until_it_is_fixed_or_times_out() {
-        assert_eq!(wait_for_daemon(None, 3).await.unwrap().streams[1].state, StreamCondition::Running);
+        assert_eq!(
+            wait_for_daemon(None, 3).await.unwrap().streams[1].state,
+            StreamCondition::Running
+        );
         let failure = wait_for_daemon(Some(Duration::from_secs(30)), usize::MAX).await.unwrap_err();
         assert_eq!(failure.exit_code(), 1);
-        assert_eq!(failure.to_string(), "gave up after 30s: replication stopped: 1 of 2 streams stopped");
+        assert_eq!(
+            failure.to_string(),
+            "gave up after 30s: replication stopped: 1 of 2 streams stopped"
+        );
     }
 }

@@ -12,7 +12,7 @@ use crate::admin::health::Health;
 use crate::admin::server;
 use crate::applier::leader::grpc::{CurrentLeader, current_leader_service};
 use crate::applier::{ExitReason, StartError};
-use crate::config::{DaemonConfig, ConfigErrors, LeaderConfig, Listen, SourceConfig};
+use crate::config::{ConfigErrors, DaemonConfig, LeaderConfig, Listen, SourceConfig};
 use crate::limits::DRAIN_MS;
 use crate::metrics;
 use crate::tablet::engine::Worker;
@@ -28,14 +28,20 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::service::Routes;
 
-/// Runs the daemon until it receives a signal or exits by itself. `spawn` runs a storage worker on its own thread.
+/// Runs the daemon until it receives a signal or exits by itself. `spawn` runs a storage worker on
+/// its own thread.
 ///
 /// # Errors
 /// A human-readable description of what failed, at startup or later.
-pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>) -> Result<(), CommandError> {
+pub async fn run(
+    config: DaemonConfig,
+    spawn: impl Fn(Worker) -> io::Result<()>,
+) -> Result<(), CommandError> {
     let mut signals = Signals::new()?;
-    let recorder = metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
-    // Bind the ports before opening directories, so that a second daemon with the same configuration fails before it touches anything.
+    let recorder =
+        metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
+    // Bind the ports before opening directories, so that a second daemon with the same
+    // configuration fails before it touches anything.
     let mut keys = Keyring::default();
     let listeners = Listeners::bind(&config, &mut keys).await?;
     #[cfg(feature = "console")]
@@ -45,8 +51,15 @@ pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>)
     let (stop, stopped) = watch::channel(false);
     let (stop_clients, clients_stopped) = watch::channel(false);
     let health = Health::default();
-    // Answer probes from here on, so that a process that is recovering a long transaction log counts as alive.
-    let export = server::metrics(listeners.metrics, recorder, health.clone(), keys, wait_until_set(stopped.clone()));
+    // Answer probes from here on, so that a process that is recovering a long transaction log
+    // counts as alive.
+    let export = server::metrics(
+        listeners.metrics,
+        recorder,
+        health.clone(),
+        keys,
+        wait_until_set(stopped.clone()),
+    );
     let mut export = std::pin::pin!(export);
     let mut replicator = tokio::select! {
         served = &mut export => return Err(listener_failed(served)),
@@ -58,12 +71,16 @@ pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>)
     let inspect = replicator.inspect(uses_lsn);
     health.set_running(Some(Arc::clone(&inspect)));
     #[cfg(feature = "console")]
-    let serve_console = console.serve(Arc::clone(&inspect), wait_until_set(clients_stopped.clone()));
+    let serve_console =
+        console.serve(Arc::clone(&inspect), wait_until_set(clients_stopped.clone()));
     #[cfg(not(feature = "console"))]
     let serve_console = std::future::ready(Ok(()));
-    let serve_leader = serve_leader(listeners.leader, replicator.leader(), wait_until_set(clients_stopped));
-    let serve_admin = server::admin(listeners.admin, inspect, health.clone(), wait_until_set(stopped));
-    let servers = async { tokio::try_join!(serve_admin, export, serve_leader, serve_console).map(|_| ()) };
+    let serve_leader =
+        serve_leader(listeners.leader, replicator.leader(), wait_until_set(clients_stopped));
+    let serve_admin =
+        server::admin(listeners.admin, inspect, health.clone(), wait_until_set(stopped));
+    let servers =
+        async { tokio::try_join!(serve_admin, export, serve_leader, serve_console).map(|_| ()) };
     let mut servers = std::pin::pin!(servers);
     tracing::info!(admin = %config.admin, metrics = %config.metrics, "untorn runs");
     let exit_reason = tokio::select! {
@@ -72,7 +89,8 @@ pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>)
         () = signals.terminated() => {
             tracing::info!("draining; a second signal stops untorn at once");
             health.set_draining();
-            // Stop the leader and console listeners first. As long as remote pullers keep reporting, some entry would always be in flight to the transaction log.
+            // Stop the leader and console listeners first. As long as remote pullers keep
+            // reporting, some entry would always be in flight to the transaction log.
             stop_clients.send_replace(true);
             drain(replicator, servers.as_mut(), &mut signals).await?
         }
@@ -125,7 +143,9 @@ impl Listeners {
         let admin = bind("admin.listen", &config.admin, keys).await?;
         let metrics = bind("metrics.listen", &config.metrics, keys).await?;
         let leader = match &config.leader {
-            LeaderConfig::InProcess { listen: Some(listen), .. } => Some(bind("leader.listen", listen, keys).await?),
+            LeaderConfig::InProcess { listen: Some(listen), .. } => {
+                Some(bind("leader.listen", listen, keys).await?)
+            }
             _ => None,
         };
         Ok(Self { admin, metrics, leader })
@@ -134,8 +154,11 @@ impl Listeners {
 
 fn start_failed(data_dir: &DataDir, error: StartError) -> CommandError {
     match error {
-        // The transaction log was created with a different `replica.release` or a different number of tablets.
-        StartError::Configuration(mismatch) => ConfigErrors::one("replica", mismatch, REINITIALIZE_REMEDY).into(),
+        // The transaction log was created with a different `replica.release` or a different number
+        // of tablets.
+        StartError::Configuration(mismatch) => {
+            ConfigErrors::one("replica", mismatch, REINITIALIZE_REMEDY).into()
+        }
         error => CommandError::Failed(data_dir.explain(&error.to_string())),
     }
 }
@@ -146,7 +169,8 @@ fn listener_failed(served: io::Result<()>) -> CommandError {
 }
 
 /// The remedy when the transaction log was created with a different configuration.
-pub(super) const REINITIALIZE_REMEDY: &str = "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at a server (tables of one's own are lost by that)";
+pub(super) const REINITIALIZE_REMEDY: &str = "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at \
+     a server (tables of one's own are lost by that)";
 
 /// The remedy when an address cannot be bound.
 pub(super) const PORT_IN_USE_REMEDY: &str = "choose a free port or stop the process that uses it";
@@ -157,11 +181,20 @@ pub(super) fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
 
 async fn bind_address(key: &str, address: SocketAddr) -> Result<TcpListener, CommandError> {
     let bound = TcpListener::bind(address).await;
-    bound.map_err(|error| CommandError::Failed(format!("{key}: {}; {PORT_IN_USE_REMEDY}", cannot_listen(address, &error))))
+    bound.map_err(|error| {
+        CommandError::Failed(format!(
+            "{key}: {}; {PORT_IN_USE_REMEDY}",
+            cannot_listen(address, &error)
+        ))
+    })
 }
 
 /// Binds a listener, with TLS if configured. Called before anything else starts.
-pub(super) async fn bind(key: &str, listen: &Listen, keys: &mut Keyring) -> Result<Listener, CommandError> {
+pub(super) async fn bind(
+    key: &str,
+    listen: &Listen,
+    keys: &mut Keyring,
+) -> Result<Listener, CommandError> {
     let bound = bind_address(key, listen.address).await?;
     let Some(tls) = &listen.tls else { return Ok(bound.into()) };
     let loaded = keys.server(tls.files.clone()).map_err(CommandError::of)?;

@@ -11,9 +11,15 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn new() -> Result<Self, CommandError> {
-        let register =
-            |kind| signal(kind).map_err(|error| CommandError::Failed(format!("signals cannot be watched: {error}")));
-        Ok(Self { terminate: register(SignalKind::terminate())?, interrupt: register(SignalKind::interrupt())? })
+        let register = |kind| {
+            signal(kind).map_err(|error| {
+                CommandError::Failed(format!("signals cannot be watched: {error}"))
+            })
+        };
+        Ok(Self {
+            terminate: register(SignalKind::terminate())?,
+            interrupt: register(SignalKind::interrupt())?,
+        })
     }
 
     /// Waits for the next signal.

@@ -1,4 +1,5 @@
-//! `untorn source drop`: drops replication slots. It works without a daemon, including one that will never run again.
+//! `untorn source drop`: drops replication slots. It works without a daemon, including one that
+//! will never run again.
 
 use super::components::postgres;
 use super::data_dir::DataDirOwner;
@@ -21,30 +22,49 @@ struct SlotReport<'a> {
 /// Drops the slots of all configured source tablets, or of one, and prints the outcome for each.
 ///
 /// # Errors
-/// The configuration is invalid, there is no such tablet, or some slots could not be dropped. Every slot is tried regardless.
-pub async fn drop_slots(args: &SourceDropArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+/// The configuration is invalid, there is no such tablet, or some slots could not be dropped. Every
+/// slot is tried regardless.
+pub async fn drop_slots(
+    args: &SourceDropArgs,
+    out: &mut (impl Write + Send),
+) -> Result<(), CommandError> {
     let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
     let SourceConfig::Postgres(source) = &config.source else {
-        return Err(CommandError::Failed("only sources of the kind \"postgres\" have slots".into()));
+        return Err(CommandError::Failed(
+            "only sources of the kind \"postgres\" have slots".into(),
+        ));
     };
     let mut sources = postgres(source)?;
     if let Some(tablet) = &args.tablet {
         sources.retain(|source| crate::source::Source::name(source) == tablet);
         if sources.is_empty() {
-            let names = source.tablets.iter().map(|tablet| tablet.name.as_str()).collect::<Vec<_>>().join(", ");
-            return Err(CommandError::Failed(format!("no source server {tablet:?}; there are {names}")));
+            let names = source
+                .tablets
+                .iter()
+                .map(|tablet| tablet.name.as_str())
+                .collect::<Vec<_>>()
+                .join(", ");
+            return Err(CommandError::Failed(format!(
+                "no source server {tablet:?}; there are {names}"
+            )));
         }
     }
-    // A running daemon needs its slot even while a stream is stopped or reconnecting, when the server sees no reader. A slot named with `--server` is exempt, because the daemon may have stopped precisely because that slot is not its own.
-    let daemon = DataDirOwner::of(&config.data_dir).filter(|_| !args.force && args.tablet.is_none());
+    // A running daemon needs its slot even while a stream is stopped or reconnecting, when the
+    // server sees no reader. A slot named with `--server` is exempt, because the daemon may have
+    // stopped precisely because that slot is not its own.
+    let daemon =
+        DataDirOwner::of(&config.data_dir).filter(|_| !args.force && args.tablet.is_none());
     let mut failed = 0;
     for source in &sources {
         let tablet = crate::source::Source::name(source);
         let outcome = match &daemon {
-            Some(daemon) => Err(format!("{tablet}: untorn runs{daemon}: stop untorn first, or use --force")),
+            Some(daemon) => {
+                Err(format!("{tablet}: untorn runs{daemon}: stop untorn first, or use --force"))
+            }
             None => source.drop_slot(args.force).await.map_err(|error| error.to_string()),
         };
-        // Audit it, so that the record of what an operator did to a server outlives the terminal session.
+        // Audit it, so that the record of what an operator did to a server outlives the terminal
+        // session.
         audit(None, "source drop", &format!("slot {} of {tablet}", source.slot()), &outcome);
         let outcome_text = match &outcome {
             Ok(DropOutcome::Dropped) => "dropped",
@@ -52,7 +72,8 @@ pub async fn drop_slots(args: &SourceDropArgs, out: &mut (impl Write + Send)) ->
             Err(_) => "stands",
         };
         failed += usize::from(outcome.is_err());
-        let slot = SlotReport { tablet, slot: source.slot(), outcome: outcome_text, error: outcome.err() };
+        let slot =
+            SlotReport { tablet, slot: source.slot(), outcome: outcome_text, error: outcome.err() };
         match args.format {
             Format::Json => writeln!(out, "{}", serde_json::to_string(&slot)?)?,
             Format::Text => match &slot.error {

@@ -1,4 +1,5 @@
-//! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records to downstream consumers.
+//! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records
+//! to downstream consumers.
 
 use super::CommandError;
 use super::components::tablet_options;
@@ -22,9 +23,13 @@ use tokio::sync::watch;
 ///
 /// # Errors
 /// A human-readable description of what failed, at startup or later.
-pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Result<()>) -> Result<(), CommandError> {
+pub async fn tablet(
+    config: TabletServerConfig,
+    spawn: impl Fn(Worker) -> io::Result<()>,
+) -> Result<(), CommandError> {
     let mut signals = Signals::new()?;
-    let recorder = metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
+    let recorder =
+        metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
     let mut keys = Keyring::default();
     let listener = bind("tablet.listen", &config.listen, &mut keys).await?;
     let exporter = match &config.metrics {
@@ -39,9 +44,11 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
         ..tablet_options(config.history, config.read_cache)
     };
     let opened = embedded::open(&config.data_dir.join("tablets"), &names, options);
-    let (engines, workers) = opened.map_err(|error| CommandError::Failed(data_dir.explain(&error.to_string())))?;
+    let (engines, workers) =
+        opened.map_err(|error| CommandError::Failed(data_dir.explain(&error.to_string())))?;
     for worker in workers {
-        spawn(worker).map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
+        spawn(worker)
+            .map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
     }
     data_dir.create_reserve();
     let watched_engine = engines.first().cloned();
@@ -65,7 +72,10 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
     let serve = crate::tablet::server::serve(listener, tablets, Some(wals), until(stopped.clone()));
     let export = async {
         match exporter {
-            Some(exporter) => server::metrics(exporter, recorder, health.clone(), keys, until(stopped.clone())).await,
+            Some(exporter) => {
+                server::metrics(exporter, recorder, health.clone(), keys, until(stopped.clone()))
+                    .await
+            }
             None => {
                 until(stopped.clone()).await;
                 Ok(())

@@ -10,11 +10,15 @@ use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-/// Compares the replica with its sources, table by table, and prints the results. Returns whether they are equal.
+/// Compares the replica with its sources, table by table, and prints the results. Returns whether
+/// they are equal.
 ///
 /// # Errors
 /// The comparison of some table did not reach a result.
-pub async fn verify(args: &VerifyArgs, out: &mut (impl Write + Send)) -> Result<bool, CommandError> {
+pub async fn verify(
+    args: &VerifyArgs,
+    out: &mut (impl Write + Send),
+) -> Result<bool, CommandError> {
     let mut admin = args.admin.clone();
     if let Some(file) = &args.config {
         let listen = Configuration::load(file, &config::process_vars())?.daemon()?.admin;
@@ -22,11 +26,14 @@ pub async fn verify(args: &VerifyArgs, out: &mut (impl Write + Send)) -> Result<
         admin.admin = format!("{scheme}://{}", connect_address(listen.address));
     }
     let mut client = AdminClient::connect(admin.address()?).await?;
-    let tables = if args.table.is_empty() { client.verify_tables().await? } else { args.table.clone() };
+    let tables =
+        if args.table.is_empty() { client.verify_tables().await? } else { args.table.clone() };
     let earlier_reports = args.resume.as_deref().map(load_reports).transpose()?.unwrap_or_default();
     let mut reports = Vec::new();
     for table in tables {
-        if let Some(report) = earlier_reports.iter().find(|report| report.table == table && report.equal) {
+        if let Some(report) =
+            earlier_reports.iter().find(|report| report.table == table && report.equal)
+        {
             reports.push(report.clone());
             continue;
         }
@@ -49,11 +56,16 @@ pub async fn verify(args: &VerifyArgs, out: &mut (impl Write + Send)) -> Result<
     Ok(report.equal)
 }
 
-/// Returns the address at which this machine can reach a listener. A wildcard address is reached through loopback.
+/// Returns the address at which this machine can reach a listener. A wildcard address is reached
+/// through loopback.
 fn connect_address(listen_address: SocketAddr) -> SocketAddr {
     match listen_address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, listen_address.port()).into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => (Ipv6Addr::LOCALHOST, listen_address.port()).into(),
+        IpAddr::V4(ip) if ip.is_unspecified() => {
+            (Ipv4Addr::LOCALHOST, listen_address.port()).into()
+        }
+        IpAddr::V6(ip) if ip.is_unspecified() => {
+            (Ipv6Addr::LOCALHOST, listen_address.port()).into()
+        }
         _ => listen_address,
     }
 }
@@ -81,11 +93,16 @@ fn print_progress(table: &str, progress: &Progress) {
         return;
     }
     let Progress { phase, source_rows, replica_rows, total } = progress;
-    let percent = total.filter(|total| *total > 0).map(|total| format!(", {}%", (source_rows * 100 / total).min(100)));
+    let percent = total
+        .filter(|total| *total > 0)
+        .map(|total| format!(", {}%", (source_rows * 100 / total).min(100)));
     let rows = if source_rows + replica_rows == 0 {
         String::new()
     } else {
-        format!(": source {source_rows} rows, replica {replica_rows}{}", percent.unwrap_or_default())
+        format!(
+            ": source {source_rows} rows, replica {replica_rows}{}",
+            percent.unwrap_or_default()
+        )
     };
     eprint!("\r\x1b[K{table}: {phase}{rows}");
 }
@@ -105,7 +122,8 @@ fn append_report(file: &Path, report: &TableReport) -> Result<(), CommandError> 
     let mut line = serde_json::to_string(report)?;
     line.push('\n');
     let opened = OpenOptions::new().create(true).append(true).open(file);
-    let written = opened.and_then(|mut opened| opened.write_all(line.as_bytes()).and_then(|()| opened.sync_data()));
+    let written = opened
+        .and_then(|mut opened| opened.write_all(line.as_bytes()).and_then(|()| opened.sync_data()));
     written.map_err(|error| failed(file, &error))
 }
 

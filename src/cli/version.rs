@@ -13,9 +13,11 @@ const FEATURES: [(&str, bool); 7] = [
 ];
 
 pub(super) fn describe() -> String {
-    let features: Vec<&str> = FEATURES.iter().filter(|(_, is_built)| *is_built).map(|(name, _)| *name).collect();
+    let features: Vec<&str> =
+        FEATURES.iter().filter(|(_, is_built)| *is_built).map(|(name, _)| *name).collect();
     format!(
-        "untorn {}\ncommit: {}\nfeatures: {}\nformats: log entry {}, log snapshot {}, tablet store {}\n",
+        "untorn {}\ncommit: {}\nfeatures: {}\nformats: log entry {}, log snapshot {}, tablet \
+         store {}\n",
         env!("CARGO_PKG_VERSION"),
         env!("UNTORN_REVISION"),
         if features.is_empty() { "none".to_owned() } else { features.join(", ") },

@@ -1,4 +1,5 @@
-//! Builds the typed configuration from the validated tree: applies defaults and checks the rules that involve several keys.
+//! Builds the typed configuration from the validated tree: applies defaults and checks the rules
+//! that involve several keys.
 
 mod console;
 mod local;
@@ -12,8 +13,8 @@ mod values;
 
 use super::value::Vars;
 use super::{
-    Configuration, DaemonConfig, ConfigErrors, LeaderConfig, CommitOrderConfig, ReplicaConfig, SourceConfig, TabletServerConfig,
-    TracingConfig,
+    CommitOrderConfig, ConfigErrors, Configuration, DaemonConfig, LeaderConfig, ReplicaConfig,
+    SourceConfig, TabletServerConfig, TracingConfig,
 };
 use crate::limits;
 use crate::telemetry::{self, TelemetryError};
@@ -23,8 +24,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 use toml::Table;
 
-/// Builds the configuration. `errors` contains the errors from reading the tree, and new ones are added to it.
-pub fn configuration(tree: &Table, vars: &Vars, errors: ConfigErrors) -> Result<Configuration, ConfigErrors> {
+/// Builds the configuration. `errors` contains the errors from reading the tree, and new ones are
+/// added to it.
+pub fn configuration(
+    tree: &Table,
+    vars: &Vars,
+    errors: ConfigErrors,
+) -> Result<Configuration, ConfigErrors> {
     let mut builder = ConfigBuilder { vars, errors };
     let root = Section { table: Some(tree), path: String::new() };
     let configuration = if tree.contains_key("tablet") {
@@ -48,9 +54,13 @@ impl ConfigBuilder<'_> {
         let poll = self.poll(&root.section("source"), &source);
         let replica = self.replica(&root.section("replica"));
         if let (SourceConfig::Cdc(_), ReplicaConfig::Postgres(_)) = (&source, &replica) {
-            let message =
-                "keeps one moment of every row, and cannot yet wait for the safe time of a source with a common clock";
-            self.errors.push("replica.kind", message, "write \"embedded\" or \"grpc\", or use source.kind = \"postgres\"");
+            let message = "keeps one moment of every row, and cannot yet wait for the safe time of a \
+                 source with a common clock";
+            self.errors.push(
+                "replica.kind",
+                message,
+                "write \"embedded\" or \"grpc\", or use source.kind = \"postgres\"",
+            );
         }
         let order = self.one_of(
             &root.section("replica"),
@@ -61,8 +71,10 @@ impl ConfigBuilder<'_> {
         let leader = self.leader(root, &replica, &data_dir);
         self.check_log_not_in_source(&leader, &source);
         let (admin, metrics) = (root.section("admin"), root.section("metrics"));
-        let [admin, metrics] =
-            [self.listen(&admin, Some("127.0.0.1:7100")), self.listen(&metrics, Some("127.0.0.1:9464"))];
+        let [admin, metrics] = [
+            self.listen(&admin, Some("127.0.0.1:7100")),
+            self.listen(&metrics, Some("127.0.0.1:9464")),
+        ];
         if admin.address == metrics.address && admin.address.port() != 0 {
             let message = format!("{metrics} is admin.listen's address, too");
             self.errors.push("metrics.listen", message, "give each a port of its own");
@@ -99,7 +111,11 @@ impl ConfigBuilder<'_> {
                 "remove it; tablet servers have tablet.history",
             );
         } else if history < limits::HISTORY_RETENTION_MIN {
-            self.errors.push(&section.key("history"), "is too short for a reader to finish", "write 1s or more");
+            self.errors.push(
+                &section.key("history"),
+                "is too short for a reader to finish",
+                "write 1s or more",
+            );
         }
         history
     }
@@ -126,7 +142,11 @@ impl ConfigBuilder<'_> {
         for foreign in ["source", "replica", "local", "log", "leader", "admin", "console"] {
             if root.get(foreign).is_some() {
                 let message = "does not belong in a tablet server's file (one with [tablet])";
-                self.errors.push(foreign, message, "keep the daemon's file and the tablet server's apart");
+                self.errors.push(
+                    foreign,
+                    message,
+                    "keep the daemon's file and the tablet server's apart",
+                );
             }
         }
         let tablet = root.section("tablet");
@@ -148,7 +168,11 @@ impl ConfigBuilder<'_> {
         let key = tablet.key("names");
         let names = tablet.names("names").unwrap_or_default();
         if names.is_empty() && !self.errors.has(&key) {
-            self.errors.push(&key, "is missing", "name the tablets that this server holds: [\"r0\", \"r1\"]");
+            self.errors.push(
+                &key,
+                "is missing",
+                "name the tablets that this server holds: [\"r0\", \"r1\"]",
+            );
         }
         let mut seen = BTreeMap::new();
         for (i, name) in names.iter().enumerate() {
@@ -165,21 +189,36 @@ impl ConfigBuilder<'_> {
         let bytes = self.size(root, "memory_budget", 512 << 20);
         if bytes < limits::MEMORY_BUDGET_MIN {
             let message = format!("is below {} MiB", limits::MEMORY_BUDGET_MIN >> 20);
-            self.errors.push("memory_budget", message, "give more: batches of every stream must fit");
+            self.errors.push(
+                "memory_budget",
+                message,
+                "give more: batches of every stream must fit",
+            );
         }
         bytes
     }
 
-    fn leader(&mut self, root: &Section<'_>, replica: &ReplicaConfig, data_dir: &std::path::Path) -> LeaderConfig {
+    fn leader(
+        &mut self,
+        root: &Section<'_>,
+        replica: &ReplicaConfig,
+        data_dir: &std::path::Path,
+    ) -> LeaderConfig {
         let section = root.section("leader");
-        if section.table.is_some() && matches!(replica, ReplicaConfig::Embedded { .. } | ReplicaConfig::Postgres(_)) {
+        if section.table.is_some()
+            && matches!(replica, ReplicaConfig::Embedded { .. } | ReplicaConfig::Postgres(_))
+        {
             let message = "several processes cannot share tablets that are embedded in one";
             self.errors.push("leader", message, "set replica.kind = \"grpc\"");
         }
         if section.text("url").is_some() {
             if section.get("listen").is_some() {
                 let message = "cannot be combined with leader.url";
-                self.errors.push("leader.listen", message, "serve the leader here (listen), or reach it elsewhere (url)");
+                self.errors.push(
+                    "leader.listen",
+                    message,
+                    "serve the leader here (listen), or reach it elsewhere (url)",
+                );
             }
             if root.get("log").is_some() {
                 self.errors.push(
@@ -197,10 +236,15 @@ impl ConfigBuilder<'_> {
 
     fn tracing(&mut self, section: &Section<'_>) -> TracingConfig {
         let json = self.one_of(section, "format", &[("text", false), ("json", true)]);
-        let filter = section.text("filter").map_or_else(|| TracingConfig::default().filter, str::to_owned);
+        let filter =
+            section.text("filter").map_or_else(|| TracingConfig::default().filter, str::to_owned);
         if let Err(TelemetryError::Filter { error, .. }) = telemetry::parse(&filter) {
             let message = format!("is not a log filter: {error}");
-            self.errors.push(&section.key("filter"), message, "write as in \"info,untorn::source=debug\"");
+            self.errors.push(
+                &section.key("filter"),
+                message,
+                "write as in \"info,untorn::source=debug\"",
+            );
         }
         TracingConfig { json, filter }
     }

@@ -38,7 +38,12 @@ impl ConfigErrors {
     }
 
     pub fn push(&mut self, key: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(ConfigError { key: key.to_owned(), what: message.into(), mend: remedy.into(), sql: String::new() });
+        self.add(ConfigError {
+            key: key.to_owned(),
+            what: message.into(),
+            mend: remedy.into(),
+            sql: String::new(),
+        });
     }
 
     pub fn add(&mut self, error: ConfigError) {
@@ -50,7 +55,8 @@ impl ConfigErrors {
         self.0.extend(others.0);
     }
 
-    /// Whether this key already has an error. Used to avoid also reporting an invalid key as missing.
+    /// Whether this key already has an error. Used to avoid also reporting an invalid key as
+    /// missing.
     #[must_use]
     pub fn has(&self, key: &str) -> bool {
         self.0.iter().any(|error| error.key == key)

@@ -1,10 +1,13 @@
-//! Every configuration key with its type, default and description. Validation of a file's structure, parsing of environment variables and the table in the documentation all derive from this list.
+//! Every configuration key with its type, default and description. Validation of a file's
+//! structure, parsing of environment variables and the table in the documentation all derive from
+//! this list.
 
 use super::value;
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// The default log filter. The storage engine is limited to warnings because it logs every file that it opens.
+/// The default log filter. The storage engine is limited to warnings because it logs every file
+/// that it opens.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn,tokio_postgres=warn,rskafka=off";
 
 /// The TOML type of a key.
@@ -50,13 +53,18 @@ impl ConfigKey {
     /// Whether its value is a size or a duration.
     pub(super) fn has_unit(&self) -> bool {
         let examples = self.description.split('`').skip(1).step_by(2).chain([self.default]);
-        let mut examples =
-            examples.filter(|example| value::size(example).is_some() || value::duration(example).is_some());
+        let mut examples = examples
+            .filter(|example| value::size(example).is_some() || value::duration(example).is_some());
         examples.next().is_some()
     }
 }
 
-const fn key(path: &'static str, kind: Kind, default: &'static str, description: &'static str) -> ConfigKey {
+const fn key(
+    path: &'static str,
+    kind: Kind,
+    default: &'static str,
+    description: &'static str,
+) -> ConfigKey {
     ConfigKey { path, kind, default, description }
 }
 
@@ -65,12 +73,13 @@ use Kind::{Flag, Integer, Names, Path, Text, Word};
 const INSECURE: &str = "Allows unencrypted, unauthenticated non-loopback connections";
 const CERT: &str = "Server certificate file, including any intermediates; reloaded when changed";
 const KEY: &str = "Private key file";
-const CLIENT_CA: &str =
-    "File of the CA certificates used to verify clients, all of which must present a valid certificate";
+const CLIENT_CA: &str = "File of the CA certificates used to verify clients, all of which must \
+     present a valid certificate";
 const CA: &str = "CA file for verifying the server";
 const CONNECT_CERT: &str = "Client certificate file";
 const SERVER_NAME: &str = "Name expected in the server's certificate";
-const IDENTITY: &str = "DNS name, URI or email address in the client's certificate, or else its common name";
+const IDENTITY: &str =
+    "DNS name, URI or email address in the client's certificate, or else its common name";
 const ROLE: &str = "Its role: `viewer`, `operator` or `admin`";
 
 pub const KEYS: &[ConfigKey] = &[
@@ -86,21 +95,29 @@ pub const KEYS: &[ConfigKey] = &[
         "source.gid_pattern",
         Text,
         "known coordinators' gids, else the whole gid",
-        "Part of a gid that identifies the transaction: a regular expression with a `txn` group, or `citus`, `pgdog`, `xa` (postgres)",
+        "Part of a gid that identifies the transaction: a regular expression with a `txn` group, \
+         or `citus`, `pgdog`, `xa` (postgres)",
     ),
-    key("source.clock_skew", Text, "500ms", "Maximum difference between the servers' clocks (postgres)"),
+    key(
+        "source.clock_skew",
+        Text,
+        "500ms",
+        "Maximum difference between the servers' clocks (postgres)",
+    ),
     key(
         "source.include",
         Names,
         "all",
-        "Published tables to replicate, as `schema.table` with `*` wildcards. Quote schema names containing dots: `\"my.app\".table` (postgres)",
+        "Published tables to replicate, as `schema.table` with `*` wildcards. Quote schema names \
+         containing dots: `\"my.app\".table` (postgres)",
     ),
     key("source.exclude", Names, "none", "Tables to omit even if included (postgres)"),
     key(
         "source.rename",
         Names,
         "none",
-        "Table names on the replica, as in `shop.* -> public.*`; the first match applies (postgres)",
+        "Table names on the replica, as in `shop.* -> public.*`; the first match applies \
+         (postgres)",
     ),
     key(
         "source.copy_rate",
@@ -115,10 +132,16 @@ pub const KEYS: &[ConfigKey] = &[
         "source.servers[].url",
         Text,
         "required",
-        "`postgres://user@host:5432/database?sslmode=…`, or a comma-separated list of `http://host:port` or `https://host:port` (cdc)",
+        "`postgres://user@host:5432/database?sslmode=…`, or a comma-separated list of \
+         `http://host:port` or `https://host:port` (cdc)",
     ),
     key("source.servers[].publication", Text, "required", "An existing publication (postgres)"),
-    key("source.servers[].slot", Text, "required", "Replication slot, created if missing (postgres)"),
+    key(
+        "source.servers[].slot",
+        Text,
+        "required",
+        "Replication slot, created if missing (postgres)",
+    ),
     key("source.servers[].password_file", Path, "none", "File containing the password (postgres)"),
     key("source.servers[].include", Names, "source.include", "Per-server override (postgres)"),
     key("source.servers[].exclude", Names, "source.exclude", "Per-server override (postgres)"),
@@ -135,24 +158,32 @@ pub const KEYS: &[ConfigKey] = &[
         "embedded",
         "`embedded` (tablets in this process), `grpc` (tablet servers) or `postgres`",
     ),
-    key("replica.tablet_count", Integer, "3", "Number of embedded tablets; fixed at initialization"),
+    key(
+        "replica.tablet_count",
+        Integer,
+        "3",
+        "Number of embedded tablets; fixed at initialization",
+    ),
     key(
         "replica.release",
         Word,
         "ordered",
-        "`ordered`: readers see a consistent cut of the sources; `atomic`: transactions are atomic but unordered (postgres)",
+        "`ordered`: readers see a consistent cut of the sources; `atomic`: transactions are \
+         atomic but unordered (postgres)",
     ),
     key(
         "replica.parts_within",
         Text,
         "10s",
-        "Timeout for the parts of a marked transaction; set it if applications write markers (atomic)",
+        "Timeout for the parts of a marked transaction; set it if applications write markers \
+         (atomic)",
     ),
     key(
         "replica.synchronous_commit",
         Flag,
         "true",
-        "Whether commits wait for the WAL flush; if not, a server crash temporarily exposes an earlier state (postgres)",
+        "Whether commits wait for the WAL flush; if not, a server crash temporarily exposes an \
+         earlier state (postgres)",
     ),
     key(
         "replica.missing_tables",
@@ -176,20 +207,23 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.tablets[].url",
         Text,
         "required",
-        "`http://host:port` or `https://host:port` (grpc); `postgres://user@host:5432/database?sslmode=…` (postgres)",
+        "`http://host:port` or `https://host:port` (grpc); \
+         `postgres://user@host:5432/database?sslmode=…` (postgres)",
     ),
     key("replica.tablets[].password_file", Path, "none", "File containing the password (postgres)"),
     key(
         "replica.tablets[].tables",
         Names,
         "every table that no other server names",
-        "Tables on this server: `schema.table`, `schema.*`, or `[]` for sharded tables only. Required on all servers but one (postgres)",
+        "Tables on this server: `schema.table`, `schema.*`, or `[]` for sharded tables only. \
+         Required on all servers but one (postgres)",
     ),
     key(
         "replica.tablets[].from_key",
         Text,
         "cut by hash",
-        "Lower bound of the first key column; set in ascending order on all tablets but the first (grpc)",
+        "Lower bound of the first key column; set in ascending order on all tablets but the \
+         first (grpc)",
     ),
     key(
         "replica.sharded[].tables",
@@ -209,7 +243,12 @@ pub const KEYS: &[ConfigKey] = &[
     key("replica.tablets[].tls.key", Path, "required with https", KEY),
     key("replica.tablets[].tls.server_name", Text, "the URL's host", SERVER_NAME),
     key("replica.tablets[].insecure", Flag, "false", INSECURE),
-    key("replica.history", Text, "10m", "How long old versions of replicated rows remain readable (embedded)"),
+    key(
+        "replica.history",
+        Text,
+        "10m",
+        "How long old versions of replicated rows remain readable (embedded)",
+    ),
     key(
         "replica.read_cache",
         Text,
@@ -235,29 +274,48 @@ pub const KEYS: &[ConfigKey] = &[
         "5m",
         "A leader whose clock lags the transaction log by more than this issues no transaction IDs",
     ),
-    key("local.memory", Text, "2GiB", "Memory limit for all uncommitted writes; further writes are rejected"),
+    key(
+        "local.memory",
+        Text,
+        "2GiB",
+        "Memory limit for all uncommitted writes; further writes are rejected",
+    ),
     key(
         "log.kind",
         Word,
         "sled",
-        "Transaction log engine: `sled`, `sqlite`, `postgres`, `etcd`, `object-store`, `kafka`, or `memory` (volatile, for tests)",
+        "Transaction log engine: `sled`, `sqlite`, `postgres`, `etcd`, `object-store`, `kafka`, \
+         or `memory` (volatile, for tests)",
     ),
-    key("log.path", Path, "`log` or `log.sqlite` in data_dir", "Transaction log location (sled, sqlite)"),
+    key(
+        "log.path",
+        Path,
+        "`log` or `log.sqlite` in data_dir",
+        "Transaction log location (sled, sqlite)",
+    ),
     key(
         "log.url",
         Text,
         "required at a server",
-        "`postgres://user@host:5432/database?sslmode=…`; `http://host:2379` or `https://…` (etcd); `kafka://host:9092` or `kafka+tls://…`; `s3://bucket/folder`, `gs://…`, `az://…`, `file:///folder` (object-store). Separate multiple hosts with commas",
+        "`postgres://user@host:5432/database?sslmode=…`; `http://host:2379` or `https://…` \
+         (etcd); `kafka://host:9092` or `kafka+tls://…`; `s3://bucket/folder`, `gs://…`, \
+         `az://…`, `file:///folder` (object-store). Separate multiple hosts with commas",
     ),
     key(
         "log.name",
         Text,
         "untorn_log",
-        "Schema (postgres), key prefix (etcd), topic (kafka), or subdirectory of the URL (object-store)",
+        "Schema (postgres), key prefix (etcd), topic (kafka), or subdirectory of the URL \
+         (object-store)",
     ),
     key("log.user", Text, "none", "User name (etcd, kafka) or access key ID (S3)"),
     key("log.password_file", Path, "none", "File containing the password or S3 secret access key"),
-    key("log.sasl", Word, "scram-sha-512", "SASL mechanism: `scram-sha-512`, `scram-sha-256` or `plain` (kafka)"),
+    key(
+        "log.sasl",
+        Word,
+        "scram-sha-512",
+        "SASL mechanism: `scram-sha-512`, `scram-sha-256` or `plain` (kafka)",
+    ),
     key(
         "log.endpoint",
         Text,
@@ -269,18 +327,25 @@ pub const KEYS: &[ConfigKey] = &[
         "log.compact",
         Flag,
         "true",
-        "Whether untorn compacts the entire cluster's history; disable if something else does (etcd)",
+        "Whether untorn compacts the entire cluster's history; disable if something else does \
+         (etcd)",
     ),
     key("log.tls.ca", Path, "the system's authorities", CA),
     key("log.tls.cert", Path, "none", CONNECT_CERT),
     key("log.tls.key", Path, "required with a certificate", KEY),
     key("log.insecure", Flag, "false", INSECURE),
-    key("leader.listen", Text, "off", "`host:port` on which the transaction leader serves remote pullers"),
+    key(
+        "leader.listen",
+        Text,
+        "off",
+        "`host:port` on which the transaction leader serves remote pullers",
+    ),
     key(
         "leader.url",
         Text,
         "in this process",
-        "Makes this process a puller for the leader at `http://host:port` or `https://host:port`. Append any standbys, comma-separated",
+        "Makes this process a puller for the leader at `http://host:port` or \
+         `https://host:port`. Append any standbys, comma-separated",
     ),
     key(
         "leader.tls.cert",
@@ -345,9 +410,19 @@ pub const KEYS: &[ConfigKey] = &[
         "required with TLS and no users",
         "CA file for verifying the certificates that clients present",
     ),
-    key("console.access[].identity", Text, "required", "User in `users_file`, or name in the client's certificate"),
+    key(
+        "console.access[].identity",
+        Text,
+        "required",
+        "User in `users_file`, or name in the client's certificate",
+    ),
     key("console.access[].role", Word, "required", ROLE),
-    key("console.query_memory", Text, "256MiB", "Memory limit for all queries, separate from `memory_budget`"),
+    key(
+        "console.query_memory",
+        Text,
+        "256MiB",
+        "Memory limit for all queries, separate from `memory_budget`",
+    ),
     key("console.insecure", Flag, "false", INSECURE),
     key(
         "tablet.listen",
@@ -374,8 +449,10 @@ pub const KEYS: &[ConfigKey] = &[
     key("tracing.filter", Text, DEFAULT_FILTER, "Log filter, such as `info,untorn::source=debug`"),
 ];
 
-/// Arrays that have two accepted names: users call an ordinary PostgreSQL server a server, while a CDC service or a tablet server has tablets. The first name is the one used in [`KEYS`].
-pub const ARRAY_ALIASES: [(&str, [&str; 2]); 2] = [("source", ["servers", "tablets"]), ("replica", ["tablets", "servers"])];
+/// Arrays that have two accepted names: users call an ordinary PostgreSQL server a server, while a
+/// CDC service or a tablet server has tablets. The first name is the one used in [`KEYS`].
+pub const ARRAY_ALIASES: [(&str, [&str; 2]); 2] =
+    [("source", ["servers", "tablets"]), ("replica", ["tablets", "servers"])];
 
 /// Rewrites a path to use the array names in [`KEYS`].
 fn canonical_path(path: &str) -> Cow<'_, str> {
@@ -440,7 +517,14 @@ pub fn markdown() -> String {
     let mut out = String::from("| key | type | default | what it is for |\n|---|---|---|---|\n");
     for key in KEYS {
         // Writing to a string cannot fail.
-        let _ = writeln!(out, "| `{}` | {} | {} | {} |", key.path, key.kind.name(), key.default, key.description);
+        let _ = writeln!(
+            out,
+            "| `{}` | {} | {} | {} |",
+            key.path,
+            key.kind.name(),
+            key.default,
+            key.description
+        );
     }
     out
 }

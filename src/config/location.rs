@@ -26,26 +26,42 @@ impl PathResolver {
             return match (&self.home, rest.strip_prefix('/')) {
                 (Some(home), Some(rest)) => Ok(path_string(&home.join(rest))),
                 (Some(home), None) if rest.is_empty() => Ok(path_string(home)),
-                _ => Err((format!("{text:?} names a home folder that is not known here"), remedy.into())),
+                _ => Err((
+                    format!("{text:?} names a home folder that is not known here"),
+                    remedy.into(),
+                )),
             };
         }
         if text.starts_with('$') {
-            let message = format!("{text:?} begins with a variable, but untorn does not expand variables");
+            let message =
+                format!("{text:?} begins with a variable, but untorn does not expand variables");
             return Err((message, remedy.into()));
         }
-        let (Some(dir), true) = (&self.dir, !text.is_empty() && Path::new(text).is_relative()) else {
+        let (Some(dir), true) = (&self.dir, !text.is_empty() && Path::new(text).is_relative())
+        else {
             return Ok(text.to_owned());
         };
         let in_config_dir = dir.join(text);
-        // Version 0.1.0 resolved paths against the current directory, so data created there must still be found.
-        let Some(in_cwd) = absolute(text).ok().filter(|here| !is_same(here, &in_config_dir) && has_content(here)) else {
+        // Version 0.1.0 resolved paths against the current directory, so data created there must
+        // still be found.
+        let Some(in_cwd) =
+            absolute(text).ok().filter(|here| !is_same(here, &in_config_dir) && has_content(here))
+        else {
             return Ok(path_string(&in_config_dir));
         };
         if !has_content(&in_config_dir) {
             return Ok(path_string(&in_cwd));
         }
-        let message = format!("{text:?} is beside the configuration file and in the current folder, too");
-        Err((message, format!("write which one is meant: {:?} or {:?}", path_string(&in_config_dir), path_string(&in_cwd))))
+        let message =
+            format!("{text:?} is beside the configuration file and in the current folder, too");
+        Err((
+            message,
+            format!(
+                "write which one is meant: {:?} or {:?}",
+                path_string(&in_config_dir),
+                path_string(&in_cwd)
+            ),
+        ))
     }
 }
 
@@ -88,7 +104,11 @@ mod tests {
         let in_cwd = path_string(&absolute("src").unwrap());
         assert_eq!(paths.resolve("src"), Ok(in_cwd.clone()));
         std::fs::create_dir(dir.path().join("src")).unwrap();
-        assert_eq!(paths.resolve("src"), Ok(in_cwd), "an empty folder holds nothing that could be meant");
+        assert_eq!(
+            paths.resolve("src"),
+            Ok(in_cwd),
+            "an empty folder holds nothing that could be meant"
+        );
         std::fs::write(dir.path().join("src/log"), "x").unwrap();
         assert!(paths.resolve("src").unwrap_err().1.contains("which one is meant"));
     }

@@ -1,12 +1,16 @@
-//! The configuration: a TOML file, in which every key can also be set in the environment as `UNTORN__SECTION__KEY`.
+//! The configuration: a TOML file, in which every key can also be set in the environment as
+//! `UNTORN__SECTION__KEY`.
 //!
-//! Types in files are strict and unknown keys are errors. All errors are reported together, each with its dotted key and a remedy ([`ConfigErrors`]). [`keys::KEYS`] is the single list of keys. [`Configuration::load`] builds the typed configuration below from a file; its result needs no further structural validation.
+//! Types in files are strict and unknown keys are errors. All errors are reported together, each
+//! with its dotted key and a remedy ([`ConfigErrors`]). [`keys::KEYS`] is the single list of keys.
+//! [`Configuration::load`] builds the typed configuration below from a file; its result needs no
+//! further structural validation.
 
 mod build;
 mod error;
 pub mod keys;
-pub mod pgdog;
 mod location;
+pub mod pgdog;
 mod text;
 mod tree;
 pub mod value;
@@ -113,7 +117,8 @@ pub struct ConsoleConfig {
     /// TLS for both listeners.
     pub tls: Option<ServerFiles>,
     pub users_file: Option<PathBuf>,
-    /// The roles of users and of certificate names. Without TLS and users, every client has full access.
+    /// The roles of users and of certificate names. Without TLS and users, every client has full
+    /// access.
     pub grants: Vec<Grant>,
     /// The memory limit, in bytes, for all queries together.
     pub query_memory: u64,
@@ -156,7 +161,8 @@ pub struct ListenTls {
 /// Where streams come from.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SourceConfig {
-    /// No source: a replica without one, or a transaction leader whose remote pullers name their own streams.
+    /// No source: a replica without one, or a transaction leader whose remote pullers name their
+    /// own streams.
     None,
     Postgres(PostgresSourceConfig),
     Cdc(Vec<CdcTabletConfig>),
@@ -177,7 +183,9 @@ impl SourceConfig {
     pub fn names(&self) -> Vec<&str> {
         match self {
             Self::None => Vec::new(),
-            Self::Postgres(source) => source.tablets.iter().map(|tablet| tablet.name.as_str()).collect(),
+            Self::Postgres(source) => {
+                source.tablets.iter().map(|tablet| tablet.name.as_str()).collect()
+            }
             Self::Cdc(tablets) => tablets.iter().map(|tablet| tablet.name.as_str()).collect(),
         }
     }
@@ -186,7 +194,8 @@ impl SourceConfig {
 /// PostgreSQL servers as a source.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PostgresSourceConfig {
-    /// Which part of a gid identifies the transaction: `citus`, `xa`, or a valid regular expression with a group `txn`. `None` means the entire gid.
+    /// Which part of a gid identifies the transaction: `citus`, `xa`, or a valid regular expression
+    /// with a group `txn`. `None` means the entire gid.
     pub gid_pattern: Option<String>,
     /// How far the servers' clocks may differ.
     pub clock_skew: Duration,
@@ -233,7 +242,10 @@ impl CdcTabletConfig {
     /// Fails if a certificate cannot be loaded or an address is invalid.
     pub fn sources(entries: &[Self], keys: &mut Keyring) -> Result<Vec<CdcSource>, String> {
         let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet }| {
-            let keys = tls.map(|files| keys.client(files)).transpose().map_err(|error| error.to_string())?;
+            let keys = tls
+                .map(|files| keys.client(files))
+                .transpose()
+                .map_err(|error| error.to_string())?;
             Ok(CdcTablet { name, urls, keys, tablet })
         });
         CdcSource::all(loaded.collect::<Result<_, String>>()?).map_err(|error| error.to_string())
@@ -292,8 +304,13 @@ impl PostgresReplicaConfig {
     /// Which server has which table.
     #[must_use]
     pub fn placement(&self) -> Placement {
-        let servers = self.servers.iter().map(|server| (server.name.clone(), server.tables.clone()));
-        Placement { key: self.key.clone(), servers: servers.collect(), sharded: self.sharded.clone() }
+        let servers =
+            self.servers.iter().map(|server| (server.name.clone(), server.tables.clone()));
+        Placement {
+            key: self.key.clone(),
+            servers: servers.collect(),
+            sharded: self.sharded.clone(),
+        }
     }
 }
 
@@ -306,11 +323,14 @@ pub struct GrpcTabletConfig {
     pub url: String,
     /// The client's TLS files; present with `https`.
     pub tls: Option<ClientFiles>,
-    /// The lowest value of the first key column that this tablet stores. Either set in ascending order on every tablet except the first, or on none, in which case keys are partitioned by hash.
+    /// The lowest value of the first key column that this tablet stores. Either set in ascending
+    /// order on every tablet except the first, or on none, in which case keys are partitioned by
+    /// hash.
     pub from_key: Option<String>,
 }
 
-/// The order in which transactions of a source without a common clock are decided. A `cdc` source has a common clock and ignores this.
+/// The order in which transactions of a source without a common clock are decided. A `cdc` source
+/// has a common clock and ignores this.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum CommitOrderConfig {
     /// Repeatedly commits the largest consistent cut.
@@ -320,7 +340,8 @@ pub enum CommitOrderConfig {
 }
 
 impl DaemonConfig {
-    /// The commit order for this source. Without a source there is nothing to order, so that case is treated like a common clock.
+    /// The commit order for this source. Without a source there is nothing to order, so that case
+    /// is treated like a common clock.
     #[must_use]
     pub fn commit_order(&self) -> CommitOrder {
         match (&self.source, self.order) {
@@ -341,7 +362,8 @@ pub enum LeaderConfig {
     },
     /// In another process. This process only pulls streams.
     Remote {
-        /// The daemons that may be the leader: either all `http://host:port` or all `https://host:port`.
+        /// The daemons that may be the leader: either all `http://host:port` or all
+        /// `https://host:port`.
         urls: Vec<String>,
         /// The client's TLS files; present with `https`.
         tls: Option<ClientFiles>,
@@ -369,14 +391,17 @@ impl Configuration {
     /// # Errors
     /// Returns all errors in the file, the environment and the password files together.
     pub fn load(path: &Path, vars: &Vars) -> Result<Self, ConfigErrors> {
-        let file_error = |message: String, remedy| ConfigErrors::one(&path.display().to_string(), message, remedy);
+        let file_error = |message: String, remedy| {
+            ConfigErrors::one(&path.display().to_string(), message, remedy)
+        };
         let bytes = std::fs::read(path).map_err(|error| {
             file_error(
                 format!("cannot be read: {error}"),
                 "name a file with --config, or make one: untorn config > untorn.toml",
             )
         })?;
-        let text = text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
+        let text =
+            text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
         let mut configuration = Self::read(&text, vars, &PathResolver::new(Some(path), vars))?;
         if let Self::Daemon(config) = &mut configuration {
             config.file = Some(path.to_owned());
@@ -384,7 +409,8 @@ impl Configuration {
         Ok(configuration)
     }
 
-    /// Parses a file's text and applies overrides from the environment. `vars` is the entire environment, because libpq's variables (`PGPASSFILE`) count as credentials.
+    /// Parses a file's text and applies overrides from the environment. `vars` is the entire
+    /// environment, because libpq's variables (`PGPASSFILE`) count as credentials.
     ///
     /// # Errors
     /// The same as for [`Configuration::load`].
@@ -429,7 +455,8 @@ impl Configuration {
     }
 }
 
-/// Returns the process's environment. Non-Unicode variables are skipped, since they cannot be a valid key or value.
+/// Returns the process's environment. Non-Unicode variables are skipped, since they cannot be a
+/// valid key or value.
 #[must_use]
 pub fn process_vars() -> Vars {
     std::env::vars_os()

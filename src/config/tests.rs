@@ -24,7 +24,10 @@ fn the_sample_is_valid_and_has_every_key() {
     assert_eq!(config.source.names(), ["shard-a", "shard-b"]);
     assert_eq!(config.poll, ["shard-a", "shard-b"]);
     assert_eq!(config.commit_order(), CommitOrder::Ordered);
-    assert!(!SAMPLE.contains("\ngid_pattern"), "a pattern turns off those of the known coordinators");
+    assert!(
+        !SAMPLE.contains("\ngid_pattern"),
+        "a pattern turns off those of the known coordinators"
+    );
     for key in keys::KEYS {
         let name = key.path.rsplit('.').next().unwrap();
         let is_listed = SAMPLE.lines().any(|line| {
@@ -40,7 +43,10 @@ fn a_file_with_only_data_dir_is_a_replica_without_a_source() {
     let config = daemon("data_dir = 'd'", &[]);
     assert_eq!(config.source, SourceConfig::None);
     assert_eq!(config.replica, ReplicaConfig::Embedded { tablet_count: 3 });
-    assert_eq!(config.leader, LeaderConfig::InProcess { log: EngineConfig::Sled { dir: "d/log".into() }, listen: None });
+    assert_eq!(
+        config.leader,
+        LeaderConfig::InProcess { log: EngineConfig::Sled { dir: "d/log".into() }, listen: None }
+    );
     assert_eq!(config.admin.to_string(), "127.0.0.1:7100");
     assert_eq!(config.metrics.to_string(), "127.0.0.1:9464");
     assert_eq!(config.memory_budget, 512 << 20);
@@ -97,51 +103,66 @@ fn all_errors_are_reported_together() {
     let reported = errors_of(text);
     let expected = [
         "data_dir: must be a string, not an integer; put it in quotes",
-        "colour: is not a key that untorn knows; remove it, or write one of: data_dir, memory_budget, source, replica, \
-         local, log, leader, admin, metrics, console, tablet, tracing",
+        "colour: is not a key that untorn knows; remove it, or write one of: data_dir, \
+         memory_budget, source, replica, local, log, leader, admin, metrics, console, tablet, \
+         tracing",
         "admin.insecure: must be true or false, not a string; write true or false without quotes",
-        "metrics.port: is not a key that untorn knows; remove it, or write one of: listen, tls, access, insecure",
+        "metrics.port: is not a key that untorn knows; remove it, or write one of: listen, tls, \
+         access, insecure",
         if cfg!(feature = "console") {
-            "console.listen: is reached beyond loopback without TLS and credentials; listen on 127.0.0.1, add \
-             [console.tls] and [[console.access]], or set console.insecure = true"
+            "console.listen: is reached beyond loopback without TLS and credentials; listen on \
+             127.0.0.1, add [console.tls] and [[console.access]], or set console.insecure = true"
         } else {
-            "console: this untorn was built without the feature `console`; build it with --features sql, use the image, \
-             or remove the section"
+            "console: this untorn was built without the feature `console`; build it with \
+             --features sql, use the image, or remove the section"
         },
-        "source.tablets[1].name: \"a\" is the name of source.tablets[0].name too; give each its own name",
+        "source.tablets[1].name: \"a\" is the name of source.tablets[0].name too; give each its \
+         own name",
         "source.gid_pattern: has no group named txn; write it as '^(?<txn>.+)$'",
-        "source.clock_skew: \"soon\" is not a duration; write a number with ms, s, m, h or d: \"500ms\"",
-        "source.tablets[0].slot: \"Slot-A\" is not a valid slot name; use at most 63 of a-z, 0-9 and _",
-        "source.tablets[0].url: is reached beyond loopback without TLS that verifies the server; write \
-         ?sslmode=verify-full in the URL, or set source.tablets[0].insecure = true",
-        "source.tablets[0].url: is reached beyond loopback without credentials; set password_file (or PGPASSFILE), or \
-         set source.tablets[0].insecure = true",
+        "source.clock_skew: \"soon\" is not a duration; write a number with ms, s, m, h or d: \
+         \"500ms\"",
+        "source.tablets[0].slot: \"Slot-A\" is not a valid slot name; use at most 63 of a-z, 0-9 \
+         and _",
+        "source.tablets[0].url: is reached beyond loopback without TLS that verifies the server; \
+         write ?sslmode=verify-full in the URL, or set source.tablets[0].insecure = true",
+        "source.tablets[0].url: is reached beyond loopback without credentials; set \
+         password_file (or PGPASSFILE), or set source.tablets[0].insecure = true",
         "source.tablets[1].tablet: needs source.kind = \"cdc\"; set that, or remove the key",
         "source.tablets[1].slot: is missing; name the replication slot; it is created when missing",
-        "source.tablets[1].publication: is empty; name the publication, made with CREATE PUBLICATION",
-        "source.tablets[1].password_file: /nonexistent/password cannot be read: No such file or directory (os error 2); \
-         name a file that this user can read",
-        "source.tablets[1].url: does not begin with postgres://; write postgres://user@host:5432/database?sslmode=verify-full",
+        "source.tablets[1].publication: is empty; name the publication, made with CREATE \
+         PUBLICATION",
+        "source.tablets[1].password_file: /nonexistent/password cannot be read: No such file or \
+         directory (os error 2); name a file that this user can read",
+        "source.tablets[1].url: does not begin with postgres://; write \
+         postgres://user@host:5432/database?sslmode=verify-full",
         "source.poll[1]: \"nobody\" is not a configured source; write a name of [[source.tablets]]",
         "replica.tablet_count: needs replica.kind = \"embedded\"; set that, or remove the key",
-        "replica.tablets[0].name: \"r 0\" is not a valid name; use at most 63 letters, digits, `_`, `-` and `.`",
-        "replica.tablets[0].url: asks for TLS, and no certificates are named; add replica.tablets[0].tls with ca, cert \
-         and key",
-        "replica.tablets[1].url: is reached beyond loopback without TLS and credentials; write https:// and \
-         replica.tablets[1].tls with ca, cert and key, or set replica.tablets[1].insecure = true",
+        "replica.tablets[0].name: \"r 0\" is not a valid name; use at most 63 letters, digits, \
+         `_`, `-` and `.`",
+        "replica.tablets[0].url: asks for TLS, and no certificates are named; add \
+         replica.tablets[0].tls with ca, cert and key",
+        "replica.tablets[1].url: is reached beyond loopback without TLS and credentials; write \
+         https:// and replica.tablets[1].tls with ca, cert and key, or set \
+         replica.tablets[1].insecure = true",
         "replica.release: \"sometimes\" is unknown; write \"ordered\" or \"atomic\"",
-        "leader.listen: \"nowhere\" is not an address to listen on; write an IP address and a port: \"127.0.0.1:7200\", \
-         \"[::1]:7200\"",
+        "leader.listen: \"nowhere\" is not an address to listen on; write an IP address and a \
+         port: \"127.0.0.1:7200\", \"[::1]:7200\"",
         "log.url: is missing; write postgres://user@host:5432/database",
-        "memory_budget: \"512 pages\" is not a size; write a number with B, KiB, MiB, GiB or TiB: \"512MiB\"",
-        "admin.listen: is reached beyond loopback without TLS and credentials; listen on 127.0.0.1, add \
-         [admin.tls] and [[admin.access]], or set admin.insecure = true",
+        "memory_budget: \"512 pages\" is not a size; write a number with B, KiB, MiB, GiB or \
+         TiB: \"512MiB\"",
+        "admin.listen: is reached beyond loopback without TLS and credentials; listen on \
+         127.0.0.1, add [admin.tls] and [[admin.access]], or set admin.insecure = true",
         "tracing.format: \"xml\" is unknown; write \"text\" or \"json\"",
-        "tracing.filter: is not a log filter: error parsing level filter: expected one of \"off\", \"error\", \"warn\", \"info\", \
-         \"debug\", \"trace\", or a number 0-5; write as in \"info,untorn::source=debug\"",
+        "tracing.filter: is not a log filter: error parsing level filter: expected one of \
+         \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or a number 0-5; write as \
+         in \"info,untorn::source=debug\"",
     ];
     for error in expected {
-        assert!(reported.contains(&error.to_owned()), "missing: {error}\ntold:\n{}", reported.join("\n"));
+        assert!(
+            reported.contains(&error.to_owned()),
+            "missing: {error}\ntold:\n{}",
+            reported.join("\n")
+        );
     }
     assert_eq!(reported.len(), expected.len(), "told:\n{}", reported.join("\n"));
 }
@@ -151,7 +172,8 @@ fn each_mistake_gives_one_error() {
     let postgres = "data_dir = 'd'\n[source]\nkind = 'postgres'\n";
     let cdc = "data_dir = 'd'\n[source]\nkind = 'cdc'\n";
     let shards = format!(
-        "data_dir='d'\n[replica]\nkind='postgres'\n{P}tables=['s.t']\n{}{}tables=['s.r']\n[[replica.sharded]]\n",
+        "data_dir='d'\n[replica]\nkind='postgres'\n{P}tables=['s.t']\n{}{}tables=['s.r']\n\
+         [[replica.sharded]]\n",
         P.replace("'p'", "'q'"),
         P.replace("'p'", "'r'")
     );
@@ -169,13 +191,21 @@ fn each_mistake_gives_one_error() {
             "data_dir='d'\n[source]\nkind='mysql'".into(),
             "source.kind: \"mysql\" is not a kind of source",
         ),
-        ("a section that is none", "data_dir='d'\nsource=3".into(), "source: must be a section, not an integer"),
+        (
+            "a section that is none",
+            "data_dir='d'\nsource=3".into(),
+            "source: must be a section, not an integer",
+        ),
         (
             "entries that are none",
             "data_dir='d'\n[source]\ntablets='a'".into(),
             "source.tablets: must be an array of tables",
         ),
-        ("an entry that is none", format!("{cdc}tablets=[3]"), "source.tablets[0]: must be a table, not an integer"),
+        (
+            "an entry that is none",
+            format!("{cdc}tablets=[3]"),
+            "source.tablets[0]: must be a table, not an integer",
+        ),
         (
             "names that are none",
             "data_dir='d'\n[source]\npoll=['a', 3]".into(),
@@ -196,11 +226,31 @@ fn each_mistake_gives_one_error() {
             format!("{postgres}{A}{}", A.replace("'a'", "'b'")),
             "source.tablets[1].slot: is the slot of",
         ),
-        ("a stream polled twice", format!("{postgres}poll=['a','a']\n{A}"), "source.poll[1]: \"a\" is named twice"),
-        ("too little memory", "data_dir='d'\nmemory_budget='1MiB'".into(), "memory_budget: is below 32 MiB"),
-        ("no tablets", "data_dir='d'\n[replica]\ntablet_count=0".into(), "replica.tablet_count: 0 is not between"),
-        ("embedded with entries", format!("data_dir='d'\n{R}"), "replica.tablets: needs replica.kind = \"grpc\""),
-        ("grpc without", "data_dir='d'\n[replica]\nkind='grpc'".into(), "replica.tablets: has no entry"),
+        (
+            "a stream polled twice",
+            format!("{postgres}poll=['a','a']\n{A}"),
+            "source.poll[1]: \"a\" is named twice",
+        ),
+        (
+            "too little memory",
+            "data_dir='d'\nmemory_budget='1MiB'".into(),
+            "memory_budget: is below 32 MiB",
+        ),
+        (
+            "no tablets",
+            "data_dir='d'\n[replica]\ntablet_count=0".into(),
+            "replica.tablet_count: 0 is not between",
+        ),
+        (
+            "embedded with entries",
+            format!("data_dir='d'\n{R}"),
+            "replica.tablets: needs replica.kind = \"grpc\"",
+        ),
+        (
+            "grpc without",
+            "data_dir='d'\n[replica]\nkind='grpc'".into(),
+            "replica.tablets: has no entry",
+        ),
         (
             "a postgres replica without a server",
             "data_dir='d'\n[replica]\nkind='postgres'".into(),
@@ -257,8 +307,8 @@ fn each_mistake_gives_one_error() {
         (
             "a postgres replica of a source with a common clock",
             format!(
-                "data_dir='d'\n[source]\nkind='cdc'\n[[source.tablets]]\nname='a'\nurl='http://127.0.0.1:1'\n\
-                 [replica]\nkind='postgres'\n{P}"
+                "data_dir='d'\n[source]\nkind='cdc'\n[[source.tablets]]\nname='a'\n\
+                 url='http://127.0.0.1:1'\n[replica]\nkind='postgres'\n{P}"
             ),
             "replica.kind: keeps one moment",
         ),
@@ -277,7 +327,11 @@ fn each_mistake_gives_one_error() {
             format!("data_dir='d'\nreplica.kind='grpc'\n{R}from_key='m'\n{S}"),
             "replica.tablets[1].from_key: is missing",
         ),
-        ("memory with a path", "data_dir='d'\n[log]\nkind='memory'\npath='p'".into(), "log.path: needs log.kind"),
+        (
+            "memory with a path",
+            "data_dir='d'\n[log]\nkind='memory'\npath='p'".into(),
+            "log.path: needs log.kind",
+        ),
         (
             "a log of another world",
             "data_dir='d'\n[log]\nkind='paper'".into(),
@@ -290,17 +344,24 @@ fn each_mistake_gives_one_error() {
         ),
         (
             "a leader here and there",
-            format!("data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\nurl='http://127.0.0.1:1'"),
+            format!(
+                "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n\
+                 url='http://127.0.0.1:1'"
+            ),
             "leader.listen: cannot be combined with",
         ),
         (
             "a puller with a log",
-            format!("data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nurl='http://127.0.0.1:1'\n[log]\nkind='sled'"),
+            format!(
+                "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nurl='http://127.0.0.1:1'\n\
+                 [log]\nkind='sled'"
+            ),
             "log: belongs to the transaction leader",
         ),
         (
             "a tablet server with a source",
-            "data_dir='d'\n[tablet]\nlisten='127.0.0.1:1'\nnames=['r0']\n[source]\nkind='cdc'".into(),
+            "data_dir='d'\n[tablet]\nlisten='127.0.0.1:1'\nnames=['r0']\n[source]\nkind='cdc'"
+                .into(),
             "source: does not belong in a tablet server's file",
         ),
         (
@@ -326,7 +387,8 @@ fn each_mistake_gives_one_error() {
     }
 }
 
-const A: &str = "[[source.tablets]]\nname='a'\nurl='postgres://u@localhost/app'\npublication='p'\nslot='s'\n";
+const A: &str =
+    "[[source.tablets]]\nname='a'\nurl='postgres://u@localhost/app'\npublication='p'\nslot='s'\n";
 const R: &str = "[[replica.tablets]]\nname='r0'\nurl='http://127.0.0.1:1'\n";
 const P: &str = "[[replica.tablets]]\nname='p'\nurl='postgres://u@localhost/app'\n";
 const S: &str = "[[replica.tablets]]\nname='r1'\nurl='http://127.0.0.1:2'\n";
@@ -334,7 +396,10 @@ const S: &str = "[[replica.tablets]]\nname='r1'\nurl='http://127.0.0.1:2'\n";
 #[test]
 fn common_spellings_are_accepted() {
     let config = daemon(
-        &format!("data_dir='d'\nmemory_budget='1GB'\nsource.kind='PostgreSQL'\n{A}[replica]\nrelease='Atomic'"),
+        &format!(
+            "data_dir='d'\nmemory_budget='1GB'\nsource.kind='PostgreSQL'\n{A}[replica]\n\
+             release='Atomic'"
+        ),
         &[("UNTORN__TRACING__FORMAT", "JSON")],
     );
     assert_eq!((config.memory_budget, config.tracing.json), (1 << 30, true));
@@ -355,7 +420,11 @@ fn mistakes_get_a_specific_remedy() {
         assert!(errors_of(text)[0].contains(remedy), "{text}: {:?}", errors_of(text));
     }
     let reported = errors_of("data_dir = 'd'\nurl = postgres://u:hunter2@h/app");
-    assert!(reported[0].starts_with("line 2: is not TOML (url =): ") && !reported[0].contains("hunter2"), "{reported:?}");
+    assert!(
+        reported[0].starts_with("line 2: is not TOML (url =): ")
+            && !reported[0].contains("hunter2"),
+        "{reported:?}"
+    );
     for line in ["url: postgres://u:hunter2@h/d", "'postgres://u:hunter2@h/d?sslmode=require'"] {
         assert!(!errors_of(line)[0].contains("hunter2"), "{line}");
     }
@@ -388,18 +457,29 @@ fn the_environment_overrides_the_file() {
 
 #[test]
 fn servers_may_be_called_tablets() {
-    let file = format!("data_dir='d'\n[source]\nkind='postgres'\n{A}[replica]\nkind='postgres'\n{P}");
+    let file =
+        format!("data_dir='d'\n[source]\nkind='postgres'\n{A}[replica]\nkind='postgres'\n{P}");
     let parse = |file: &str, pairs: &[(&str, &str)]| {
-        let Configuration::Daemon(config) = Configuration::parse(file, &vars(pairs)).unwrap() else { panic!("{file}") };
-        let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) = (config.source, config.replica) else {
+        let Configuration::Daemon(config) = Configuration::parse(file, &vars(pairs)).unwrap()
+        else {
+            panic!("{file}")
+        };
+        let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
+            (config.source, config.replica)
+        else {
             panic!("{file}")
         };
         (source.tablets, replica.servers, source.key + &replica.key)
     };
     let (sources, replicas, keys) = parse(&file, &[]);
     assert_eq!(keys, "source.tabletsreplica.tablets");
-    let renamed = file.replace("source.tablets", "source.servers").replace("replica.tablets", "replica.servers");
-    assert_eq!(parse(&renamed, &[]), (sources, replicas, "source.serversreplica.servers".to_owned()));
+    let renamed = file
+        .replace("source.tablets", "source.servers")
+        .replace("replica.tablets", "replica.servers");
+    assert_eq!(
+        parse(&renamed, &[]),
+        (sources, replicas, "source.serversreplica.servers".to_owned())
+    );
     // A variable addresses the same entry under either array name.
     for word in ["SERVERS", "TABLETS"] {
         let slot = format!("UNTORN__SOURCE__{word}__0__SLOT");
@@ -409,7 +489,10 @@ fn servers_may_be_called_tablets() {
     }
     let both = format!("{file}{}", A.replace("tablets", "servers"));
     let errors = Configuration::parse(&both, &vars(&[])).unwrap_err().to_string();
-    assert!(errors.contains("source.tablets: means the same as source.servers, and both are there"), "{errors}");
+    assert!(
+        errors.contains("source.tablets: means the same as source.servers, and both are there"),
+        "{errors}"
+    );
 }
 
 #[test]
@@ -422,9 +505,10 @@ fn errors_in_the_environment_name_the_variable() {
     let errors = Configuration::parse("data_dir = 'd'", &vars(&pairs)).unwrap_err().to_string();
     assert_eq!(
         errors,
-        "replica.colour: is not a key that untorn knows (from UNTORN__REPLICA__COLOUR); unset the variable\n\
-         replica.tablet_count: must be an integer (from UNTORN__REPLICA__TABLET_COUNT); correct the variable\n\
-         source.tablets[1].name: names entry 1, and there are only 0; number the entries from 0 without gaps"
+        "replica.colour: is not a key that untorn knows (from UNTORN__REPLICA__COLOUR); unset \
+         the variable\nreplica.tablet_count: must be an integer (from \
+         UNTORN__REPLICA__TABLET_COUNT); correct the variable\nsource.tablets[1].name: names \
+         entry 1, and there are only 0; number the entries from 0 without gaps"
     );
 }
 
@@ -435,7 +519,10 @@ fn credentials_may_come_from_a_file_or_from_libpq() {
     std::fs::write(&file, "hunter2\n").unwrap();
     let tablet = |more: &str| {
         let url = "postgres://u@10.0.0.1/app?sslmode=verify-full";
-        format!("data_dir='d'\n[source]\nkind='postgres'\n{}{more}", A.replace("postgres://u@localhost/app", url))
+        format!(
+            "data_dir='d'\n[source]\nkind='postgres'\n{}{more}",
+            A.replace("postgres://u@localhost/app", url)
+        )
     };
     let with_file = tablet(&format!("password_file = '{}'", file.display()));
     let config = daemon(&with_file, &[]);
@@ -455,7 +542,8 @@ fn credentials_may_come_from_a_file_or_from_libpq() {
 fn tls_needs_its_files_and_client_identities() {
     let dir = tempfile::tempdir().unwrap();
     let generated = rcgen::generate_simple_self_signed(vec!["untorn.example".into()]).unwrap();
-    let [cert, key, other] = ["cert", "key", "other"].map(|name| dir.path().join(name).display().to_string());
+    let [cert, key, other] =
+        ["cert", "key", "other"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&cert, generated.cert.pem()).unwrap();
     std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
     std::fs::write(&other, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
@@ -469,7 +557,8 @@ fn tls_needs_its_files_and_client_identities() {
         let entry = format!("name='r'\nurl='https://10.0.0.1:7300'\ntls = {{ {tls} }}");
         format!("data_dir='d'\n[replica]\nkind='grpc'\n[[replica.tablets]]\n{entry}\n")
     };
-    let good = format!("ca = '{cert}', cert = '{cert}', key = '{key}', server_name = 'untorn.example'");
+    let good =
+        format!("ca = '{cert}', cert = '{cert}', key = '{key}', server_name = 'untorn.example'");
     assert!(errors_of(&replica(&good)).is_empty());
 
     let table: &[(&str, String, &str)] = &[
@@ -480,14 +569,22 @@ fn tls_needs_its_files_and_client_identities() {
             admin(&format!("{files}{access}")).replace("viewer", "king"),
             "admin.access[0].role: \"king\"",
         ),
-        ("named twice", admin(&format!("{files}{access}{access}")), "admin.access[1].identity: \"a\" is listed"),
+        (
+            "named twice",
+            admin(&format!("{files}{access}{access}")),
+            "admin.access[1].identity: \"a\" is listed",
+        ),
         (
             "no key",
             admin(&format!("tls = {{ cert = '{cert}', client_ca = '{cert}' }}\n{access}")),
             "admin.tls.key: is missing",
         ),
         ("another key", admin(&format!("{files}{access}")).replace(&key, &other), "admin.tls: "),
-        ("no such file", admin(&format!("{files}{access}")).replace(&key, "/no/such"), "admin.tls: /no/such: "),
+        (
+            "no such file",
+            admin(&format!("{files}{access}")).replace(&key, "/no/such"),
+            "admin.tls: /no/such: ",
+        ),
         (
             "no PEM",
             admin(&format!("{files}{access}"))
@@ -496,9 +593,12 @@ fn tls_needs_its_files_and_client_identities() {
         ),
         (
             "keys of the other end",
-            format!("data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n{files}{access}")
-                .replace("tls = {", "tls = { ca = 'x',")
-                .replace("admin.access", "leader.access"),
+            format!(
+                "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n\
+                 {files}{access}"
+            )
+            .replace("tls = {", "tls = { ca = 'x',")
+            .replace("admin.access", "leader.access"),
             "leader.tls.ca: needs leader.url",
         ),
         (
@@ -520,7 +620,8 @@ fn tls_needs_its_files_and_client_identities() {
 
 #[test]
 fn a_tablet_servers_file() {
-    let text = "data_dir='d'\n[tablet]\nlisten='127.0.0.1:7300'\nnames=['r0','r1']\nwal_retention='64MiB'\n";
+    let text = "data_dir='d'\n[tablet]\nlisten='127.0.0.1:7300'\nnames=['r0','r1']\n\
+         wal_retention='64MiB'\n";
     let config = Configuration::parse(text, &Vars::new()).unwrap();
     assert!(config.clone().daemon().unwrap_err().to_string().contains("untorn tablet"));
     let server = config.tablet_server().unwrap();
@@ -534,20 +635,31 @@ fn a_servers_rules_replace_the_shared_ones() {
         let [shared, a, b] = rules;
         let tablet = |name, rules| {
             format!(
-                "[[source.tablets]]\nname = '{name}'\nurl = 'postgres://u@127.0.0.1/d'\npublication = 'p'\nslot = '{name}'\n\
-                 {rules}\n"
+                "[[source.tablets]]\nname = '{name}'\nurl = 'postgres://u@127.0.0.1/d'\n\
+                 publication = 'p'\nslot = '{name}'\n{rules}\n"
             )
         };
-        format!("data_dir = 'd'\n[source]\nkind = 'postgres'\n{shared}\n{}{}", tablet("a", a), tablet("b", b))
+        format!(
+            "data_dir = 'd'\n[source]\nkind = 'postgres'\n{shared}\n{}{}",
+            tablet("a", a),
+            tablet("b", b)
+        )
     };
-    let text = file(["exclude = ['public.x']\nrename = ['shop.* -> public.*']", "", "exclude = []"]);
+    let text =
+        file(["exclude = ['public.x']\nrename = ['shop.* -> public.*']", "", "exclude = []"]);
     let SourceConfig::Postgres(source) = daemon(&text, &[]).source else { panic!("postgres") };
     let name = |tablet: usize, schema, table| source.tablets[tablet].tables.name_of(schema, table);
     assert_eq!([name(0, "public", "x"), name(1, "public", "x")], [None, Some("public.x".into())]);
-    assert_eq!([name(0, "shop", "y"), name(1, "shop", "y")], [Some("public.y".into()), Some("public.y".into())]);
+    assert_eq!(
+        [name(0, "shop", "y"), name(1, "shop", "y")],
+        [Some("public.y".into()), Some("public.y".into())]
+    );
     let text = file(["include = ['accounts']", "rename = ['public.a -> public.*']", ""]);
     let found = errors_of(&text);
-    assert!(found[0].contains("source.include[0]") && found[0].contains("schema.table"), "{found:?}");
+    assert!(
+        found[0].contains("source.include[0]") && found[0].contains("schema.table"),
+        "{found:?}"
+    );
     assert!(found[1].contains("source.tablets[0].rename[0]"), "{found:?}");
     assert_eq!(found.len(), 2);
 }

@@ -4,7 +4,8 @@
 /// Describes the encoding problem if the bytes are neither UTF-8 nor UTF-16 with a byte order mark.
 pub(super) fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let utf16 = |read: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
+        let units: Vec<u16> =
+            bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
         String::from_utf16(&units).map_err(|_| "is damaged UTF-16".to_owned())
     };
     match bytes.as_slice() {

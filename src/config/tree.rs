@@ -1,4 +1,5 @@
-//! Merges a file's text and the environment into one tree of TOML values, in which every key is known and has the right type.
+//! Merges a file's text and the environment into one tree of TOML values, in which every key is
+//! known and has the right type.
 
 use super::error::ConfigErrors;
 use super::keys::{self, ConfigKey, Kind};
@@ -12,14 +13,29 @@ const PREFIX: &str = "UNTORN";
 /// The separator between the parts of a key in a variable name.
 const SEPARATOR: &str = "__";
 
-/// Parses the text and applies the environment. Unknown keys and values of the wrong type are removed, with one error each. Types are checked here because the `config` crate would silently convert a number to a string. Invalid TOML is the only error that suppresses all others.
-pub(super) fn read(text: &str, vars: &Vars, paths: &PathResolver, errors: &mut ConfigErrors) -> Result<Table, ConfigErrors> {
+/// Parses the text and applies the environment. Unknown keys and values of the wrong type are
+/// removed, with one error each. Types are checked here because the `config` crate would silently
+/// convert a number to a string. Invalid TOML is the only error that suppresses all others.
+pub(super) fn read(
+    text: &str,
+    vars: &Vars,
+    paths: &PathResolver,
+    errors: &mut ConfigErrors,
+) -> Result<Table, ConfigErrors> {
     let mut root = text.parse::<Table>().map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count();
-        // Quote the line only up to the `=` (or the colon of YAML or a URL), since a password may follow.
-        let prefix = text.lines().nth(line).unwrap_or_default().split_inclusive(['=', ':']).next().unwrap_or_default();
-        let message = format!("is not TOML ({}): {}", prefix.trim(), error.message().replace('\n', ", "));
+        // Quote the line only up to the `=` (or the colon of YAML or a URL), since a password may
+        // follow.
+        let prefix = text
+            .lines()
+            .nth(line)
+            .unwrap_or_default()
+            .split_inclusive(['=', ':'])
+            .next()
+            .unwrap_or_default();
+        let message =
+            format!("is not TOML ({}): {}", prefix.trim(), error.message().replace('\n', ", "));
         ConfigErrors::one(
             &format!("line {}", line + 1),
             message,
@@ -35,17 +51,31 @@ fn join(section: &str, name: &str) -> String {
     if section.is_empty() { name.to_owned() } else { format!("{section}.{name}") }
 }
 
-/// Retains the keys that are known and have the right type. `pattern` is the section's path as in [`keys`]; `label` is the path with array indexes, for messages.
-fn check(table: &mut Table, pattern: &str, label: &str, paths: &PathResolver, errors: &mut ConfigErrors) {
+/// Retains the keys that are known and have the right type. `pattern` is the section's path as in
+/// [`keys`]; `label` is the path with array indexes, for messages.
+fn check(
+    table: &mut Table,
+    pattern: &str,
+    label: &str,
+    paths: &PathResolver,
+    errors: &mut ConfigErrors,
+) {
     table.retain(|name, value| {
         let (pattern, label) = (join(pattern, name), join(label, name));
         let entries = format!("{pattern}[]");
         if let Some(key) = keys::find(&pattern) {
-            return has_kind(value, key, &label, errors) && normalize(value, key.kind, &label, paths, errors);
+            return has_kind(value, key, &label, errors)
+                && normalize(value, key.kind, &label, paths, errors);
         }
         if keys::is_section(&entries) {
             let Value::Array(array) = value else {
-                wrong_type(value, "an array of tables", &format!("write [[{label}]]"), &label, errors);
+                wrong_type(
+                    value,
+                    "an array of tables",
+                    &format!("write [[{label}]]"),
+                    &label,
+                    errors,
+                );
                 return false;
             };
             for (i, entry) in array.iter_mut().enumerate() {
@@ -53,14 +83,26 @@ fn check(table: &mut Table, pattern: &str, label: &str, paths: &PathResolver, er
                 if let Value::Table(entry) = entry {
                     check(entry, &entries, &label, paths, errors);
                 } else {
-                    wrong_type(entry, "a table", "write its keys in braces or below double brackets", &label, errors);
+                    wrong_type(
+                        entry,
+                        "a table",
+                        "write its keys in braces or below double brackets",
+                        &label,
+                        errors,
+                    );
                 }
             }
             return true;
         }
         if keys::is_section(&pattern) {
             let Value::Table(section) = value else {
-                wrong_type(value, "a section", &format!("write [{label}] and its keys below"), &label, errors);
+                wrong_type(
+                    value,
+                    "a section",
+                    &format!("write [{label}] and its keys below"),
+                    &label,
+                    errors,
+                );
                 return false;
             };
             check(section, &pattern, &label, paths, errors);
@@ -70,7 +112,9 @@ fn check(table: &mut Table, pattern: &str, label: &str, paths: &PathResolver, er
         let remedy = match keys::section_of(name) {
             Some("") => format!("{name} belongs above the first [section]"),
             Some(section) => format!("{name} belongs in [{section}]"),
-            None => format!("remove it, or write one of: {}", keys::child_names(section).join(", ")),
+            None => {
+                format!("remove it, or write one of: {}", keys::child_names(section).join(", "))
+            }
         };
         errors.push(&label, "is not a key that untorn knows", remedy);
         false
@@ -78,7 +122,11 @@ fn check(table: &mut Table, pattern: &str, label: &str, paths: &PathResolver, er
 }
 
 fn wrong_type(value: &Value, expected: &str, remedy: &str, label: &str, errors: &mut ConfigErrors) {
-    errors.push(label, format!("must be {expected}, not {} {}", article(value.type_str()), value.type_str()), remedy);
+    errors.push(
+        label,
+        format!("must be {expected}, not {} {}", article(value.type_str()), value.type_str()),
+        remedy,
+    );
 }
 
 fn article(noun: &str) -> &'static str {
@@ -86,7 +134,13 @@ fn article(noun: &str) -> &'static str {
 }
 
 /// Normalizes a word or resolves a path in place. Returns whether the value is valid.
-fn normalize(value: &mut Value, kind: Kind, label: &str, paths: &PathResolver, errors: &mut ConfigErrors) -> bool {
+fn normalize(
+    value: &mut Value,
+    kind: Kind,
+    label: &str,
+    paths: &PathResolver,
+    errors: &mut ConfigErrors,
+) -> bool {
     let Value::String(text) = value else { return true };
     match kind {
         Kind::Word => {
@@ -131,7 +185,8 @@ fn has_kind(value: &Value, key: &ConfigKey, label: &str, errors: &mut ConfigErro
     is_valid
 }
 
-/// Applies `UNTORN__SECTION__KEY` variables to the tree. An array index is a separate part: `UNTORN__SOURCE__TABLETS__0__URL`.
+/// Applies `UNTORN__SECTION__KEY` variables to the tree. An array index is a separate part:
+/// `UNTORN__SOURCE__TABLETS__0__URL`.
 fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut ConfigErrors) {
     let environment = Environment::with_prefix(PREFIX)
         .prefix_separator(SEPARATOR)
@@ -147,7 +202,9 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
     // Sort, with indexes compared numerically, so that array entries are added in order.
     let mut found: Vec<(Vec<Part>, String)> = found
         .into_iter()
-        .filter_map(|(path, value)| Some((path.split('.').map(Part::new).collect(), value.into_string().ok()?)))
+        .filter_map(|(path, value)| {
+            Some((path.split('.').map(Part::new).collect(), value.into_string().ok()?))
+        })
         .collect();
     found.sort();
     for (mut path, value) in found {
@@ -155,7 +212,11 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
         let (pattern, label) = (Part::pattern(&path), Part::label(&path));
         let Some(key) = keys::find(&pattern) else {
             let variable = variable(&path);
-            errors.push(&label, format!("is not a key that untorn knows (from {variable})"), "unset the variable");
+            errors.push(
+                &label,
+                format!("is not a key that untorn knows (from {variable})"),
+                "unset the variable",
+            );
             continue;
         };
         match parse(&value, key.kind) {
@@ -175,9 +236,12 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
 /// If the path refers to an array with two names, rewrites it to the name that the file uses.
 fn use_name_from_file(root: &Table, path: &mut [Part]) {
     let [Part::Name(section), Part::Name(name), ..] = path else { return };
-    let names = keys::ARRAY_ALIASES.iter().find(|(of, names)| *of == section.as_str() && names.contains(&name.as_str()));
+    let names = keys::ARRAY_ALIASES
+        .iter()
+        .find(|(of, names)| *of == section.as_str() && names.contains(&name.as_str()));
     let Some((_, names)) = names else { return };
-    let is_in_file = |name: &&&str| root.get(section.as_str()).and_then(|section| section.get(**name)).is_some();
+    let is_in_file =
+        |name: &&&str| root.get(section.as_str()).and_then(|section| section.get(**name)).is_some();
     if let Some(written) = names.iter().find(is_in_file) {
         (*written).clone_into(name);
     }

@@ -9,7 +9,8 @@ use tokio_postgres::config::Host;
 /// Environment variables by name.
 pub type Vars = BTreeMap<String, String>;
 
-/// Parses a size in bytes, such as `512MiB`. As in PostgreSQL's settings, `512MB` means the same. Returns `None` if the text is not a size.
+/// Parses a size in bytes, such as `512MiB`. As in PostgreSQL's settings, `512MB` means the same.
+/// Returns `None` if the text is not a size.
 #[must_use]
 pub fn size(text: &str) -> Option<u64> {
     if text == "0" {
@@ -27,7 +28,8 @@ pub fn size(text: &str) -> Option<u64> {
     rest.is_empty().then(|| multiply(number, 1 << shift)).flatten()
 }
 
-/// A duration written as `500ms`, `2s`, `5m`, `1h`, `7d`, or in several parts: `1m30s`. `None` if the text is not a duration.
+/// A duration written as `500ms`, `2s`, `5m`, `1h`, `7d`, or in several parts: `1m30s`. `None` if
+/// the text is not a duration.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
     let (number, unit, rest) = quantity(text)?;
@@ -45,9 +47,11 @@ pub fn duration(text: &str) -> Option<Duration> {
 
 /// Splits text into a number, its unit, and the remainder.
 fn quantity(text: &str) -> Option<(&str, &str, &str)> {
-    let (number, unit) = text.trim().split_at(text.trim().find(|c: char| !c.is_ascii_digit() && c != '.')?);
+    let (number, unit) =
+        text.trim().split_at(text.trim().find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let unit = unit.trim_start();
-    let (unit, rest) = unit.split_at(unit.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(unit.len()));
+    let (unit, rest) =
+        unit.split_at(unit.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(unit.len()));
     Some((number, unit, rest.trim_start()))
 }
 
@@ -58,7 +62,8 @@ fn multiply(number: &str, unit: u64) -> Option<u64> {
     if fraction.is_empty() || fraction.len() > max_digits {
         return None;
     }
-    let part = fraction.parse::<u64>().ok()? as f64 / 10_f64.powi(fraction.len() as i32) * unit as f64;
+    let part =
+        fraction.parse::<u64>().ok()? as f64 / 10_f64.powi(fraction.len() as i32) * unit as f64;
     whole.parse::<u64>().ok()?.checked_mul(unit)?.checked_add(part as u64)
 }
 
@@ -71,7 +76,8 @@ pub fn listen(text: &str) -> Option<SocketAddr> {
     text.parse().ok()
 }
 
-/// Whether a host is this machine: a loopback address, `localhost`, or a Unix socket directory (possibly percent-encoded).
+/// Whether a host is this machine: a loopback address, `localhost`, or a Unix socket directory
+/// (possibly percent-encoded).
 #[must_use]
 pub fn is_loopback(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -89,7 +95,8 @@ pub struct PostgresParts {
     pub hosts: Vec<String>,
     /// Whether every host is this machine.
     pub loopback: bool,
-    /// Whether the connection is always encrypted and the server verified, either by host name or by an explicitly configured CA.
+    /// Whether the connection is always encrypted and the server verified, either by host name or
+    /// by an explicitly configured CA.
     pub verified: bool,
     /// Whether a password or a client certificate is available.
     pub credentials: bool,
@@ -97,7 +104,8 @@ pub struct PostgresParts {
     pub database: String,
 }
 
-/// Parses a `postgres://` URL, including the defaults that libpq takes from `vars` and from the user's files.
+/// Parses a `postgres://` URL, including the defaults that libpq takes from `vars` and from the
+/// user's files.
 ///
 /// # Errors
 /// Says what is wrong, as the rest of a sentence about the URL ("has …"). Never repeats a password.
@@ -124,7 +132,8 @@ pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, String> {
 /// Says what is wrong, as the rest of a sentence about the URL ("is …").
 pub fn http_host(url: &str) -> Result<String, &'static str> {
     let authority = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    let authority = authority.ok_or("does not begin with http:// or https://")?.trim_end_matches('/');
+    let authority =
+        authority.ok_or("does not begin with http:// or https://")?.trim_end_matches('/');
     if authority.contains(['/', '?', '@', ' ']) || without_port(authority).is_empty() {
         return Err("is more than http://host:port");
     }
@@ -181,10 +190,13 @@ mod tests {
 
     #[test]
     fn hosts_of_this_machine() {
-        for host in ["localhost", "127.0.0.1", "127.9.9.9", "::1", "[::1]", "/run/postgresql", "%2Ftmp", ""] {
+        for host in
+            ["localhost", "127.0.0.1", "127.9.9.9", "::1", "[::1]", "/run/postgresql", "%2Ftmp", ""]
+        {
             assert!(is_loopback(host), "{host}");
         }
-        for host in ["0.0.0.0", "10.0.0.1", "db", "localhost.example.com", "127.0.0.1.nip.io", "::"] {
+        for host in ["0.0.0.0", "10.0.0.1", "db", "localhost.example.com", "127.0.0.1.nip.io", "::"]
+        {
             assert!(!is_loopback(host), "{host}");
         }
     }
@@ -194,20 +206,33 @@ mod tests {
         let parts = |url: &str| postgres_url(url, &Vars::new());
         let full = parts("postgres://me:s3cret@10.0.0.1:5432/app?sslmode=verify-full").unwrap();
         assert!(full.verified && full.credentials && !full.loopback);
-        assert_eq!((full.hosts, full.database), (vec!["10.0.0.1:5432".to_owned()], "app".to_owned()));
+        assert_eq!(
+            (full.hosts, full.database),
+            (vec!["10.0.0.1:5432".to_owned()], "app".to_owned())
+        );
         assert!(parts("postgres:///app?host=%2Ftmp").unwrap().loopback);
-        assert!(!parts("postgres://[::1]:5432,db/app").unwrap().loopback, "one host of two is another machine");
+        assert!(
+            !parts("postgres://[::1]:5432,db/app").unwrap().loopback,
+            "one host of two is another machine"
+        );
         for mode in ["prefer", "require", "verify-ca"] {
             let url = format!("postgresql://u@db/app?sslmode={mode}");
             assert!(!parts(&url).unwrap().verified, "{mode} may end up with anybody");
             let with_ca = parts(&format!("{url}&sslrootcert=/ca.crt")).unwrap();
             assert_eq!(with_ca.verified, mode != "prefer", "{mode} with an authority of its own");
         }
-        let vars =
-            Vars::from([("PGPASSWORD".to_owned(), "x".to_owned()), ("PGSSLMODE".to_owned(), "verify-full".to_owned())]);
+        let vars = Vars::from([
+            ("PGPASSWORD".to_owned(), "x".to_owned()),
+            ("PGSSLMODE".to_owned(), "verify-full".to_owned()),
+        ]);
         let by_variables = postgres_url("postgres://u@db/app", &vars).unwrap();
         assert!(by_variables.verified && by_variables.credentials);
-        for url in ["mysql://db/app", "postgres://db:x/app", "postgres://db/app?sslmode=maybe", "postgres://db/a?x"] {
+        for url in [
+            "mysql://db/app",
+            "postgres://db:x/app",
+            "postgres://db/app?sslmode=maybe",
+            "postgres://db/a?x",
+        ] {
             assert!(parts(url).is_err(), "{url}");
         }
     }
@@ -217,7 +242,15 @@ mod tests {
         assert_eq!(http_host("http://127.0.0.1:7200/").as_deref(), Ok("127.0.0.1"));
         assert_eq!(http_host("http://[::1]:7200").as_deref(), Ok("[::1]"));
         assert_eq!(http_host("https://a:1").as_deref(), Ok("a"));
-        for url in ["ftp://a:1", "http://a", "http://:1", "http://a:1/path", "http://u@a:1", "a:1", "http://a:66000"] {
+        for url in [
+            "ftp://a:1",
+            "http://a",
+            "http://:1",
+            "http://a:1/path",
+            "http://u@a:1",
+            "a:1",
+            "http://a:66000",
+        ] {
             assert!(http_host(url).is_err(), "{url}");
         }
     }

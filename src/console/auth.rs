@@ -1,7 +1,10 @@
-//! Authentication and role assignment: by client certificate, by password, or open to everyone if neither is configured.
+//! Authentication and role assignment: by client certificate, by password, or open to everyone if
+//! neither is configured.
 
 use super::error::{Result, SqlError};
-use crate::access::{self, Grant, KeyError, Keyring, Peer, TlsConnection, ServerKeys, Verifier, audit};
+use crate::access::{
+    self, Grant, KeyError, Keyring, Peer, ServerKeys, TlsConnection, Verifier, audit,
+};
 use crate::config::ConsoleConfig;
 use crate::metrics::CONSOLE_REFUSED;
 use pgwire::api::auth::sasl::scram::{SCRAM_ITERATIONS, ScramSecret, gen_salted_password};
@@ -30,7 +33,12 @@ impl Authenticator {
     /// Fails if the certificates cannot be loaded.
     pub fn new(config: &ConsoleConfig, keyring: &mut Keyring) -> Result<Self, KeyError> {
         let keys = config.tls.clone().map(|files| keyring.server(files)).transpose()?;
-        Ok(Self { keys, grants: config.grants.clone(), users_file: config.users_file.clone(), seed: super::random() })
+        Ok(Self {
+            keys,
+            grants: config.grants.clone(),
+            users_file: config.users_file.clone(),
+            seed: super::random(),
+        })
     }
 
     pub(super) const fn has_tls(&self) -> bool {
@@ -41,24 +49,40 @@ impl Authenticator {
         self.keys.is_none() && self.users_file.is_none()
     }
 
-    /// Wraps a connection without TLS, and returns it with the peer's identity as far as it is known yet.
+    /// Wraps a connection without TLS, and returns it with the peer's identity as far as it is
+    /// known yet.
     pub(super) fn accept_plain(&self, tcp: TcpStream, address: SocketAddr) -> (Connection, Peer) {
-        (Either::Left(tcp), if self.is_open() { Peer::anonymous_admin(address) } else { Peer::unauthenticated(address) })
+        (
+            Either::Left(tcp),
+            if self.is_open() {
+                Peer::anonymous_admin(address)
+            } else {
+                Peer::unauthenticated(address)
+            },
+        )
     }
 
-    /// Performs the TLS handshake, and returns the connection with the peer's identity, or `None` if the handshake fails.
+    /// Performs the TLS handshake, and returns the connection with the peer's identity, or `None`
+    /// if the handshake fails.
     pub(super) async fn accept_tls(
         &self,
         tcp: TcpStream,
         address: SocketAddr,
         protocol: &str,
     ) -> Option<(Connection, Peer)> {
-        let (tls, peer) =
-            access::accept_tls(tcp, address, Arc::clone(self.keys.as_ref()?), &self.grants, Some(protocol)).await?;
+        let (tls, peer) = access::accept_tls(
+            tcp,
+            address,
+            Arc::clone(self.keys.as_ref()?),
+            &self.grants,
+            Some(protocol),
+        )
+        .await?;
         Some((Either::Right(Box::new(tls)), peer))
     }
 
-    /// Returns whether the peer must send a password. Fails if it has no role and no passwords are configured.
+    /// Returns whether the peer must send a password. Fails if it has no role and no passwords are
+    /// configured.
     pub(super) fn requires_password(&self, peer: &Peer) -> Result<bool> {
         match peer.role {
             Some(_) => Ok(false),
@@ -67,13 +91,18 @@ impl Authenticator {
         }
     }
 
-    /// Returns a user's SCRAM verifier. The users file is read on every login, so that edits take effect. An unknown user gets a mock verifier that looks like a real one but matches no password.
+    /// Returns a user's SCRAM verifier. The users file is read on every login, so that edits take
+    /// effect. An unknown user gets a mock verifier that looks like a real one but matches no
+    /// password.
     pub(super) async fn verifier(&self, user: &str) -> Verifier {
         let file = self.users_file.clone().unwrap_or_default();
-        let users =
-            spawn_blocking(move || access::read_users(&file)).await.map_err(|error| error.to_string()).flatten();
-        let users =
-            users.inspect_err(|error| tracing::warn!(error, "console.users_file cannot be used; no password fits"));
+        let users = spawn_blocking(move || access::read_users(&file))
+            .await
+            .map_err(|error| error.to_string())
+            .flatten();
+        let users = users.inspect_err(|error| {
+            tracing::warn!(error, "console.users_file cannot be used; no password fits")
+        });
         users.unwrap_or_default().remove(user).unwrap_or_else(|| Verifier {
             iterations: SCRAM_ITERATIONS,
             salt: Sha256::digest([&self.seed, user.as_bytes()].concat())[..16].into(),
@@ -82,18 +111,36 @@ impl Authenticator {
         })
     }
 
-    /// Completes a password login: returns the authenticated peer, or an error if the password was wrong or the user has no role.
-    pub(super) fn finish_password_login(&self, peer: &Peer, user: &str, is_valid: bool) -> Result<Peer> {
+    /// Completes a password login: returns the authenticated peer, or an error if the password was
+    /// wrong or the user has no role.
+    pub(super) fn finish_password_login(
+        &self,
+        peer: &Peer,
+        user: &str,
+        is_valid: bool,
+    ) -> Result<Peer> {
         if !is_valid {
-            let error = SqlError::new("28P01", format!("password authentication failed for user \"{user}\""));
+            let error = SqlError::new(
+                "28P01",
+                format!("password authentication failed for user \"{user}\""),
+            );
             return Err(record_refusal(peer, user, error));
         }
         let peer = Peer::authenticated(peer.address, vec![user.into()], &self.grants);
-        if peer.role.is_some() { Ok(peer) } else { Err(record_refusal(&peer, user, no_role_error(&peer))) }
+        if peer.role.is_some() {
+            Ok(peer)
+        } else {
+            Err(record_refusal(&peer, user, no_role_error(&peer)))
+        }
     }
 
     /// Authenticates with a cleartext password, as HTTP clients send it.
-    pub(super) async fn check_password(&self, peer: &Peer, user: &str, password: String) -> Result<Peer> {
+    pub(super) async fn check_password(
+        &self,
+        peer: &Peer,
+        user: &str,
+        password: String,
+    ) -> Result<Peer> {
         let Verifier { iterations, salt, stored_key, .. } = self.verifier(user).await;
         let derived = spawn_blocking(move || {
             let salted = gen_salted_password(&password, &salt, iterations);
@@ -107,7 +154,8 @@ impl Authenticator {
 }
 
 fn no_role_error(peer: &Peer) -> SqlError {
-    SqlError::new("28000", format!("{peer} has no role here")).with_hint("Grant one in [[console.access]].")
+    SqlError::new("28000", format!("{peer} has no role here"))
+        .with_hint("Grant one in [[console.access]].")
 }
 
 fn record_refusal(peer: &Peer, user: &str, error: SqlError) -> SqlError {

@@ -1,6 +1,7 @@
-//! The engine for builds without the `sql` feature. It can select only constants, which connection pools and health probes use, and entire views.
+//! The engine for builds without the `sql` feature. It can select only constants, which connection
+//! pools and health probes use, and entire views.
 
-use super::engine::{Access, QueryResult, Context, Description, Engine, Field, Prepared, View};
+use super::engine::{Access, Context, Description, Engine, Field, Prepared, QueryResult, View};
 use super::error::{Result, SqlError};
 use super::settings::SERVER_VERSION;
 use super::statement::lexer::Class;
@@ -30,12 +31,21 @@ impl Engine for BasicEngine {
         Ok(())
     }
 
-    async fn prepare(&self, statement: &str, _: &[u32], context: &Arc<dyn Context>) -> Result<Arc<dyn Prepared>> {
+    async fn prepare(
+        &self,
+        statement: &str,
+        _: &[u32],
+        context: &Arc<dyn Context>,
+    ) -> Result<Arc<dyn Prepared>> {
         let (fields, source) = select(statement, &**context).map_err(|_| {
-            SqlError::new("0A000", "this untorn was built without the feature `sql`, which this statement needs")
-                .with_hint("Use SHOW or SUBSCRIBE, or build with --features sql. The image has it.")
+            SqlError::new(
+                "0A000",
+                "this untorn was built without the feature `sql`, which this statement needs",
+            )
+            .with_hint("Use SHOW or SUBSCRIBE, or build with --features sql. The image has it.")
         })?;
-        let description = Description { access: Access::Constant, parameters: Vec::new(), fields: Some(fields) };
+        let description =
+            Description { access: Access::Constant, parameters: Vec::new(), fields: Some(fields) };
         Ok(Arc::new(BasicStatement { description, source }))
     }
 }
@@ -45,7 +55,11 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
     parser.expect("select")?;
     let selected = if parser.eat("* from untorn .") {
         let name = parser.name()?;
-        let view = context.views().into_iter().find(|view| view.name() == name).ok_or_else(|| parser.unexpected())?;
+        let view = context
+            .views()
+            .into_iter()
+            .find(|view| view.name() == name)
+            .ok_or_else(|| parser.unexpected())?;
         (view.fields(), Source::View(view))
     } else {
         let (fields, values) = parser.list(|parser| constant(parser, context))?.into_iter().unzip();
@@ -56,17 +70,22 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
 
 fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, String)> {
     parser.eat("pg_catalog .");
-    let (name, ty, value) = match parser.eat_any(&["version ( )", "current_database ( )", "current_user"]) {
-        Some("version ( )") => ("version", Type::TEXT, format!("PostgreSQL {SERVER_VERSION}")),
-        Some("current_database ( )") => ("current_database", Type::NAME, context.database_name()),
-        Some(name) => (name, Type::NAME, context.user()),
-        None => match parser.take(&[Class::Text]) {
-            Ok(text) => ("?column?", Type::TEXT, text),
-            Err(error) => {
-                ("?column?", Type::INT4, parser.take(&[Class::Number])?.parse::<i32>().or(Err(error))?.to_string())
+    let (name, ty, value) =
+        match parser.eat_any(&["version ( )", "current_database ( )", "current_user"]) {
+            Some("version ( )") => ("version", Type::TEXT, format!("PostgreSQL {SERVER_VERSION}")),
+            Some("current_database ( )") => {
+                ("current_database", Type::NAME, context.database_name())
             }
-        },
-    };
+            Some(name) => (name, Type::NAME, context.user()),
+            None => match parser.take(&[Class::Text]) {
+                Ok(text) => ("?column?", Type::TEXT, text),
+                Err(error) => (
+                    "?column?",
+                    Type::INT4,
+                    parser.take(&[Class::Number])?.parse::<i32>().or(Err(error))?.to_string(),
+                ),
+            },
+        };
     let name = if parser.eat("as") { parser.name()? } else { name.into() };
     Ok((field(&name, &ty), value))
 }
@@ -79,7 +98,9 @@ impl Prepared for BasicStatement {
 
     async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<QueryResult> {
         let rows = match &self.source {
-            Source::Constants(values) => vec![values.iter().map(|value| Some(value.clone().into())).collect()],
+            Source::Constants(values) => {
+                vec![values.iter().map(|value| Some(value.clone().into())).collect()]
+            }
             Source::View(view) => view.rows().await?,
         };
         Ok(QueryResult { rows: stream::iter([Ok(rows)]).boxed(), tag: None, notices: Vec::new() })

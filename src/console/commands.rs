@@ -1,4 +1,5 @@
-//! Operator commands. Their command tags are fixed, so that execution can be deferred until `COMMIT`; their results are recorded in a journal.
+//! Operator commands. Their command tags are fixed, so that execution can be deferred until
+//! `COMMIT`; their results are recorded in a journal.
 
 use super::daemon::{Daemon, wrong_state};
 use super::error::{Result, SqlError};
@@ -66,14 +67,29 @@ impl Command {
                 };
                 ("retry", String::new(), outcome.await)
             }
-            Self::Skip(id) => ("skip", id.clone(), daemon.inspect.skip(id).await.map(skip_summary).map_err(wrong_state)),
+            Self::Skip(id) => (
+                "skip",
+                id.clone(),
+                daemon.inspect.skip(id).await.map(skip_summary).map_err(wrong_state),
+            ),
             Self::Recopy { server, table } => {
                 let subject: Vec<&str> = server.iter().chain(table).map(String::as_str).collect();
-                ("recopy", subject.join(" "), recopy(daemon, server.as_deref(), table.as_deref()).await)
+                (
+                    "recopy",
+                    subject.join(" "),
+                    recopy(daemon, server.as_deref(), table.as_deref()).await,
+                )
             }
-            Self::Trim => ("trim", String::new(), daemon.inspect.trim().await.map(trim_summary).map_err(wrong_state)),
+            Self::Trim => (
+                "trim",
+                String::new(),
+                daemon.inspect.trim().await.map(trim_summary).map_err(wrong_state),
+            ),
         };
-        let details = [subject.as_str()].into_iter().chain(outcome.as_deref().ok()).filter(|part| !part.is_empty());
+        let details = [subject.as_str()]
+            .into_iter()
+            .chain(outcome.as_deref().ok())
+            .filter(|part| !part.is_empty());
         audit(Some(peer), action, &details.collect::<Vec<_>>().join(": "), &outcome);
         let (at_micros, caller, tag) = (super::now_micros(), peer.to_string(), self.tag());
         daemon.journal.add(Entry { at_micros, caller, tag, subject, outcome: outcome.clone() });
@@ -90,19 +106,29 @@ fn retry_summary(Retried { tablets, streams, copies }: Retried) -> String {
     }
 }
 
-fn skip_summary(Skipped { transaction, dependents, left_out, was_visible: was_shown }: Skipped) -> String {
+fn skip_summary(
+    Skipped { transaction, dependents, left_out, was_visible: was_shown }: Skipped,
+) -> String {
     if was_shown {
         return format!("accepted: {}", transaction.source_id);
     }
-    let dependents = dependents.iter().map(|later| format!("{} wrote its rows later", later.transaction));
+    let dependents =
+        dependents.iter().map(|later| format!("{} wrote its rows later", later.transaction));
     let left_out = left_out.iter().map(|part| format!("left out at {part}"));
-    let parts = [format!("{} is given up", transaction.transaction)].into_iter().chain(left_out).chain(dependents);
+    let parts = [format!("{} is given up", transaction.transaction)]
+        .into_iter()
+        .chain(left_out)
+        .chain(dependents);
     parts.collect::<Vec<_>>().join("; ")
 }
 
 fn trim_summary(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed) -> String {
-    let by = if pinned_by.is_empty() { String::new() } else { format!(" by {}", pinned_by.join(", ")) };
-    format!("collected {versions} versions, {bytes} bytes; {recent} recent ones stay, and {pinned} are pinned{by}")
+    let by =
+        if pinned_by.is_empty() { String::new() } else { format!(" by {}", pinned_by.join(", ")) };
+    format!(
+        "collected {versions} versions, {bytes} bytes; {recent} recent ones stay, and {pinned} \
+         are pinned{by}"
+    )
 }
 
 async fn recopy(daemon: &Daemon, server: Option<&str>, table: Option<&str>) -> Result<String> {
@@ -110,6 +136,7 @@ async fn recopy(daemon: &Daemon, server: Option<&str>, table: Option<&str>) -> R
         RecopyError::Refused(reason) => SqlError::new("22023", reason),
         RecopyError::NotLeader(reason) => wrong_state(reason),
     })?;
-    let copies: Vec<_> = copies.iter().map(|(server, table)| format!("{table} of {server}")).collect();
+    let copies: Vec<_> =
+        copies.iter().map(|(server, table)| format!("{table} of {server}")).collect();
     Ok(format!("to be copied again: {}", copies.join(", ")))
 }

@@ -23,7 +23,8 @@ impl Daemon {
         self.inspect.applier().map_err(wrong_state)
     }
 
-    /// Fails on a standby, which has no transaction state and must not report that there are no transactions.
+    /// Fails on a standby, which has no transaction state and must not report that there are no
+    /// transactions.
     pub fn require_leader(&self) -> Result {
         self.inspect.redirect().map_or(Ok(()), |elsewhere| Err(wrong_state(elsewhere)))
     }

@@ -28,7 +28,8 @@ pub struct Table {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableColumn {
     pub name: String,
-    /// PostgreSQL's name for the type: `int8`, `_text`. In a local table it includes the type modifier: `numeric(12,2)`, `varchar(20)`.
+    /// PostgreSQL's name for the type: `int8`, `_text`. In a local table it includes the type
+    /// modifier: `numeric(12,2)`, `varchar(20)`.
     pub type_name: String,
     /// Whether the column is part of the key. A table may have no key.
     pub key: bool,
@@ -41,7 +42,8 @@ pub struct TableColumn {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     pub rows: usize,
-    /// The keys by which a [`Change`] identifies each row. Filled only for a local table, and only on request.
+    /// The keys by which a [`Change`] identifies each row. Filled only for a local table, and only
+    /// on request.
     pub keys: Vec<Key>,
     pub columns: Vec<TextColumn>,
 }
@@ -72,19 +74,22 @@ impl TextColumn {
 
 pub type Pages = BoxStream<'static, Result<Page>>;
 
-/// A write to a local table. Values are checked against their types, and may use any input syntax that PostgreSQL accepts.
+/// A write to a local table. Values are checked against their types, and may use any input syntax
+/// that PostgreSQL accepts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Fails with 23505 if a row with this key exists.
     Insert(Values),
     /// Inserts the row, replacing any existing row with the same key.
     Put(Values),
-    /// Replaces the row with this key. The new values may change the key, which must then be unused.
+    /// Replaces the row with this key. The new values may change the key, which must then be
+    /// unused.
     Update(Key, Values),
     Delete(Key),
 }
 
-/// An event of a subscription: first the table's existing rows, then complete transactions in commit order.
+/// An event of a subscription: first the table's existing rows, then complete transactions in
+/// commit order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Update {
     /// Rows of the table's snapshot at the subscription's start time.
@@ -99,7 +104,8 @@ pub enum Update {
 pub enum RowChange {
     /// The row's new contents.
     Upsert(Values),
-    /// The row was deleted. Only the key columns are filled, or all columns if the table has no key.
+    /// The row was deleted. Only the key columns are filled, or all columns if the table has no
+    /// key.
     Delete(Values),
 }
 
@@ -114,26 +120,36 @@ pub trait Database: Send + Sync {
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>>;
 
-    /// Begins a transaction and fixes its snapshot: replicated tables are read at `at`, and local tables as they are now, or at `at` if that is an explicit time. The call is cheap. Dropping the transaction rolls it back.
+    /// Begins a transaction and fixes its snapshot: replicated tables are read at `at`, and local
+    /// tables as they are now, or at `at` if that is an explicit time. The call is cheap. Dropping
+    /// the transaction rolls it back.
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>>;
 
-    /// Creates a local table immediately, outside any transaction. Fails with 42P07 if the table exists.
+    /// Creates a local table immediately, outside any transaction. Fails with 42P07 if the table
+    /// exists.
     async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result;
 
     /// Drops a local table. Like [`Self::create_table`], it takes effect immediately.
     async fn drop_table(&self, table: &Table) -> Result;
 
-    /// Subscribes to a table's changes. The stream ends with an error if the subscriber lags too far behind, or the table is recopied or dropped.
-    async fn subscribe(&self, table: &Table, with_rows: bool) -> Result<BoxStream<'static, Result<Update>>>;
+    /// Subscribes to a table's changes. The stream ends with an error if the subscriber lags too
+    /// far behind, or the table is recopied or dropped.
+    async fn subscribe(
+        &self,
+        table: &Table,
+        with_rows: bool,
+    ) -> Result<BoxStream<'static, Result<Update>>>;
 }
 
 /// A snapshot of all tables, plus the transaction's own writes.
 #[async_trait]
 pub trait Transaction: Send + Sync {
-    /// Scans all rows, in no particular order, and returns the columns at the given ascending indexes. The scan does not see writes made after this call.
+    /// Scans all rows, in no particular order, and returns the columns at the given ascending
+    /// indexes. The scan does not see writes made after this call.
     fn scan(&self, table: &Table, columns: &[usize], with_keys: bool) -> Result<Pages>;
 
-    /// Returns the row whose key columns have these values, given in the table's column order. For a replicated table the values must be formatted exactly as PostgreSQL outputs them.
+    /// Returns the row whose key columns have these values, given in the table's column order. For
+    /// a replicated table the values must be formatted exactly as PostgreSQL outputs them.
     async fn get(&self, table: &Table, key: &[Bytes]) -> Result<Option<(Key, Values)>>;
 
     /// Applies all changes or none. A write conflict fails with 40001 and aborts the transaction.
@@ -141,7 +157,9 @@ pub trait Transaction: Send + Sync {
 
     fn savepoint(&self) -> Savepoint;
 
-    /// Undoes the writes made after a savepoint, and returns the handle with which the transaction continues. This handle is invalidated, so a canceled statement that still holds it can no longer write.
+    /// Undoes the writes made after a savepoint, and returns the handle with which the transaction
+    /// continues. This handle is invalidated, so a canceled statement that still holds it can no
+    /// longer write.
     async fn roll_back_to(&self, savepoint: Savepoint) -> Result<Arc<dyn Transaction>>;
 
     async fn commit(&self) -> Result;

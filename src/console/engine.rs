@@ -1,4 +1,5 @@
-//! The interface of the query engine, which runs the statements that the session does not handle itself: queries, and writes to local tables.
+//! The interface of the query engine, which runs the statements that the session does not handle
+//! itself: queries, and writes to local tables.
 
 use super::database::{Database, Transaction, Values};
 use super::error::Result;
@@ -20,7 +21,8 @@ pub struct Field {
 /// How a statement uses its transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// The statement reads only views and the catalog, or reads tables at an explicit time (`AS OF`).
+    /// The statement reads only views and the catalog, or reads tables at an explicit time
+    /// (`AS OF`).
     Constant,
     Read,
     Write,
@@ -84,7 +86,8 @@ pub trait Context: Send + Sync {
     /// Returns the database. Fails with 55000 on a standby.
     fn database(&self) -> Result<Arc<dyn Database>>;
 
-    /// Fails with 42501 if the user may not read rows. A statement calls this before it reads a table of the database.
+    /// Fails with 42501 if the user may not read rows. A statement calls this before it reads a
+    /// table of the database.
     fn check_read_privilege(&self) -> Result;
 
     /// Returns the session's transaction, which the first call begins. The session ends it.
@@ -93,10 +96,13 @@ pub trait Context: Send + Sync {
 
 #[async_trait]
 pub trait Engine: Send + Sync {
-    /// Parses one statement without running it: a syntax error in a multi-statement string prevents all of its statements from running.
+    /// Parses one statement without running it: a syntax error in a multi-statement string prevents
+    /// all of its statements from running.
     fn check_syntax(&self, statement: &str) -> Result;
 
-    /// Prepares a statement, without side effects. `parameters` has the type OIDs that the client declared, with 0 for unspecified ones. An [`Access::Single`] statement is not checked against the tables until it runs.
+    /// Prepares a statement, without side effects. `parameters` has the type OIDs that the client
+    /// declared, with 0 for unspecified ones. An [`Access::Single`] statement is not checked
+    /// against the tables until it runs.
     async fn prepare(
         &self,
         statement: &str,
@@ -110,5 +116,9 @@ pub trait Prepared: Send + Sync {
     fn description(&self) -> &Description;
 
     /// Runs the statement, with `parameters` in text format. A write is complete when this returns.
-    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<QueryResult>;
+    async fn execute(
+        &self,
+        parameters: &[Option<Bytes>],
+        context: &Arc<dyn Context>,
+    ) -> Result<QueryResult>;
 }

@@ -24,7 +24,8 @@ impl SqlError {
         Self::new("0A000", STALE).with_hint("Prepare it again.")
     }
 
-    /// Returns the PostgreSQL routine that raises this error, if drivers depend on it: asyncpg and JDBC use it to re-prepare a statement automatically.
+    /// Returns the PostgreSQL routine that raises this error, if drivers depend on it: asyncpg and
+    /// JDBC use it to re-prepare a statement automatically.
     #[must_use]
     pub fn routine(&self) -> Option<&'static str> {
         (self.message == STALE).then_some("RevalidateCachedQuery")

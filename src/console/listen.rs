@@ -1,7 +1,9 @@
 //! The console's two listeners, and a task for each connection.
 
 use super::{Console, http, wire};
-use crate::limits::{CONNECTIONS_MAX, CONSOLE_DRAIN_TIMEOUT, CONSOLE_STALL_TIMEOUT, RETRY_FIRST_MS};
+use crate::limits::{
+    CONNECTIONS_MAX, CONSOLE_DRAIN_TIMEOUT, CONSOLE_STALL_TIMEOUT, RETRY_FIRST_MS,
+};
 use socket2::{SockRef, TcpKeepalive};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,13 +20,18 @@ pub struct Listeners {
 }
 
 impl Console {
-    /// Serves clients until `stop` completes, then interrupts running statements and tells the clients why.
+    /// Serves clients until `stop` completes, then interrupts running statements and tells the
+    /// clients why.
     pub async fn serve(self: Arc<Self>, listeners: Listeners, stop: impl Future<Output = ()>) {
         let stop = async {
             stop.await;
             self.stopping.cancel();
         };
-        tokio::join!(stop, self.accept(listeners.postgres, wire::serve), self.accept(listeners.http, http::serve));
+        tokio::join!(
+            stop,
+            self.accept(listeners.postgres, wire::serve),
+            self.accept(listeners.http, http::serve)
+        );
     }
 
     async fn accept<F>(
@@ -44,7 +51,8 @@ impl Console {
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                     Ok((tcp, address)) => {
                         tcp.set_nodelay(true).ok();
-                        // Without keepalives, a subscriber whose machine has failed would occupy its connection slot forever.
+                        // Without keepalives, a subscriber whose machine has failed would occupy
+                        // its connection slot forever.
                         SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT)).ok();
                         connections.spawn(serve(Arc::clone(self), tcp, address));
                     }
@@ -56,6 +64,9 @@ impl Console {
             }
         }
         drop(listener);
-        let _ = timeout(CONSOLE_DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
+        let _ = timeout(CONSOLE_DRAIN_TIMEOUT, async {
+            while connections.join_next().await.is_some() {}
+        })
+        .await;
     }
 }

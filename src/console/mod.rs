@@ -1,12 +1,15 @@
-//! The console: exposes the replica's tables and the daemon's state over the PostgreSQL wire protocol, HTTP and WebSocket.
+//! The console: exposes the replica's tables and the daemon's state over the PostgreSQL wire
+//! protocol, HTTP and WebSocket.
 //!
-//! [`wire`] and [`http`] implement the protocols. Each client has a [`session`], which runs the [`statement`]s that concern the session or the daemon itself, and passes all others to the [`mod@engine`].
+//! [`wire`] and [`http`] implement the protocols. Each client has a [`session`], which runs the
+//! [`statement`]s that concern the session or the daemon itself, and passes all others to the
+//! [`mod@engine`].
 
+mod auth;
 pub mod basic;
 mod commands;
 mod daemon;
 pub mod database;
-mod auth;
 pub mod engine;
 pub mod error;
 pub mod http;
@@ -51,7 +54,11 @@ pub struct Console {
 impl Console {
     /// # Errors
     /// Fails if the query engine cannot be started.
-    pub fn new(config: &ConsoleConfig, authenticator: Authenticator, inspect: Arc<dyn Inspect>) -> Result<Arc<Self>> {
+    pub fn new(
+        config: &ConsoleConfig,
+        authenticator: Authenticator,
+        inspect: Arc<dyn Inspect>,
+    ) -> Result<Arc<Self>> {
         let daemon = Arc::new(Daemon::new(inspect, config.keys.clone()));
         let (engine, views) = (engine(config)?, views::all(&daemon));
         Ok(Arc::new(Self {
@@ -65,7 +72,8 @@ impl Console {
     }
 
     fn view(&self, name: &str) -> Result<Arc<dyn View>> {
-        let missing = || SqlError::new("42P01", format!("relation \"untorn.{name}\" does not exist"));
+        let missing =
+            || SqlError::new("42P01", format!("relation \"untorn.{name}\" does not exist"));
         self.views.iter().find(|view| view.name() == name).cloned().ok_or_else(missing)
     }
 }
@@ -82,7 +90,8 @@ fn engine(_: &ConsoleConfig) -> Result<Arc<dyn Engine>> {
 
 /// Returns the current time in microseconds since the Unix epoch.
 fn now_micros() -> u64 {
-    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or_default()
+    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros())
+        .unwrap_or_default()
 }
 
 /// Returns a cryptographically secure random value.

@@ -30,14 +30,21 @@ impl Registry {
     pub fn register(&self) -> Result<Registration> {
         let mut sessions = self.0.lock();
         if sessions.by_pid.len() >= CONSOLE_SESSIONS_MAX {
-            let message = format!("too many clients already: the console has {CONSOLE_SESSIONS_MAX} sessions");
+            let message = format!(
+                "too many clients already: the console has {CONSOLE_SESSIONS_MAX} sessions"
+            );
             return Err(SqlError::new("53300", message).with_hint("Close some, or use a pool."));
         }
         let mut pid = sessions.last_pid % i32::MAX + 1;
         while sessions.by_pid.contains_key(&pid) {
             pid = pid % i32::MAX + 1;
         }
-        let registration = Registration { pid, secret: super::random(), cancel: Arc::default(), registry: self.clone() };
+        let registration = Registration {
+            pid,
+            secret: super::random(),
+            cancel: Arc::default(),
+            registry: self.clone(),
+        };
         sessions.last_pid = pid;
         sessions.by_pid.insert(pid, (registration.secret, Arc::clone(&registration.cancel)));
         ::metrics::gauge!(CONSOLE_SESSIONS).set(sessions.by_pid.len() as f64);
@@ -46,7 +53,9 @@ impl Registry {
 
     /// Cancels a session's running statement. A wrong process ID or secret key is silently ignored.
     pub fn cancel(&self, pid: i32, secret: i32) {
-        if let Some((_, cancel)) = self.0.lock().by_pid.get(&pid).filter(|(expected, _)| *expected == secret) {
+        if let Some((_, cancel)) =
+            self.0.lock().by_pid.get(&pid).filter(|(expected, _)| *expected == secret)
+        {
             cancel.request();
         }
     }

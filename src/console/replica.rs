@@ -1,16 +1,19 @@
 //! Implements the console's [`Database`] on the running replica.
 //!
-//! A local table always has a key. A table that SQL creates without one gets a hidden key column at the end, which the console never exposes.
+//! A local table always has a key. A table that SQL creates without one gets a hidden key column at
+//! the end, which the console never exposes.
 
 use super::database::{
-    Change, Database, Page, Pages, RowChange, SEQUENCES, Savepoint, Table, TableColumn, TextColumn, Transaction,
-    Update, Values,
+    Change, Database, Page, Pages, RowChange, SEQUENCES, Savepoint, Table, TableColumn, TextColumn,
+    Transaction, Update, Values,
 };
 use super::error::{Result, SqlError};
 use crate::admin::Inspect;
 use crate::applier::ScanAt;
-use crate::applier::local::{AnyTable, FeedChange, FeedEvent, LocalChange, LocalTables, LocalTransaction};
-use crate::local::{LocalError, Reason, LocalLayout};
+use crate::applier::local::{
+    AnyTable, FeedChange, FeedEvent, LocalChange, LocalTables, LocalTransaction,
+};
+use crate::local::{LocalError, LocalLayout, Reason};
 use crate::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
 use crate::tablet::KeyRange;
 use async_trait::async_trait;
@@ -65,31 +68,32 @@ fn full_name(table: &Table) -> String {
 }
 
 fn describe_table(table: &AnyTable) -> Arc<Table> {
-    let columns = match table {
-        AnyTable::Local(layout) => {
-            let visible = layout.table.columns.iter().take(layout.table.columns.len() - usize::from(has_hidden_key(layout)));
-            let column = |LocalColumn { name, type_name, key, not_null, default }| TableColumn {
-                name,
-                type_name,
-                key,
-                not_null,
-                default,
-            };
-            visible.cloned().map(column).collect()
-        }
-        AnyTable::Replicated(_) => {
-            let columns = table.columns().into_iter();
-            columns
-                .map(|column| TableColumn {
-                    name: column.name,
-                    type_name: column.type_name,
-                    key: column.key,
-                    not_null: column.key,
-                    default: None,
-                })
-                .collect()
-        }
-    };
+    let columns =
+        match table {
+            AnyTable::Local(layout) => {
+                let visible = layout
+                    .table
+                    .columns
+                    .iter()
+                    .take(layout.table.columns.len() - usize::from(has_hidden_key(layout)));
+                let column = |LocalColumn { name, type_name, key, not_null, default }| {
+                    TableColumn { name, type_name, key, not_null, default }
+                };
+                visible.cloned().map(column).collect()
+            }
+            AnyTable::Replicated(_) => {
+                let columns = table.columns().into_iter();
+                columns
+                    .map(|column| TableColumn {
+                        name: column.name,
+                        type_name: column.type_name,
+                        key: column.key,
+                        not_null: column.key,
+                        default: None,
+                    })
+                    .collect()
+            }
+        };
     let (schema, name) = split_table_name(table.name()).unwrap_or(("public".into(), table.name()));
     Arc::new(Table {
         id: table.id(),
@@ -107,12 +111,19 @@ impl Database for Replica {
     }
 
     fn tables(&self) -> Vec<Arc<Table>> {
-        self.0.all().iter().map(describe_table).filter(|table| !(table.is_local && table.name == SEQUENCES)).collect()
+        self.0
+            .all()
+            .iter()
+            .map(describe_table)
+            .filter(|table| !(table.is_local && table.name == SEQUENCES))
+            .collect()
     }
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>> {
         // A CDC service may name a table without a schema.
-        let bare = || self.0.named(name).filter(|_| schema == "public" && split_table_name(name).is_none());
+        let bare = || {
+            self.0.named(name).filter(|_| schema == "public" && split_table_name(name).is_none())
+        };
         self.0.named(&table_name(schema, name)).or_else(bare).as_ref().map(describe_table)
     }
 
@@ -151,7 +162,11 @@ impl Database for Replica {
         Ok(self.0.drop_table(&full_name(table)).await?)
     }
 
-    async fn subscribe(&self, table: &Table, with_rows: bool) -> Result<BoxStream<'static, Result<Update>>> {
+    async fn subscribe(
+        &self,
+        table: &Table,
+        with_rows: bool,
+    ) -> Result<BoxStream<'static, Result<Update>>> {
         let (width, has_key) = (table.columns.len(), table.columns.iter().any(|column| column.key));
         let feed = self.0.subscribe(self.0.table(&full_name(table))?, with_rows, !has_key).await?;
         let fit_to_width = move |mut values: Values| {
@@ -164,7 +179,9 @@ impl Database for Replica {
         };
         let updates = try_unfold(feed, move |mut feed| async move {
             let update = match feed.next().await? {
-                FeedEvent::Rows { time, rows } => Update::Rows { time, rows: rows.into_iter().map(fit_to_width).collect() },
+                FeedEvent::Rows { time, rows } => {
+                    Update::Rows { time, rows: rows.into_iter().map(fit_to_width).collect() }
+                }
                 FeedEvent::Transaction { time, changes } => {
                     Update::Transaction { time, changes: changes.into_iter().map(change).collect() }
                 }
@@ -179,7 +196,8 @@ impl Database for Replica {
 struct ReplicaTransaction {
     transaction: Arc<LocalTransaction>,
     has_written: AtomicBool,
-    /// Locked for the duration of a write. Becomes true once a rollback to a savepoint has replaced this handle with a new one.
+    /// Locked for the duration of a write. Becomes true once a rollback to a savepoint has replaced
+    /// this handle with a new one.
     is_replaced: tokio::sync::Mutex<bool>,
 }
 
@@ -200,7 +218,10 @@ impl ReplicaTransaction {
             if !current.eq(table.columns.iter().map(|column| (&column.name, &column.type_name))) {
                 return Err(SqlError::new(
                     "40001",
-                    format!("the columns of {} have changed just now; run the statement again", found.name()),
+                    format!(
+                        "the columns of {} have changed just now; run the statement again",
+                        found.name()
+                    ),
                 ));
             }
         }
@@ -208,7 +229,8 @@ impl ReplicaTransaction {
     }
 }
 
-/// Returns the key by which the engine identifies a row. It consists of the key columns' text values, from which a delete can be built.
+/// Returns the key by which the engine identifies a row. It consists of the key columns' text
+/// values, from which a delete can be built.
 fn row_key(layout: &LocalLayout, row: &[u8]) -> Key {
     Key::from_columns(layout.key_texts(row).iter().map(|text| &text[..]))
 }
@@ -228,7 +250,9 @@ fn page(table: &AnyTable, rows: &PackedRows, indexes: &[usize], with_keys: bool)
         table.pick(row.row, indexes, |index, cell| columns[index].push(cell));
     }
     let keys = match table {
-        AnyTable::Local(layout) if with_keys => rows.iter().map(|row| row_key(layout, row.row)).collect(),
+        AnyTable::Local(layout) if with_keys => {
+            rows.iter().map(|row| row_key(layout, row.row)).collect()
+        }
         _ => Vec::new(),
     };
     Page { rows: rows.len(), keys, columns }
@@ -241,7 +265,9 @@ fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
     (0_u64..).map(move |row| Some(format!("{now:013x}{statement:016x}{row:08x}").into()))
 }
 
-/// Converts the engine's changes to local changes. An update that keeps its key becomes a put. A hidden key is never kept, because subscribers must learn which row was replaced. The deletes of changed keys come before all puts, so that rows can swap keys.
+/// Converts the engine's changes to local changes. An update that keeps its key becomes a put. A
+/// hidden key is never kept, because subscribers must learn which row was replaced. The deletes of
+/// changed keys come before all puts, so that rows can swap keys.
 fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
     let mut hidden = has_hidden_key(layout).then(hidden_keys);
     let (mut moved, mut local) = (Vec::new(), Vec::with_capacity(changes.len()));
@@ -257,7 +283,9 @@ fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<Local
                 moved.push(LocalChange::Delete(key_texts(&key)));
                 LocalChange::Put(values.into_iter().chain(keys.next()).collect())
             }
-            (Change::Update(key, values), None) if row_key(layout, &layout.put(&values)?.row) == key => {
+            (Change::Update(key, values), None)
+                if row_key(layout, &layout.put(&values)?.row) == key =>
+            {
                 LocalChange::Put(values)
             }
             (Change::Update(key, values), None) => {
@@ -277,10 +305,11 @@ impl Transaction for ReplicaTransaction {
         let scan = self.transaction.scan(&table, KeyRange::default(), None)?;
         // Users expect to see a small local table in order even without ORDER BY.
         let scan = if table.id().is_local() { scan } else { scan.in_any_order() };
-        let pages = try_unfold((scan, table, indexes), move |(mut scan, table, wanted)| async move {
-            let Some(rows) = scan.next().await? else { return Ok(None) };
-            Ok(Some((page(&table, &rows, &wanted, with_keys), (scan, table, wanted))))
-        });
+        let pages =
+            try_unfold((scan, table, indexes), move |(mut scan, table, wanted)| async move {
+                let Some(rows) = scan.next().await? else { return Ok(None) };
+                Ok(Some((page(&table, &rows, &wanted, with_keys), (scan, table, wanted))))
+            });
         Ok(pages.boxed())
     }
 
@@ -288,13 +317,20 @@ impl Transaction for ReplicaTransaction {
         let table = self.table(table)?;
         let key = match table.key(key) {
             // A key that is not valid for its column matches no row.
-            Err(error) if matches!(error.reason, Reason::OutOfRange | Reason::TooLong | Reason::TooLarge) => {
+            Err(error)
+                if matches!(
+                    error.reason,
+                    Reason::OutOfRange | Reason::TooLong | Reason::TooLarge
+                ) =>
+            {
                 return Ok(None);
             }
             key => key?,
         };
         let row = self.transaction.get(&table, &key).await?;
-        Ok(row.map(|row| (table.writable().map_or(key, |layout| row_key(layout, &row)), table.values(&row))))
+        Ok(row.map(|row| {
+            (table.writable().map_or(key, |layout| row_key(layout, &row)), table.values(&row))
+        }))
     }
 
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result {
@@ -328,10 +364,9 @@ impl Transaction for ReplicaTransaction {
             return Ok(());
         }
         let id = self.transaction.id().await?;
-        self.transaction
-            .commit()
-            .await
-            .map(drop)
-            .map_err(|error| SqlError { detail: Some(format!("The transaction's id is {id}.")), ..error.into() })
+        self.transaction.commit().await.map(drop).map_err(|error| SqlError {
+            detail: Some(format!("The transaction's id is {id}.")),
+            ..error.into()
+        })
     }
 }

@@ -16,13 +16,16 @@ pub struct DemoArgs {
     /// Number of replica tablets
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub replica_tablets: u16,
-    /// Commit transactions as soon as their Commit record arrives, so that readers see partial transactions
+    /// Commit transactions as soon as their Commit record arrives, so that readers see partial
+    /// transactions
     #[arg(long)]
     pub without_gate: bool,
-    /// Keep the transaction log and the tablets in this directory, which must be new or empty [default: a temporary directory]
+    /// Keep the transaction log and the tablets in this directory, which must be new or empty
+    /// [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Output format: text (a live screen or plain lines, then a summary), or JSON with the result on the last line
+    /// Output format: text (a live screen or plain lines, then a summary), or JSON with the result
+    /// on the last line
     #[arg(long, value_enum, default_value_t = Format::Text)]
     pub format: Format,
 }

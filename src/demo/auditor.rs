@@ -1,6 +1,10 @@
 //! The auditor repeatedly reads all accounts and checks them against the source.
 //!
-//! It reads the replica through read points, like any other reader. At `safe` and at older times, the sum must be correct and every row must match the source at that time. At `latest`, no order between transactions is guaranteed: a transfer may be visible before an earlier one on the same account, so the sum can be off although every transfer is atomic. There the auditor checks each transfer instead: if it is visible on one of its accounts, it must be visible on all.
+//! It reads the replica through read points, like any other reader. At `safe` and at older times,
+//! the sum must be correct and every row must match the source at that time. At `latest`, no order
+//! between transactions is guaranteed: a transfer may be visible before an earlier one on the same
+//! account, so the sum can be off although every transfer is atomic. There the auditor checks each
+//! transfer instead: if it is visible on one of its accounts, it must be visible on all.
 
 use super::bank::Bank;
 use super::history::HistoryDifference;
@@ -16,7 +20,9 @@ use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// How often each of the two readers takes a snapshot. Together they slightly exceed the promised 50 per second, and use less than half a core at about 6 ms of CPU per snapshot. There are two so that no snapshots are missed while one waits for a tablet.
+/// How often each of the two readers takes a snapshot. Together they slightly exceed the promised
+/// 50 per second, and use less than half a core at about 6 ms of CPU per snapshot. There are two so
+/// that no snapshots are missed while one waits for a tablet.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(32);
 /// How far before safe time an older read may be, in microseconds.
 const OLDER_MICROS: u64 = 2_000_000;
@@ -56,7 +62,8 @@ impl AccountsRead {
         self.accounts.iter().any(Option::is_some)
     }
 
-    /// Returns why this snapshot is invalid at any read point: all accounts are opened in one transaction, and no other rows are written.
+    /// Returns why this snapshot is invalid at any read point: all accounts are opened in one
+    /// transaction, and no other rows are written.
     fn check_rows(&self) -> Option<String> {
         if self.unexpected > 0 {
             return Some(format!("{} rows that the source never had", self.unexpected));
@@ -69,7 +76,8 @@ impl AccountsRead {
     fn check_sum(&self) -> Option<String> {
         let expected = self.accounts.len() as i64 * OPENING_BALANCE;
         let sum: i64 = self.accounts.iter().flatten().map(|(balance, _)| balance).sum();
-        (self.is_open() && sum != expected).then(|| format!("the accounts hold {sum}, not {expected}"))
+        (self.is_open() && sum != expected)
+            .then(|| format!("the accounts hold {sum}, not {expected}"))
     }
 
     /// Returns how this snapshot differs from the source's balances, if it does.
@@ -94,7 +102,8 @@ pub async fn read_accounts(
     for tablet in 0..replica.tablets() {
         let mut after = None;
         loop {
-            let request = ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
+            let request =
+                ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
             let page = replica.read(tablet, request).await?;
             page.rows.iter().for_each(|row| snapshot.add(row));
             after = page.more_after;
@@ -139,7 +148,8 @@ impl Auditor {
             }
         }
         if kind == ReadKind::Safe {
-            violation = violation.or_else(|| (at.time < self.safe).then(|| "safe time went back".into()));
+            violation =
+                violation.or_else(|| (at.time < self.safe).then(|| "safe time went back".into()));
             self.safe = self.safe.max(at.time);
         }
         let read_point = match kind {
@@ -163,9 +173,13 @@ impl Auditor {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut ticks = interval(SNAPSHOT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for kind in [ReadKind::Safe, ReadKind::Latest, ReadKind::Older, ReadKind::Latest].into_iter().cycle() {
+        for kind in [ReadKind::Safe, ReadKind::Latest, ReadKind::Older, ReadKind::Latest]
+            .into_iter()
+            .cycle()
+        {
             ticks.tick().await;
-            let (Some(table), Some(latest), Some(safe)) = (replica.table(table), replica.latest(), replica.safe())
+            let (Some(table), Some(latest), Some(safe)) =
+                (replica.table(table), replica.latest(), replica.safe())
             else {
                 continue;
             };
@@ -185,7 +199,13 @@ impl Auditor {
     }
 }
 
-pub async fn audit(replica: &dyn Replica, table: &str, bank: &Mutex<Bank>, progress: &DemoProgress, seed: u64) {
+pub async fn audit(
+    replica: &dyn Replica,
+    table: &str,
+    bank: &Mutex<Bank>,
+    progress: &DemoProgress,
+    seed: u64,
+) {
     tokio::join!(
         Auditor::default().read(replica, table, bank, progress, seed),
         Auditor::default().read(replica, table, bank, progress, !seed),
@@ -198,7 +218,8 @@ fn older(safe: HybridTime, random: &mut SmallRng) -> HybridTime {
     HybridTime::from_u64(safe.to_u64() - HybridTime::from_micros(back).to_u64())
 }
 
-/// Compares the replica's full version history at a read point with the source's, and its newest rows with the source's balances. The second value is whether those rows are equal.
+/// Compares the replica's full version history at a read point with the source's, and its newest
+/// rows with the source's balances. The second value is whether those rows are equal.
 ///
 /// # Errors
 /// Returns the first error from a tablet.
@@ -228,7 +249,14 @@ pub async fn compare(
         for tablet in 0..replica.tablets() {
             let (mut after, mut key, mut versions) = (None, None, Vec::new());
             loop {
-                let request = ReadRequest { table, at, key: None, after, history: true, max_bytes: PAGE_BYTES };
+                let request = ReadRequest {
+                    table,
+                    at,
+                    key: None,
+                    after,
+                    history: true,
+                    max_bytes: PAGE_BYTES,
+                };
                 let page = replica.read(tablet, request).await?;
                 for row in page.rows {
                     if key.as_ref() != Some(&row.key) {
@@ -249,7 +277,8 @@ pub async fn compare(
     for account in (0..accounts).filter(|&account| !compared[account]) {
         bank.compare(account, Vec::new(), &mut difference);
     }
-    let equal = newest.check_rows().is_none() && bank.at(bank.committed()).is_some_and(|b| newest.check_balances(&b).is_none());
+    let equal = newest.check_rows().is_none()
+        && bank.at(bank.committed()).is_some_and(|b| newest.check_balances(&b).is_none());
     Ok((difference, equal))
 }
 

@@ -23,7 +23,9 @@ struct Undo {
     after: i64,
 }
 
-/// A bank under strict two-phase locking: a transaction locks every account before reading it, and keeps the locks until it is decided. Commit time order is therefore a serial order, and the sum never changes once the accounts are opened.
+/// A bank under strict two-phase locking: a transaction locks every account before reading it, and
+/// keeps the locks until it is decided. Commit time order is therefore a serial order, and the sum
+/// never changes once the accounts are opened.
 #[derive(Debug)]
 pub struct Bank {
     accounts: Vec<Account>,
@@ -47,7 +49,8 @@ impl Bank {
         }
     }
 
-    /// Locks an account and returns its balance (0 before it is opened), or `None` if another transaction has locked it.
+    /// Locks an account and returns its balance (0 before it is opened), or `None` if another
+    /// transaction has locked it.
     pub fn lock(&mut self, account: u32) -> Option<i64> {
         let account = self.accounts.get_mut(account as usize)?;
         if std::mem::replace(&mut account.locked, true) {
@@ -63,7 +66,8 @@ impl Bank {
         }
     }
 
-    /// Commits new balances, one per account, and releases their locks. `time` must be later than every earlier commit.
+    /// Commits new balances, one per account, and releases their locks. `time` must be later than
+    /// every earlier commit.
     pub fn commit(&mut self, time: HybridTime, balances: impl IntoIterator<Item = (u32, i64)>) {
         debug_assert!(time > self.committed, "commit times rise");
         for (number, balance) in balances {
@@ -90,7 +94,8 @@ impl Bank {
         self.committed
     }
 
-    /// Returns every account's balance at `time`, or `None` if the undo log does not reach back that far.
+    /// Returns every account's balance at `time`, or `None` if the undo log does not reach back
+    /// that far.
     #[must_use]
     pub fn at(&self, time: HybridTime) -> Option<Vec<Option<i64>>> {
         if time < self.undo_from {
@@ -103,19 +108,26 @@ impl Bank {
         Some(balances)
     }
 
-    /// Describes a partially visible transaction, if there is one, given the balances and commit times that a reader sees.
+    /// Describes a partially visible transaction, if there is one, given the balances and commit
+    /// times that a reader sees.
     ///
-    /// A transaction that is visible on one account must be visible on all of its accounts, unless a newer one has overwritten it there. This holds regardless of which transactions are visible, and of the order in which they became visible.
+    /// A transaction that is visible on one account must be visible on all of its accounts, unless
+    /// a newer one has overwritten it there. This holds regardless of which transactions are
+    /// visible, and of the order in which they became visible.
     #[must_use]
     pub fn find_torn(&self, seen: &[Option<(i64, HybridTime)>]) -> Option<String> {
         for (account, version) in seen.iter().enumerate() {
-            let Some((balance, time)) = version.filter(|&(_, time)| time > self.undo_from) else { continue };
+            let Some((balance, time)) = version.filter(|&(_, time)| time > self.undo_from) else {
+                continue;
+            };
             let first = self.undo.partition_point(|undo| undo.time < time);
             let writes = || self.undo.range(first..).take_while(|undo| undo.time == time);
             if !writes().any(|write| write.account as usize == account && write.after == balance) {
                 return Some(format!("account {account} holds {balance}, which it never did"));
             }
-            let misses = |write: &&Undo| seen.get(write.account as usize).is_some_and(|s| s.is_none_or(|s| s.1 < time));
+            let misses = |write: &&Undo| {
+                seen.get(write.account as usize).is_some_and(|s| s.is_none_or(|s| s.1 < time))
+            };
             let (missing, all) = (writes().filter(misses).count(), writes().count());
             if missing > 0 {
                 return Some(format!("{} of a transfer's {all} accounts", all - missing));
@@ -131,7 +143,12 @@ impl Bank {
     }
 
     /// Compares an account's history with the replica's versions of it, which may be in any order.
-    pub fn compare(&self, account: usize, replica: Vec<(HybridTime, Option<i64>)>, difference: &mut HistoryDifference) {
+    pub fn compare(
+        &self,
+        account: usize,
+        replica: Vec<(HybridTime, Option<i64>)>,
+        difference: &mut HistoryDifference,
+    ) {
         match self.accounts.get(account) {
             Some(account) => difference.compare(&account.history, replica),
             None => difference.duplicated += replica.len() as u64,
@@ -171,19 +188,26 @@ mod tests {
     fn a_transaction_is_torn_if_one_of_its_accounts_is_older() {
         let mut bank = Bank::new(3);
         let at = HybridTime::from_u64;
-        for (time, balances) in [(10, &[(0, 5), (1, 5), (2, 5)][..]), (20, &[(0, 4), (1, 6)]), (30, &[(1, 1), (2, 10)])]
+        for (time, balances) in
+            [(10, &[(0, 5), (1, 5), (2, 5)][..]), (20, &[(0, 4), (1, 6)]), (30, &[(1, 1), (2, 10)])]
         {
             balances.iter().for_each(|&(account, _)| assert!(bank.lock(account).is_some()));
             bank.commit(at(time), balances.iter().copied());
         }
-        let torn = |seen: [(i64, u64); 3]| bank.find_torn(&seen.map(|(balance, time)| Some((balance, at(time)))));
+        let torn = |seen: [(i64, u64); 3]| {
+            bank.find_torn(&seen.map(|(balance, time)| Some((balance, at(time)))))
+        };
         assert_eq!(torn([(5, 10), (5, 10), (5, 10)]), None);
         assert_eq!(torn([(4, 20), (1, 30), (10, 30)]), None);
-        // The third transaction is visible but the second is not yet. Each is atomic, although the sum is off.
+        // The third transaction is visible but the second is not yet. Each is atomic, although the
+        // sum is off.
         assert_eq!(torn([(5, 10), (1, 30), (10, 30)]), None);
         assert_eq!(torn([(4, 20), (5, 10), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
         assert_eq!(torn([(4, 20), (1, 30), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
-        assert_eq!(torn([(7, 10), (5, 10), (5, 10)]).unwrap(), "account 0 holds 7, which it never did");
+        assert_eq!(
+            torn([(7, 10), (5, 10), (5, 10)]).unwrap(),
+            "account 0 holds 7, which it never did"
+        );
     }
 
     #[test]

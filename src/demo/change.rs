@@ -1,8 +1,8 @@
 //! The records in a demo source tablet's WAL, and their conversion to CDC protocol records.
 
 use crate::proto::cdc::{
-    Aborted, Applying, CdcRecord, Column, Commit, Created, InvolvedTablet, OpId, Pending, Row, SafeTime, Schema,
-    SourceTransactionId, Write, cdc_record::Record, write::Operation,
+    Aborted, Applying, CdcRecord, Column, Commit, Created, InvolvedTablet, OpId, Pending, Row,
+    SafeTime, Schema, SourceTransactionId, Write, cdc_record::Record, write::Operation,
 };
 use crate::record::HybridTime;
 use bytes::Bytes;
@@ -14,7 +14,8 @@ pub const TABLE: &str = "public.accounts";
 /// The number that identifies a source transaction.
 pub type TransactionNumber = u64;
 
-/// A record as stored in the WAL. It uses numbers instead of names, so that a stalled reader's backlog stays small.
+/// A record as stored in the WAL. It uses numbers instead of names, so that a stalled reader's
+/// backlog stays small.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DemoRecord {
     /// The schema of the bank's table.
@@ -50,9 +51,15 @@ pub enum DemoRecord {
 }
 
 impl DemoRecord {
-    /// Converts to the CDC record at position `at`. `accounts` contains each account's number as text, and `tablets` the tablets' names.
+    /// Converts to the CDC record at position `at`. `accounts` contains each account's number as
+    /// text, and `tablets` the tablets' names.
     #[must_use]
-    pub fn record(&self, at: crate::record::OpId, accounts: &[Bytes], tablets: &[String]) -> CdcRecord {
+    pub fn record(
+        &self,
+        at: crate::record::OpId,
+        accounts: &[Bytes],
+        tablets: &[String],
+    ) -> CdcRecord {
         let named = |number: TransactionNumber| Some(name(number));
         let record = match *self {
             Self::Schema => Record::Schema(schema()),
@@ -69,9 +76,10 @@ impl DemoRecord {
                     operation: Some(Operation::Put(row)),
                 })
             }
-            Self::Applying { transaction, records } => {
-                Record::Applying(Applying { transaction: named(transaction), records: Some(records.into()) })
-            }
+            Self::Applying { transaction, records } => Record::Applying(Applying {
+                transaction: named(transaction),
+                records: Some(records.into()),
+            }),
             Self::Commit { transaction, time, ref involved } => {
                 let involved = involved.iter().map(|&(tablet, records)| InvolvedTablet {
                     tablet: tablets.get(usize::from(tablet)).cloned().unwrap_or_default(),
@@ -105,15 +113,21 @@ impl DemoRecord {
 #[must_use]
 pub fn schema() -> Schema {
     let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
-    Schema { table: TABLE.into(), version: 1, columns: vec![column("id", true), column("balance", false)] }
+    Schema {
+        table: TABLE.into(),
+        version: 1,
+        columns: vec![column("id", true), column("balance", false)],
+    }
 }
 
-/// A transaction's ID at the source. It is text, so that users can read it on the screen and pass it to `explain`.
+/// A transaction's ID at the source. It is text, so that users can read it on the screen and pass
+/// it to `explain`.
 fn name(number: TransactionNumber) -> SourceTransactionId {
     SourceTransactionId { id: format!("transfer-{number}").into(), incarnation: 0 }
 }
 
-/// Parses a transaction's number from its ID. Returns `None` for an ID that this source did not assign.
+/// Parses a transaction's number from its ID. Returns `None` for an ID that this source did not
+/// assign.
 #[must_use]
 pub fn number(transaction: &crate::record::SourceTransactionId) -> Option<TransactionNumber> {
     std::str::from_utf8(&transaction.id).ok()?.strip_prefix("transfer-")?.parse().ok()

@@ -2,17 +2,27 @@
 
 use crate::admin::Inspect;
 use crate::config::ConsoleConfig;
-use crate::console::{Console, Authenticator, Listeners};
+use crate::console::{Authenticator, Console, Listeners};
 use std::io;
 use std::sync::Arc;
 
 /// One above PostgreSQL's default port.
 const PORT: u16 = 5433;
 
-/// Returns the psql command that connects to the console, and the future that serves it while it is polled.
-pub(super) async fn serve(inspect: Arc<dyn Inspect>) -> io::Result<(String, impl Future<Output = ()>)> {
+/// Returns the psql command that connects to the console, and the future that serves it while it is
+/// polled.
+pub(super) async fn serve(
+    inspect: Arc<dyn Inspect>,
+) -> io::Result<(String, impl Future<Output = ()>)> {
     let listener = super::listen(PORT).await?;
     let psql = format!("psql -h 127.0.0.1 -p {} untorn", listener.local_addr()?.port());
-    let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspect).map_err(io::Error::other)?;
-    Ok((psql, Box::pin(console.serve(Listeners { postgres: Some(listener), http: None }, std::future::pending()))))
+    let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspect)
+        .map_err(io::Error::other)?;
+    Ok((
+        psql,
+        Box::pin(
+            console
+                .serve(Listeners { postgres: Some(listener), http: None }, std::future::pending()),
+        ),
+    ))
 }

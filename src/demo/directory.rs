@@ -15,7 +15,10 @@ pub struct DemoDir {
 #[derive(Debug, thiserror::Error)]
 pub enum DemoDirError {
     /// The source lives in memory, so the replica of an earlier run cannot be resumed.
-    #[error("{0} is not empty, and the source of an earlier demo is gone with its process: name a new folder")]
+    #[error(
+        "{0} is not empty, and the source of an earlier demo is gone with its process: name a \
+         new folder"
+    )]
     NotEmpty(PathBuf),
     /// The directory cannot be created or read.
     #[error("{0}: {1}")]

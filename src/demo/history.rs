@@ -2,7 +2,9 @@
 
 use crate::record::HybridTime;
 
-/// The versions of one account in commit order. Each is stored as varint deltas of hybrid time and balance from the previous one. A version takes about six bytes, so minutes of history fit in memory.
+/// The versions of one account in commit order. Each is stored as varint deltas of hybrid time and
+/// balance from the previous one. A version takes about six bytes, so minutes of history fit in
+/// memory.
 #[derive(Clone, Debug, Default)]
 pub struct AccountHistory {
     bytes: Vec<u8>,
@@ -13,7 +15,10 @@ pub struct AccountHistory {
 impl AccountHistory {
     /// Adds a version. Times must increase.
     pub fn push(&mut self, time: HybridTime, balance: i64) {
-        debug_assert!(self.versions == 0 || time.to_u64() > self.last.0, "an account's commit times rise");
+        debug_assert!(
+            self.versions == 0 || time.to_u64() > self.last.0,
+            "an account's commit times rise"
+        );
         put_varint(&mut self.bytes, time.to_u64().wrapping_sub(self.last.0));
         let change = balance.wrapping_sub(self.last.1);
         put_varint(&mut self.bytes, ((change << 1) ^ (change >> 63)) as u64);
@@ -91,8 +96,13 @@ impl HistoryDifference {
         *self == Self::default()
     }
 
-    /// Compares one key's versions. `replica` may be in any order, and has `None` for a deleted or unreadable row.
-    pub fn compare(&mut self, source: &AccountHistory, mut replica: Vec<(HybridTime, Option<i64>)>) {
+    /// Compares one key's versions. `replica` may be in any order, and has `None` for a deleted or
+    /// unreadable row.
+    pub fn compare(
+        &mut self,
+        source: &AccountHistory,
+        mut replica: Vec<(HybridTime, Option<i64>)>,
+    ) {
         replica.sort_unstable_by_key(|version| version.0);
         let mut stored = replica.into_iter().peekable();
         for (time, balance) in source.iter() {
@@ -138,13 +148,22 @@ mod tests {
         let source = history(&[(10, 1), (20, 2), (30, 3)]);
         let compare = |stored: &[(u64, Option<i64>)]| {
             let mut difference = HistoryDifference::default();
-            difference.compare(&source, stored.iter().map(|&(t, row)| (HybridTime::from_u64(t), row)).collect());
+            difference.compare(
+                &source,
+                stored.iter().map(|&(t, row)| (HybridTime::from_u64(t), row)).collect(),
+            );
             (difference.lost, difference.duplicated, difference.differing)
         };
         assert_eq!(compare(&[(30, Some(3)), (20, Some(2)), (10, Some(1))]), (0, 0, 0));
         assert_eq!(compare(&[(10, Some(1)), (30, Some(3))]), (1, 0, 0));
-        assert_eq!(compare(&[(5, None), (10, Some(1)), (20, Some(2)), (20, Some(2)), (30, Some(3))]), (0, 2, 0));
-        assert_eq!(compare(&[(10, Some(1)), (20, Some(7)), (30, Some(3)), (40, Some(4))]), (0, 1, 1));
+        assert_eq!(
+            compare(&[(5, None), (10, Some(1)), (20, Some(2)), (20, Some(2)), (30, Some(3))]),
+            (0, 2, 0)
+        );
+        assert_eq!(
+            compare(&[(10, Some(1)), (20, Some(7)), (30, Some(3)), (40, Some(4))]),
+            (0, 1, 1)
+        );
         assert_eq!(compare(&[]), (3, 0, 0));
     }
 }

@@ -1,6 +1,12 @@
-//! `untorn demo`: the entire product in one process, under a workload designed to expose any torn read.
+//! `untorn demo`: the entire product in one process, under a workload designed to expose any torn
+//! read.
 //!
-//! Only the source is specific to the demo ([`source`], [`workload`], [`bank`]): in-memory tablets with bank accounts, served by the product's CDC service over loopback gRPC, each stream with a different delay. Everything downstream is the product: pullers, router, coordinator, transaction log and replica tablets. The [`auditor`] reads the replica like any other reader and checks it against the source's balances; at the end, every version is compared. `--without-gate` disables one check in the product, and the auditor, unaware of that, counts the torn reads that result.
+//! Only the source is specific to the demo ([`source`], [`workload`], [`bank`]): in-memory tablets
+//! with bank accounts, served by the product's CDC service over loopback gRPC, each stream with a
+//! different delay. Everything downstream is the product: pullers, router, coordinator, transaction
+//! log and replica tablets. The [`auditor`] reads the replica like any other reader and checks it
+//! against the source's balances; at the end, every version is compared. `--without-gate` disables
+//! one check in the product, and the auditor, unaware of that, counts the torn reads that result.
 
 pub mod args;
 pub mod auditor;
@@ -12,12 +18,12 @@ pub mod directory;
 pub mod history;
 #[cfg(test)]
 mod naive;
+pub mod output;
 pub mod pipeline;
 pub mod progress;
 pub mod replica;
 pub mod report;
 pub mod screen;
-pub mod output;
 pub mod source;
 pub mod users;
 pub mod workload;
@@ -32,12 +38,13 @@ use crate::tablet::cdc_service::cdc_service;
 use bank::Bank;
 use directory::{DemoDir, DemoDirError};
 use history::HistoryDifference;
+use output::ProgressOutput;
 use parking_lot::Mutex;
 use progress::DemoProgress;
 use replica::Replica;
 use report::DemoReport;
 use screen::DemoView;
-use output::ProgressOutput;
+use source::DemoSource;
 use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -50,10 +57,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
-use source::DemoSource;
 use workload::Workload;
 
-/// The number of accounts: enough that transfers seldom conflict, few enough to read all of them 60 times per second.
+/// The number of accounts: enough that transfers seldom conflict, few enough to read all of them 60
+/// times per second.
 const ACCOUNTS: u32 = 500;
 /// The port that `status`, `explain` and `scan` connect to by default.
 const ADMIN_PORT: u16 = 7100;
@@ -61,7 +68,8 @@ const ADMIN_PORT: u16 = 7100;
 const SEED: u64 = 1808;
 /// The default duration when the output is not interactive.
 const SECONDS: u64 = 20;
-/// How long the replica may take to make the last transaction visible. Anything still missing then counts as lost.
+/// How long the replica may take to make the last transaction visible. Anything still missing then
+/// counts as lost.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration of the demo's replica.
@@ -106,8 +114,12 @@ pub enum DemoError {
     Replica(String),
 }
 
-/// Runs the demo, using `start` to start the replica. Prints the report and returns the exit code: 0 if every guarantee held, or if the gate was disabled.
-pub async fn run<R: Replica + 'static>(args: DemoArgs, start: impl AsyncFnOnce(Plan) -> Result<R, String>) -> ExitCode {
+/// Runs the demo, using `start` to start the replica. Prints the report and returns the exit code:
+/// 0 if every guarantee held, or if the gate was disabled.
+pub async fn run<R: Replica + 'static>(
+    args: DemoArgs,
+    start: impl AsyncFnOnce(Plan) -> Result<R, String>,
+) -> ExitCode {
     let printed = match demo(&args, start).await {
         Ok(report) => {
             let line = match args.format {
@@ -164,7 +176,9 @@ async fn demo<R: Replica>(
     }
 }
 
-/// Serves `status`, `explain` and `scan` on the CLI's default port, or on any free port if that is taken. Returns the address and the server future, which the caller must poll and which completes only on failure.
+/// Serves `status`, `explain` and `scan` on the CLI's default port, or on any free port if that is
+/// taken. Returns the address and the server future, which the caller must poll and which completes
+/// only on failure.
 async fn serve_admin(
     inspect: Option<Arc<dyn Inspect>>,
 ) -> Result<(Option<String>, impl Future<Output = io::Error>), DemoError> {
@@ -175,8 +189,13 @@ async fn serve_admin(
     let address = listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let serve = async {
         if let (Some(listener), Some(inspect)) = (listener, inspect)
-            && let Err(error) =
-                admin::server::admin(listener, Arc::clone(&inspect), running(inspect), std::future::pending()).await
+            && let Err(error) = admin::server::admin(
+                listener,
+                Arc::clone(&inspect),
+                running(inspect),
+                std::future::pending(),
+            )
+            .await
         {
             return error;
         }
@@ -202,7 +221,9 @@ async fn serve_console(
 
 /// Without the `sql` feature the console cannot run queries, so it is not served.
 #[cfg(not(feature = "sql"))]
-async fn serve_console(_: Option<Arc<dyn Inspect>>) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
+async fn serve_console(
+    _: Option<Arc<dyn Inspect>>,
+) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
     Ok((None, std::future::pending()))
 }
 
@@ -272,7 +293,10 @@ async fn watch_replica(
         let last = bank.lock().committed();
         match timeout(CATCH_UP_TIMEOUT, replica.safe_above(last.previous())).await {
             Ok(safe) => progress.visible(safe.unwrap_or_default()),
-            Err(_) => tracing::warn!(seconds = CATCH_UP_TIMEOUT.as_secs(), "the replica does not show the last transaction"),
+            Err(_) => tracing::warn!(
+                seconds = CATCH_UP_TIMEOUT.as_secs(),
+                "the replica does not show the last transaction"
+            ),
         }
         progress.end();
     };

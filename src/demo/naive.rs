@@ -1,4 +1,5 @@
-//! Two minimal replicas that test whether the auditor detects torn reads. One applies transactions atomically; the other applies whatever it has as soon as it knows the commit time.
+//! Two minimal replicas that test whether the auditor detects torn reads. One applies transactions
+//! atomically; the other applies whatever it has as soon as it knows the commit time.
 
 use super::auditor;
 use super::bank::Bank;
@@ -60,16 +61,22 @@ impl Naive {
         let id = match record.record.unwrap() {
             Record::Created(r) => r.transaction,
             Record::Write(r) => {
-                let Some(Operation::Put(row)) = r.operation else { panic!("the bank only writes rows") };
+                let Some(Operation::Put(row)) = r.operation else {
+                    panic!("the bank only writes rows")
+                };
                 let id = r.transaction.unwrap();
                 let transaction = state.open.entry(id.id.clone()).or_default();
-                assert!(!transaction.applying.contains(stream), "a write after its Applying record");
+                assert!(
+                    !transaction.applying.contains(stream),
+                    "a write after its Applying record"
+                );
                 transaction.writes.push((stream.into(), r.key[0].clone(), row.values[1].clone()));
                 return;
             }
             Record::Applying(r) => {
                 let transaction = state.open.entry(r.transaction.clone().unwrap().id).or_default();
-                let written = transaction.writes.iter().filter(|write| write.0 == stream).count() as u64;
+                let written =
+                    transaction.writes.iter().filter(|write| write.0 == stream).count() as u64;
                 assert_eq!(r.records, Some(written));
                 assert!(transaction.applying.insert(stream.into()));
                 r.transaction
@@ -77,8 +84,12 @@ impl Naive {
             Record::Commit(r) => {
                 let involved = r.involved.iter().map(|tablet| tablet.tablet.clone()).collect();
                 let time = HybridTime::from_u64(r.commit_hybrid_time);
-                assert!(state.safe.get(stream).is_none_or(|&safe| time > safe), "a commit below SafeTime");
-                state.open.entry(r.transaction.clone().unwrap().id).or_default().commit = Some((time, involved));
+                assert!(
+                    state.safe.get(stream).is_none_or(|&safe| time > safe),
+                    "a commit below SafeTime"
+                );
+                state.open.entry(r.transaction.clone().unwrap().id).or_default().commit =
+                    Some((time, involved));
                 r.transaction
             }
             Record::Aborted(r) => {
@@ -169,16 +180,23 @@ impl Replica for Naive {
         let state = self.state.lock();
         let mut rows = Vec::new();
         for (key, versions) in &state.versions[tablet] {
-            let mut visible: Vec<_> =
-                versions.iter().filter(|v| v.0 <= request.at.time && v.1 <= request.at.position).collect();
+            let mut visible: Vec<_> = versions
+                .iter()
+                .filter(|v| v.0 <= request.at.time && v.1 <= request.at.position)
+                .collect();
             visible.sort_by_key(|version| std::cmp::Reverse(version.0));
             let limit = if request.history { usize::MAX } else { 1 };
-            rows.extend(visible.into_iter().take(limit).map(|(time, position, balance)| VersionedRow {
-                key: Key::from_columns([&key[..]]),
-                row: Some(Row { schema_version: 1, cells: vec![Cell::Text(key.clone()), Cell::Text(balance.clone())] }),
-                time: *time,
-                position: *position,
-                stream: SourceTabletId(0),
+            rows.extend(visible.into_iter().take(limit).map(|(time, position, balance)| {
+                VersionedRow {
+                    key: Key::from_columns([&key[..]]),
+                    row: Some(Row {
+                        schema_version: 1,
+                        cells: vec![Cell::Text(key.clone()), Cell::Text(balance.clone())],
+                    }),
+                    time: *time,
+                    position: *position,
+                    stream: SourceTabletId(0),
+                }
             }));
         }
         Ok(ReadPage { rows, more_after: None })
@@ -203,7 +221,8 @@ impl Replica for Naive {
     async fn stop(self) {}
 }
 
-/// Runs the workload against a naive replica until enough has been observed, then compares the histories.
+/// Runs the workload against a naive replica until enough has been observed, then compares the
+/// histories.
 async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
     let source = DemoSource::new(4, 200, 7);
     let bank = Mutex::new(Bank::new(200));
@@ -213,7 +232,8 @@ async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
     let names = source.names().to_vec();
     let follow = futures::future::join_all(names.iter().map(|name| naive.follow(&source, 4, name)));
     let main = async {
-        let offer = users::run_workload(Workload::new(4, 200, 7), &source, &bank, &progress, stopped);
+        let offer =
+            users::run_workload(Workload::new(4, 200, 7), &source, &bank, &progress, stopped);
         let enough = async {
             loop {
                 let stats = progress.stats(false);
@@ -235,7 +255,8 @@ async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
         () = auditor::audit(&naive, TABLE, &bank, &progress, 7) => {}
     }
     let at = naive.safe().unwrap();
-    let (difference, equal) = auditor::compare(&naive, naive.table(TABLE), at, &bank).await.unwrap();
+    let (difference, equal) =
+        auditor::compare(&naive, naive.table(TABLE), at, &bank).await.unwrap();
     (progress.stats(false), difference, equal)
 }
 
@@ -263,7 +284,11 @@ async fn a_lost_and_a_repeated_version_are_found() {
             bank.commit(HybridTime::from_u64(time + u64::from(account)), [(account, 5)]);
         }
     }
-    let naive = Naive { gate: true, state: Mutex::default(), safe_time: watch::Sender::new(HybridTime::MAX) };
+    let naive = Naive {
+        gate: true,
+        state: Mutex::default(),
+        safe_time: watch::Sender::new(HybridTime::MAX),
+    };
     {
         let mut state = naive.state.lock();
         for (time, key) in [(10, "0"), (12, "2"), (22, "2"), (22, "2"), (30, "9")] {
@@ -272,7 +297,8 @@ async fn a_lost_and_a_repeated_version_are_found() {
         }
     }
     let bank = Mutex::new(bank);
-    let (difference, equal) = auditor::compare(&naive, Some(TableId(1)), naive.safe().unwrap(), &bank).await.unwrap();
+    let (difference, equal) =
+        auditor::compare(&naive, Some(TableId(1)), naive.safe().unwrap(), &bank).await.unwrap();
     assert_eq!(difference, HistoryDifference { lost: 1, duplicated: 2, differing: 0 });
     assert!(!equal);
     drop(source);

@@ -27,7 +27,8 @@ pub enum ProgressOutput {
 }
 
 impl ProgressOutput {
-    /// Selects the live screen if the format is text and standard output is a terminal, and plain lines otherwise.
+    /// Selects the live screen if the format is text and standard output is a terminal, and plain
+    /// lines otherwise.
     #[must_use]
     pub fn new(format: Format) -> Self {
         match format {
@@ -55,7 +56,8 @@ impl ProgressOutput {
             (Self::StderrLines, Some(psql)) => writeln!(io::stderr(), "{psql}")?,
             _ => {}
         }
-        let mut ticks = interval(if matches!(self, Self::Screen(_)) { DRAW_EVERY } else { LINE_EVERY });
+        let mut ticks =
+            interval(if matches!(self, Self::Screen(_)) { DRAW_EVERY } else { LINE_EVERY });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick completes immediately, when there is nothing to display yet.
         ticks.tick().await;
@@ -63,7 +65,11 @@ impl ProgressOutput {
             ticks.tick().await;
             let screen = matches!(self, Self::Screen(_));
             if !screen || tick.is_multiple_of(FRAMES_PER_UPDATE) {
-                view.update(progress.stats(true), replica.status().await, replica.oldest_waiting().await);
+                view.update(
+                    progress.stats(true),
+                    replica.status().await,
+                    replica.oldest_waiting().await,
+                );
             }
             view.notice = *notice.borrow();
             match self {

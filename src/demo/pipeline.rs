@@ -1,4 +1,5 @@
-//! The product as the demo starts it: CDC pullers over loopback, the sled log, embedded LSM tablets.
+//! The product as the demo starts it: CDC pullers over loopback, the sled log, embedded LSM
+//! tablets.
 
 use super::Plan;
 use super::replica::Replica;
@@ -7,7 +8,8 @@ use crate::admin::explain::Explanation;
 use crate::admin::inspected::InspectedApplier;
 use crate::admin::status::Status;
 use crate::applier::{
-    Applier, Components, CopyOptions, ExitReason, Inspector, Leadership, NamedTablet, Reader, Tablets,
+    Applier, Components, CopyOptions, ExitReason, Inspector, Leadership, NamedTablet, Reader,
+    Tablets,
 };
 use crate::coordinator::{CommitOrder, ReadPoint, Settings};
 use crate::limits::COPY_PARALLEL;
@@ -26,7 +28,8 @@ use tokio::time::timeout;
 /// The memory limit for records in flight, across all streams.
 const MEMORY_BUDGET: usize = 128 << 20;
 
-/// How long to wait for the tablets' storage to shut down before its directory is removed. On a busy machine it may still be compacting.
+/// How long to wait for the tablets' storage to shut down before its directory is removed. On a
+/// busy machine it may still be compacting.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running applier over embedded tablets.
@@ -50,12 +53,17 @@ impl Plan {
 }
 
 impl Pipeline {
-    /// Starts an applier according to the plan. `spawn` runs a tablet store's worker on a dedicated thread.
+    /// Starts an applier according to the plan. `spawn` runs a tablet store's worker on a dedicated
+    /// thread.
     ///
     /// # Errors
     /// Returns a human-readable description of the failure.
-    pub async fn start(plan: Plan, spawn: impl Fn(Worker) -> io::Result<()>) -> Result<Self, String> {
-        let names: Vec<_> = (1..=plan.replica_tablets).map(|number| format!("replica-{number}")).collect();
+    pub async fn start(
+        plan: Plan,
+        spawn: impl Fn(Worker) -> io::Result<()>,
+    ) -> Result<Self, String> {
+        let names: Vec<_> =
+            (1..=plan.replica_tablets).map(|number| format!("replica-{number}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         // Every version is compared at the end, so garbage collection is disabled.
         let options = TabletOptions { keep_age: None, ..TabletOptions::default() };
@@ -64,7 +72,8 @@ impl Pipeline {
         let (running, exited) = mpsc::channel(1);
         for worker in workers {
             let running = running.clone();
-            spawn(worker.then(move || drop(running))).map_err(|error| format!("a tablet's thread: {error}"))?;
+            spawn(worker.then(move || drop(running)))
+                .map_err(|error| format!("a tablet's thread: {error}"))?;
         }
         drop(running);
         let tablets = names.iter().zip(engines).map(|(name, engine)| {
@@ -124,7 +133,8 @@ impl Replica for Pipeline {
 
     async fn safe_above(&self, time: HybridTime) -> Option<HybridTime> {
         let mut updates = self.reader.read_state();
-        let above = |safe: Option<ReadPoint>| safe.map(|safe| safe.time).filter(|&safe| safe > time);
+        let above =
+            |safe: Option<ReadPoint>| safe.map(|safe| safe.time).filter(|&safe| safe > time);
         let visible = updates.wait_for(|shown| above(shown.safe).is_some()).await.ok()?;
         above(visible.safe)
     }
@@ -138,7 +148,10 @@ impl Replica for Pipeline {
     }
 
     async fn oldest_waiting(&self) -> Option<Explanation> {
-        let oldest = self.inspector.query(|coordinator, _| coordinator.oldest_waiting().map(|oldest| oldest.id)).await;
+        let oldest = self
+            .inspector
+            .query(|coordinator, _| coordinator.oldest_waiting().map(|oldest| oldest.id))
+            .await;
         self.inspected.explain(&oldest.ok()??.to_string()).await.into_iter().next()
     }
 
@@ -155,7 +168,9 @@ impl Replica for Pipeline {
             ExitReason::Drained => {}
             ended => tracing::warn!(%ended, "the applier did not drain"),
         }
-        // The storage is closed only when its workers have exited, which they do once the last handle is dropped. A call still in progress can keep them alive for longer than is worth waiting.
+        // The storage is closed only when its workers have exited, which they do once the last
+        // handle is dropped. A call still in progress can keep them alive for longer than is worth
+        // waiting.
         drop((self.reader, self.inspector, self.inspected));
         let mut workers = self.workers;
         if timeout(WORKER_EXIT_TIMEOUT, workers.recv()).await.is_err() {

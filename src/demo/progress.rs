@@ -9,9 +9,11 @@ use tokio::sync::Notify;
 
 use super::workload::Committed;
 
-/// The bounds of the window: the limit on committed transactions that are not visible yet. The workload pauses while the window is full.
+/// The bounds of the window: the limit on committed transactions that are not visible yet. The
+/// workload pauses while the window is full.
 const WINDOW: std::ops::RangeInclusive<usize> = 64..=1_500;
-/// The window shrinks when a transaction takes longer than this to become visible, and may grow otherwise.
+/// The window shrinks when a transaction takes longer than this to become visible, and may grow
+/// otherwise.
 const WINDOW_LATENCY: Duration = Duration::from_millis(60);
 /// How often the window is adjusted.
 const WINDOW_PERIOD: Duration = Duration::from_millis(50);
@@ -65,8 +67,12 @@ impl InFlightLimit {
             (false, true) => self.size + self.size / 32 + 1,
             (false, false) => self.size,
         };
-        *self =
-            Self { size: size.clamp(*WINDOW.start(), *WINDOW.end()), since: now, worst: Duration::ZERO, full: false };
+        *self = Self {
+            size: size.clamp(*WINDOW.start(), *WINDOW.end()),
+            since: now,
+            worst: Duration::ZERO,
+            full: false,
+        };
     }
 }
 
@@ -181,7 +187,9 @@ impl DemoProgress {
         let now = Instant::now();
         let mut state = self.state();
         let mut worst = Duration::ZERO;
-        while let Some((transaction, since)) = state.in_flight.front().copied().filter(|(t, _)| t.time <= safe) {
+        while let Some((transaction, since)) =
+            state.in_flight.front().copied().filter(|(t, _)| t.time <= safe)
+        {
             state.in_flight.pop_front();
             let took = now.duration_since(since);
             worst = worst.max(took);
@@ -231,7 +239,10 @@ impl DemoProgress {
     pub fn stats(&self, reset_recent: bool) -> DemoStats {
         let mut state = self.state();
         let stats = DemoStats {
-            elapsed: state.finished_at.unwrap_or_else(Instant::now).saturating_duration_since(state.started_at),
+            elapsed: state
+                .finished_at
+                .unwrap_or_else(Instant::now)
+                .saturating_duration_since(state.started_at),
             committed: state.committed,
             visible: state.visible,
             visible_rows: state.visible_rows,
@@ -267,7 +278,10 @@ mod tests {
         assert_eq!(progress.stats(false).visible, 0);
         progress.visible(HybridTime::from_u64(20));
         let stats = progress.stats(true);
-        assert_eq!((stats.committed, stats.visible, stats.visible_rows, stats.in_flight), (3, 2, 8, 1));
+        assert_eq!(
+            (stats.committed, stats.visible, stats.visible_rows, stats.in_flight),
+            (3, 2, 8, 1)
+        );
     }
 
     #[test]
@@ -291,6 +305,9 @@ mod tests {
         progress.snapshot(Some("sum 3".into()));
         progress.snapshot(None);
         let stats = progress.stats(false);
-        assert_eq!((stats.snapshots, stats.torn, stats.last_torn.as_deref()), (3, 1, Some("sum 3")));
+        assert_eq!(
+            (stats.snapshots, stats.torn, stats.last_torn.as_deref()),
+            (3, 1, Some("sum 3"))
+        );
     }
 }

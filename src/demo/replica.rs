@@ -1,4 +1,5 @@
-//! The demo's interface to the replica: read points, tablet reads, and explanations of what is waiting.
+//! The demo's interface to the replica: read points, tablet reads, and explanations of what is
+//! waiting.
 
 use crate::admin::Inspect;
 use crate::admin::explain::Explanation;
@@ -16,13 +17,15 @@ pub trait Replica: Send + Sync {
     /// A table's ID in the transaction log, or `None` until a stream has reported the table.
     fn table(&self, name: &str) -> Option<TableId>;
 
-    /// The read point that includes every decided transaction, or `None` before anything may be visible.
+    /// The read point that includes every decided transaction, or `None` before anything may be
+    /// visible.
     fn latest(&self) -> Option<ReadPoint>;
 
     /// The read point at safe time, or `None` before the first safe point.
     fn safe(&self) -> Option<ReadPoint>;
 
-    /// Waits until safe time is greater than `time`, and returns it. Everything committed at or before the result is visible at `safe`. Returns `None` once the replica has exited.
+    /// Waits until safe time is greater than `time`, and returns it. Everything committed at or
+    /// before the result is visible at `safe`. Returns `None` once the replica has exited.
     async fn safe_above(&self, time: HybridTime) -> Option<HybridTime>;
 
     /// Reads a page from one replica tablet.

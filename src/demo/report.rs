@@ -1,7 +1,7 @@
 //! The demo's final report.
 
 use super::history::HistoryDifference;
-use super::progress::{LatencyPercentiles, DemoStats};
+use super::progress::{DemoStats, LatencyPercentiles};
 use crate::admin::screen::grouped;
 use serde::Serialize;
 use std::fmt;
@@ -50,7 +50,10 @@ impl DemoReport {
     /// Whether every guarantee held.
     #[must_use]
     pub fn is_correct(&self) -> bool {
-        self.torn_snapshots == 0 && self.lost_rows == 0 && self.duplicated_rows == 0 && self.replica_equals_source
+        self.torn_snapshots == 0
+            && self.lost_rows == 0
+            && self.duplicated_rows == 0
+            && self.replica_equals_source
     }
 }
 
@@ -91,9 +94,7 @@ mod tests {
 
     #[test]
     fn scripts_find_the_fields_that_they_rely_on() {
-        let expected = "{\"transactions_committed\":20001,\"transactions_per_second\":10000.0,\"rows_per_second\":40000.0,\
-            \"snapshots_read\":120,\"torn_snapshots\":0,\"lost_rows\":0,\"duplicated_rows\":0,\
-            \"commit_to_visible_ms\":{\"p50\":21.5,\"p99\":60.25,\"p999\":80.0},\"replica_equals_source\":true}";
+        let expected = "{\"transactions_committed\":20001,\"transactions_per_second\":10000.0,\"rows_per_second\":40000.0,\"snapshots_read\":120,\"torn_snapshots\":0,\"lost_rows\":0,\"duplicated_rows\":0,\"commit_to_visible_ms\":{\"p50\":21.5,\"p99\":60.25,\"p999\":80.0},\"replica_equals_source\":true}";
         assert_eq!(serde_json::to_string(&report()).unwrap(), expected);
     }
 
@@ -110,7 +111,10 @@ mod tests {
     fn the_text_report_has_grouped_numbers() {
         let text = report().to_string();
         assert!(text.contains("transactions committed  20,001\n"), "{text}");
-        assert!(text.contains("a second                10,000 transactions, 40,000 rows\n"), "{text}");
+        assert!(
+            text.contains("a second                10,000 transactions, 40,000 rows\n"),
+            "{text}"
+        );
         assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
     }
 }

@@ -1,6 +1,6 @@
 //! Renders the live screen purely from a view's data, without access to a terminal or a clock.
 
-use super::progress::{LatencyPercentiles, DemoStats};
+use super::progress::{DemoStats, LatencyPercentiles};
 use crate::admin::explain::{Explanation, WaitsFor};
 use crate::admin::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
 use crate::admin::status::{Status, StreamCondition, TransactionCounts};
@@ -42,7 +42,12 @@ pub struct DemoView {
 
 impl DemoView {
     /// Updates the view with new statistics.
-    pub fn update(&mut self, stats: DemoStats, status: Option<Status>, oldest: Option<Explanation>) {
+    pub fn update(
+        &mut self,
+        stats: DemoStats,
+        status: Option<Status>,
+        oldest: Option<Explanation>,
+    ) {
         let since = stats.elapsed.saturating_sub(self.stats.elapsed).as_secs_f64();
         if since > 0.0 {
             self.rates = [
@@ -83,8 +88,10 @@ impl DemoView {
 
     fn draw_title(&self, frame: &mut Frame<'_>, area: Rect) {
         let gate = if self.gate { "gate on".green() } else { "GATE OFF".red().bold() };
-        let tablets =
-            format!(" · {} source tablets → {} replica tablets · ", self.source_tablets, self.replica_tablets);
+        let tablets = format!(
+            " · {} source tablets → {} replica tablets · ",
+            self.source_tablets, self.replica_tablets
+        );
         let seconds = self.stats.elapsed.as_secs();
         frame.render_widget(Line::from(vec![" untorn demo".bold(), tablets.into(), gate]), area);
         let clock = format!("{:02}:{:02} ", seconds / 60, seconds % 60);
@@ -105,7 +112,10 @@ impl DemoView {
         let count = |count: u64| format!(" {:>9}", grouped(count)).bold();
         let lines = vec![
             Line::from(vec![count(self.stats.visible).cyan(), " committed and visible".dim()]),
-            Line::from(vec![count(self.stats.in_flight as u64), " committed and on their way".dim()]),
+            Line::from(vec![
+                count(self.stats.in_flight as u64),
+                " committed and on their way".dim(),
+            ]),
             pair(grouped(transactions), " /s", grouped(rows), " rows/s"),
             Line::default(),
             Line::from(" commit → visible".dim()),
@@ -117,12 +127,16 @@ impl DemoView {
     fn draw_torn(&self, frame: &mut Frame<'_>, area: Rect) {
         let color = if self.stats.torn == 0 { Color::Green } else { Color::Red };
         let mut lines = vec![Line::default()];
-        lines.extend(big_digits(self.stats.torn).map(|row| Line::from(row).style(Style::new().fg(color).bold())));
+        lines.extend(
+            big_digits(self.stats.torn)
+                .map(|row| Line::from(row).style(Style::new().fg(color).bold())),
+        );
         lines.push(match &self.stats.last_torn {
             Some(violation) => Line::from(violation.clone()).red(),
             None => Line::default(),
         });
-        let read = format!("of {} snapshots read, {} /s", grouped(self.stats.snapshots), self.rates[2]);
+        let read =
+            format!("of {} snapshots read, {} /s", grouped(self.stats.snapshots), self.rates[2]);
         lines.push(Line::from(read).dim());
         let block = block("torn snapshots").border_style(Style::new().fg(color));
         frame.render_widget(Paragraph::new(lines).alignment(Alignment::Center).block(block), area);
@@ -132,7 +146,8 @@ impl DemoView {
         let max_lines = usize::from(area.height.saturating_sub(2));
         let mut lines = Vec::new();
         for stream in self.status.iter().flat_map(|status| &status.streams).take(max_lines) {
-            let limits_safe_time = self.status.as_ref().and_then(|status| status.held_by.as_ref()) == Some(&stream.name);
+            let limits_safe_time = self.status.as_ref().and_then(|status| status.held_by.as_ref())
+                == Some(&stream.name);
             let label = match stream.state {
                 StreamCondition::Running if limits_safe_time => " ◂ safe".dim(),
                 StreamCondition::Running => "".into(),
@@ -142,20 +157,29 @@ impl DemoView {
             };
             let lag = format!(" {:>6}", seconds(stream.lag_seconds));
             let name = format!(" {:<10.10} ", stream.name);
-            lines.push(Line::from(vec![name.into(), lag_bar(stream, BAR_SECONDS), lag.bold(), label]));
+            lines.push(Line::from(vec![
+                name.into(),
+                lag_bar(stream, BAR_SECONDS),
+                lag.bold(),
+                label,
+            ]));
         }
         frame.render_widget(Paragraph::new(lines).block(block("streams, lag")), area);
     }
 
     fn draw_waits(&self, frame: &mut Frame<'_>, area: Rect) {
         let counts = self.counts();
-        let count = |count: u64, of: &'static str| Line::from(vec![format!("{:>6}", grouped(count)).bold(), of.dim()]);
+        let count = |count: u64, of: &'static str| {
+            Line::from(vec![format!("{:>6}", grouped(count)).bold(), of.dim()])
+        };
         let mut lines = vec![
             count(counts.waiting_to_commit, " wait to commit"),
             count(counts.pending, " are open"),
             count(counts.committed_not_applied, " are being applied"),
         ];
-        if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) = &self.oldest {
+        if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) =
+            &self.oldest
+        {
             let since = format!(" for {}", seconds(*since_seconds));
             lines.push(Line::from(vec![source_id.clone().bold(), since.dim()]));
             lines.push(Line::from(waits.text.clone()).yellow());
@@ -173,7 +197,9 @@ impl DemoView {
         }
         match (self.notice, &self.admin) {
             (Some(notice), _) => keys.extend([" · ".dim(), notice.yellow()]),
-            (None, Some(admin)) => keys.push(format!(" · untorn status, explain, scan: {admin}").dim()),
+            (None, Some(admin)) => {
+                keys.push(format!(" · untorn status, explain, scan: {admin}").dim())
+            }
             (None, None) => {}
         }
         frame.render_widget(Line::from(keys), area);
@@ -186,13 +212,23 @@ impl fmt::Display for DemoView {
         let [transactions, rows, _] = self.rates.map(grouped);
         let LatencyPercentiles { p50, p99, .. } = self.stats.recent;
         write!(f, "{:>4}s  {transactions} txn/s  {rows} rows/s", self.stats.elapsed.as_secs())?;
-        write!(f, "  commit→visible p50 {p50:.1} p99 {p99:.1} ms  {} wait", self.counts().waiting_to_commit)?;
-        if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) = &self.oldest
+        write!(
+            f,
+            "  commit→visible p50 {p50:.1} p99 {p99:.1} ms  {} wait",
+            self.counts().waiting_to_commit
+        )?;
+        if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) =
+            &self.oldest
             && let WaitsFor { tablet: Some(tablet), .. } = waits
         {
             write!(f, " ({source_id} for {tablet}, {})", seconds(*since_seconds))?;
         }
-        write!(f, "  snapshots {}  torn {}", grouped(self.stats.snapshots), grouped(self.stats.torn))
+        write!(
+            f,
+            "  snapshots {}  torn {}",
+            grouped(self.stats.snapshots),
+            grouped(self.stats.torn)
+        )
     }
 }
 
@@ -227,8 +263,13 @@ mod tests {
 
     fn view(torn: u64) -> DemoView {
         let admin = Some("http://127.0.0.1:7100".into());
-        let mut view =
-            DemoView { source_tablets: 4, replica_tablets: 3, gate: torn == 0, admin, ..DemoView::default() };
+        let mut view = DemoView {
+            source_tablets: 4,
+            replica_tablets: 3,
+            gate: torn == 0,
+            admin,
+            ..DemoView::default()
+        };
         let position = Position::OpId(OpId::ZERO);
         let streams = ["source-1", "source-2", "source-3"].map(|name| StreamStatus {
             tables: Vec::new(),
@@ -265,7 +306,10 @@ mod tests {
             safe_time_lag_seconds: 0.0,
             held_by: Some("source-3".into()),
             streams: streams.to_vec(),
-            transactions: TransactionCounts { waiting_to_commit: 212, ..TransactionCounts::default() },
+            transactions: TransactionCounts {
+                waiting_to_commit: 212,
+                ..TransactionCounts::default()
+            },
         };
         let oldest = Explanation {
             transaction: "x1".into(),
@@ -324,7 +368,12 @@ mod tests {
         let color = |torn| {
             let (text, terminal) = drawn(&view(torn), 80, 24);
             let cells = terminal.backend().buffer().content().to_vec();
-            let digit = cells.iter().skip(40 + 3 * 80).take(40).find(|cell| "█▀".contains(cell.symbol())).cloned();
+            let digit = cells
+                .iter()
+                .skip(40 + 3 * 80)
+                .take(40)
+                .find(|cell| "█▀".contains(cell.symbol()))
+                .cloned();
             (digit.unwrap_or_else(|| panic!("no digit:\n{text}")).fg, text)
         };
         assert_eq!(color(0).0, Color::Green);
@@ -345,8 +394,8 @@ mod tests {
     fn the_plain_line_has_the_same_numbers() {
         assert_eq!(
             view(0).to_string(),
-            "   2s  10,000 txn/s  38,000 rows/s  commit→visible p50 21.3 p99 60.2 ms  212 wait (transfer-4711 for source-3, \
-             28 ms)  snapshots 130  torn 0"
+            "   2s  10,000 txn/s  38,000 rows/s  commit→visible p50 21.3 p99 60.2 ms  212 wait \
+             (transfer-4711 for source-3, 28 ms)  snapshots 130  torn 0"
         );
     }
 }

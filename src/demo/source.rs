@@ -1,6 +1,9 @@
-//! The demo's source: tablets that each have a WAL of change records, and a common hybrid clock. Each WAL becomes readable with a different delay.
+//! The demo's source: tablets that each have a WAL of change records, and a common hybrid clock.
+//! Each WAL becomes readable with a different delay.
 //!
-//! The delays are the point of the demo: a transaction's records become readable at different times in different streams, so a replica that exposes whatever it has received exposes partial transactions.
+//! The delays are the point of the demo: a transaction's records become readable at different times
+//! in different streams, so a replica that exposes whatever it has received exposes partial
+//! transactions.
 
 use super::change::{self, DemoRecord, TransactionNumber};
 use crate::limits::DEMO_WAL_BYTES;
@@ -96,7 +99,8 @@ impl WorkloadStep {
 }
 
 impl DemoSource {
-    /// Creates a source with this many tablets and accounts. Account `a` is stored in tablet `a` modulo `tablets`.
+    /// Creates a source with this many tablets and accounts. Account `a` is stored in tablet `a`
+    /// modulo `tablets`.
     #[must_use]
     pub fn new(tablets: u16, accounts: u32, seed: u64) -> Self {
         let now = Instant::now();
@@ -135,7 +139,8 @@ impl DemoSource {
             if records.is_empty() {
                 continue;
             }
-            // Count the records before appending them, so that a concurrent trim never subtracts more than was added.
+            // Count the records before appending them, so that a concurrent trim never subtracts
+            // more than was added.
             self.backlog.fetch_add(records.len() * RECORD_BYTES, Ordering::Relaxed);
             let mut wal = tablet.wal.lock();
             let due = wal.delay.due(now);
@@ -143,7 +148,8 @@ impl DemoSource {
             drop(wal);
             tablet.grew.notify_waiters();
         }
-        // Only after the append: a client that learns that a transaction is not running must find its last record at or before the WAL's end.
+        // Only after the append: a client that learns that a transaction is not running must find
+        // its last record at or before the WAL's end.
         let mut running = self.running.lock();
         for number in step.finished.drain(..) {
             running.remove(&number);
@@ -168,7 +174,11 @@ impl DemoSource {
     }
 
     fn tablet(&self, name: &str) -> Result<&SourceTablet, ChangeLogError> {
-        let found = self.names.iter().position(|candidate| candidate == name).and_then(|index| self.tablets.get(index));
+        let found = self
+            .names
+            .iter()
+            .position(|candidate| candidate == name)
+            .and_then(|index| self.tablets.get(index));
         found.ok_or_else(|| ChangeLogError::NotFound(name.into()))
     }
 
@@ -218,7 +228,11 @@ impl DemoWal {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for (due, change) in self.records.iter().skip(skip as usize) {
             if *due > now {
-                return Ok(if changes.is_empty() { Readable::NoneUntil(*due) } else { Readable::Some(changes) });
+                return Ok(if changes.is_empty() {
+                    Readable::NoneUntil(*due)
+                } else {
+                    Readable::Some(changes)
+                });
             }
             bytes += change.sent_bytes();
             if bytes > max_bytes && !changes.is_empty() {
@@ -255,7 +269,9 @@ impl ChangeLog for DemoSource {
             let grew = tablet.grew.notified();
             let found = tablet.wal.lock().after(request.after, request.max_bytes)?;
             let in_time = match found {
-                Readable::Some(changes) => return Ok(ChangePage { schemas, ..self.page(request.after, changes) }),
+                Readable::Some(changes) => {
+                    return Ok(ChangePage { schemas, ..self.page(request.after, changes) });
+                }
                 // This timed wait is intentional: it implements the stream's delay.
                 Readable::NoneUntil(due) => timeout_at(deadline, sleep_until(due)).await.is_ok(),
                 Readable::None => timeout_at(deadline, grew).await.is_ok(),
@@ -274,7 +290,9 @@ impl ChangeLog for DemoSource {
         let tablet = self.tablet(tablet)?;
         let not_running = {
             let running = self.running.lock();
-            let runs = |t: &SourceTransactionId| change::number(t).is_some_and(|number| running.contains(&number));
+            let runs = |t: &SourceTransactionId| {
+                change::number(t).is_some_and(|number| running.contains(&number))
+            };
             transactions.into_iter().filter(|transaction| !runs(transaction)).collect()
         };
         let as_of = OpId::new(TERM, tablet.wal.lock().end());
@@ -282,7 +300,8 @@ impl ChangeLog for DemoSource {
     }
 }
 
-/// The source's clock: the system time, made strictly increasing. It has a single owner, so each timestamp is used before the next one is issued.
+/// The source's clock: the system time, made strictly increasing. It has a single owner, so each
+/// timestamp is used before the next one is issued.
 #[derive(Debug, Default)]
 pub struct HybridClock {
     last: HybridTime,

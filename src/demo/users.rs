@@ -10,14 +10,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The maximum transactions per step: enough to amortize the step's SafeTime records, few enough to finish quickly.
+/// The maximum transactions per step: enough to amortize the step's SafeTime records, few enough to
+/// finish quickly.
 const STEP: usize = 64;
 /// A step starts once there is capacity for this many transactions.
 const STEP_MIN: usize = 16;
 /// The heartbeat interval of an idle source.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Opens the accounts, waits until they are visible on the replica, and runs transfers until `stop` is set. Then finishes the open transfers. Stops early if the auditor's history is full.
+/// Opens the accounts, waits until they are visible on the replica, and runs transfers until `stop`
+/// is set. Then finishes the open transfers. Stops early if the auditor's history is full.
 pub async fn run_workload(
     mut workload: Workload,
     source: &DemoSource,
@@ -50,7 +52,8 @@ pub async fn run_workload(
         }
         let mut capacity = progress.capacity();
         if capacity < STEP_MIN {
-            // Woken when transactions become visible. On timeout, an empty step serves as a heartbeat.
+            // Woken when transactions become visible. On timeout, an empty step serves as a
+            // heartbeat.
             capacity = match timeout(HEARTBEAT_INTERVAL, progress.wait_for_capacity()).await {
                 Ok(()) if progress.capacity() < STEP_MIN => continue,
                 Ok(()) => progress.capacity(),
@@ -66,7 +69,9 @@ pub async fn run_workload(
         progress.committed(&committed);
         source.append(&mut step);
         if full {
-            tracing::warn!("the history that the auditor compares with is full, the workload ends here");
+            tracing::warn!(
+                "the history that the auditor compares with is full, the workload ends here"
+            );
             break;
         }
         tokio::task::yield_now().await;

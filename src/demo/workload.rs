@@ -1,6 +1,9 @@
 //! Generates the demo's transfers between accounts.
 //!
-//! Most transfers touch four accounts on two to four tablets. Some stay on one tablet, some write an account twice, some are aborted, and some stay open for up to half a second while others continue. All records of a step are appended to the WALs together, so each step ends with a SafeTime record.
+//! Most transfers touch four accounts on two to four tablets. Some stay on one tablet, some write
+//! an account twice, some are aborted, and some stay open for up to half a second while others
+//! continue. All records of a step are appended to the WALs together, so each step ends with a
+//! SafeTime record.
 
 use super::bank::Bank;
 use super::change::{DemoRecord, TransactionNumber};
@@ -13,11 +16,14 @@ use smallvec::SmallVec;
 
 /// The initial balance of every account.
 pub const OPENING_BALANCE: i64 = 1_000;
-/// Concurrently open transfers, not counting long ones. Makes the records of several transfers interleave in every stream.
+/// Concurrently open transfers, not counting long ones. Makes the records of several transfers
+/// interleave in every stream.
 const OPEN: usize = 8;
-/// The maximum number of concurrent long transfers. They hold locks, but safe time does not wait for them.
+/// The maximum number of concurrent long transfers. They hold locks, but safe time does not wait
+/// for them.
 const LONG_MAX: usize = 8;
-/// Per thousand transfers: how many are aborted, are long, write one account twice, or stay on one tablet.
+/// Per thousand transfers: how many are aborted, are long, write one account twice, or stay on one
+/// tablet.
 const ABORTED: u32 = 30;
 const LONG: u32 = 2;
 const TWICE: u32 = 10;
@@ -34,7 +40,8 @@ struct PlannedWrite {
 #[derive(Debug)]
 struct OpenTransfer {
     number: TransactionNumber,
-    /// The tablet of its first write, which carries its Created record and its Commit or Aborted record.
+    /// The tablet of its first write, which carries its Created record and its Commit or Aborted
+    /// record.
     home: usize,
     /// All of its writes, in order. An account may appear twice.
     writes: SmallVec<[PlannedWrite; 5]>,
@@ -80,7 +87,8 @@ impl Workload {
         }
     }
 
-    /// Opens every account in a single transaction, so that either all accounts are visible on a replica or none.
+    /// Opens every account in a single transaction, so that either all accounts are visible on a
+    /// replica or none.
     pub fn opening(&mut self, bank: &mut Bank, step: &mut WorkloadStep) -> Committed {
         let writes: SmallVec<[PlannedWrite; 5]> = (0..self.accounts)
             .filter(|&account| bank.lock(account).is_some())
@@ -92,8 +100,16 @@ impl Workload {
         committed
     }
 
-    /// Runs one step: about `commits` transfers commit, long transfers that are due finish, and every tablet gets a SafeTime record. With `commits` at 0, this is an idle source's heartbeat.
-    pub fn step(&mut self, commits: usize, bank: &mut Bank, step: &mut WorkloadStep, committed: &mut Vec<Committed>) {
+    /// Runs one step: about `commits` transfers commit, long transfers that are due finish, and
+    /// every tablet gets a SafeTime record. With `commits` at 0, this is an idle source's
+    /// heartbeat.
+    pub fn step(
+        &mut self,
+        commits: usize,
+        bank: &mut Bank,
+        step: &mut WorkloadStep,
+        committed: &mut Vec<Committed>,
+    ) {
         let now = self.clock.tick();
         while let Some(index) = self.long.iter().position(|(until, _)| *until <= now) {
             let (_, open) = self.long.swap_remove(index);
@@ -110,7 +126,12 @@ impl Workload {
     }
 
     /// Finishes all open transfers.
-    pub fn finish(&mut self, bank: &mut Bank, step: &mut WorkloadStep, committed: &mut Vec<Committed>) {
+    pub fn finish(
+        &mut self,
+        bank: &mut Bank,
+        step: &mut WorkloadStep,
+        committed: &mut Vec<Committed>,
+    ) {
         let long = self.long.drain(..).map(|(_, open)| open);
         let open: Vec<_> = self.open.drain(..).chain(long).collect();
         for open in open {
@@ -119,7 +140,8 @@ impl Workload {
         self.safe_time(step);
     }
 
-    /// Writes a SafeTime record to every tablet. This is valid because a step's records are appended together, and the clock never returns this time again.
+    /// Writes a SafeTime record to every tablet. This is valid because a step's records are
+    /// appended together, and the clock never returns this time again.
     fn safe_time(&mut self, step: &mut WorkloadStep) {
         let time = self.clock.tick();
         for records in &mut step.records {
@@ -135,7 +157,8 @@ impl Workload {
         self.random.random_range(0..1_000) < per_thousand
     }
 
-    /// Locks accounts, plans the new balances, and starts the transfer. Accounts that are already locked are skipped; with fewer than two accounts, no transfer starts.
+    /// Locks accounts, plans the new balances, and starts the transfer. Accounts that are already
+    /// locked are skipped; with fewer than two accounts, no transfer starts.
     fn begin_transfer(&mut self, bank: &mut Bank, step: &mut WorkloadStep, now: HybridTime) {
         let target_count = if self.chance(ONE_TABLET) { 2 } else { 4 };
         let mut home: Option<usize> = None;
@@ -170,7 +193,9 @@ impl Workload {
             let amount = self.random.random_range(0..=from.1.min(100));
             from.1 -= amount;
             to.1 += amount;
-            writes.extend([from, to].map(|&mut (account, balance)| PlannedWrite { account, balance }));
+            writes.extend(
+                [from, to].map(|&mut (account, balance)| PlannedWrite { account, balance }),
+            );
         }
         if self.chance(TWICE) {
             // Add an initial write that is later overwritten.
@@ -187,7 +212,8 @@ impl Workload {
                 self.applying(&mut open, last, step);
             }
             step.records[open.home].push(DemoRecord::Pending(open.number));
-            let until = HybridTime::from_micros(now.micros() + self.random.random_range(50_000..500_000));
+            let until =
+                HybridTime::from_micros(now.micros() + self.random.random_range(50_000..500_000));
             self.long.push((until, open));
         } else {
             self.open.push(open);
@@ -195,13 +221,25 @@ impl Workload {
     }
 
     /// Writes a Created record and the first half of the writes.
-    fn begin(&mut self, writes: SmallVec<[PlannedWrite; 5]>, aborts: bool, step: &mut WorkloadStep) -> OpenTransfer {
+    fn begin(
+        &mut self,
+        writes: SmallVec<[PlannedWrite; 5]>,
+        aborts: bool,
+        step: &mut WorkloadStep,
+    ) -> OpenTransfer {
         self.next += 1;
         let home = writes.first().map_or(0, |write| self.tablet(write.account));
         step.records[home].push(DemoRecord::Created(self.next));
         step.started.push(self.next);
         let half = writes.len() / 2;
-        let mut open = OpenTransfer { number: self.next, home, writes, written: 0, aborts, applying: SmallVec::new() };
+        let mut open = OpenTransfer {
+            number: self.next,
+            home,
+            writes,
+            written: 0,
+            aborts,
+            applying: SmallVec::new(),
+        };
         self.write(&mut open, half, step);
         open
     }
@@ -223,12 +261,18 @@ impl Workload {
         if open.applying.contains(&tablet) {
             return;
         }
-        let records = open.writes.iter().filter(|write| self.tablet(write.account) == tablet).count() as u32;
+        let records =
+            open.writes.iter().filter(|write| self.tablet(write.account) == tablet).count() as u32;
         step.records[tablet].push(DemoRecord::Applying { transaction: open.number, records });
         open.applying.push(tablet);
     }
 
-    fn end(&mut self, mut open: OpenTransfer, bank: &mut Bank, step: &mut WorkloadStep) -> Option<Committed> {
+    fn end(
+        &mut self,
+        mut open: OpenTransfer,
+        bank: &mut Bank,
+        step: &mut WorkloadStep,
+    ) -> Option<Committed> {
         if !open.aborts {
             return Some(self.commit(open, bank, step));
         }
@@ -241,8 +285,14 @@ impl Workload {
         None
     }
 
-    /// Writes the outstanding writes, then the Commit record and the Applying records in random order.
-    fn commit(&mut self, mut open: OpenTransfer, bank: &mut Bank, step: &mut WorkloadStep) -> Committed {
+    /// Writes the outstanding writes, then the Commit record and the Applying records in random
+    /// order.
+    fn commit(
+        &mut self,
+        mut open: OpenTransfer,
+        bank: &mut Bank,
+        step: &mut WorkloadStep,
+    ) -> Committed {
         self.write(&mut open, usize::MAX, step);
         let mut involved: SmallVec<[(u16, u16); 4]> = SmallVec::new();
         let mut last: SmallVec<[(u32, i64); 5]> = SmallVec::new();
@@ -252,7 +302,8 @@ impl Workload {
                 Some((_, records)) => *records += 1,
                 None => involved.push((tablet, 1)),
             }
-            // Only a transfer's first account is ever written twice, and those writes are consecutive.
+            // Only a transfer's first account is ever written twice, and those writes are
+            // consecutive.
             match last.last_mut().filter(|(account, _)| *account == write.account) {
                 Some((_, balance)) => *balance = write.balance,
                 None => last.push((write.account, write.balance)),
@@ -283,18 +334,22 @@ mod tests {
 
     #[test]
     fn every_kind_of_transfer_ends_once_and_preserves_the_sum() {
-        let (mut bank, mut workload, mut step) = (Bank::new(400), Workload::new(4, 400, 3), WorkloadStep::new(4));
+        let (mut bank, mut workload, mut step) =
+            (Bank::new(400), Workload::new(4, 400, 3), WorkloadStep::new(4));
         let mut committed = vec![workload.opening(&mut bank, &mut step)];
         for _ in 0..200 {
             workload.step(64, &mut bank, &mut step, &mut committed);
         }
         workload.finish(&mut bank, &mut step, &mut committed);
 
-        let (mut began, mut ended, mut widths) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::<usize, u32>::new());
+        let (mut began, mut ended, mut widths) =
+            (BTreeSet::new(), BTreeMap::new(), BTreeMap::<usize, u32>::new());
         let (mut aborted, mut long, mut rows) = (0, 0, 0);
         for change in step.records.iter().flatten() {
             match change {
-                DemoRecord::Created(number) => assert!(began.insert(*number), "{number} begins once"),
+                DemoRecord::Created(number) => {
+                    assert!(began.insert(*number), "{number} begins once")
+                }
                 DemoRecord::Pending(_) => long += 1,
                 DemoRecord::Aborted(number) => {
                     aborted += 1;

@@ -4,7 +4,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
-/// Exponential backoff with jitter: each wait is between half of and the full bound, which doubles from `initial` to `max`. The jitter keeps pullers that lost the same server from all reconnecting at once.
+/// Exponential backoff with jitter: each wait is between half of and the full bound, which doubles
+/// from `initial` to `max`. The jitter keeps pullers that lost the same server from all
+/// reconnecting at once.
 #[derive(Debug)]
 pub struct Backoff {
     initial: Duration,
@@ -14,7 +16,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff that starts at `initial` and never exceeds `max`. The seed is a parameter so that tests are deterministic.
+    /// Creates a backoff that starts at `initial` and never exceeds `max`. The seed is a parameter
+    /// so that tests are deterministic.
     #[must_use]
     pub fn new(initial: Duration, max: Duration, seed: u64) -> Self {
         Self { initial, max, bound: initial, random: SmallRng::seed_from_u64(seed) }

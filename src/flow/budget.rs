@@ -1,8 +1,12 @@
 //! Limits the bytes of records in flight (rule "bounded").
 
-/// A byte budget shared by streams. Half of it is divided into equal shares, each reserved for one stream, so a stream that a waiting transaction or safe time needs always makes progress, however far ahead the others are. The other half is first come, first served.
+/// A byte budget shared by streams. Half of it is divided into equal shares, each reserved for one
+/// stream, so a stream that a waiting transaction or safe time needs always makes progress, however
+/// far ahead the others are. The other half is first come, first served.
 ///
-/// Bytes are acquired after a batch has arrived, because its size is not known before. So a stream may exceed its allowance by one batch, and a batch of any size is admitted if its stream has nothing else in flight.
+/// Bytes are acquired after a batch has arrived, because its size is not known before. So a stream
+/// may exceed its allowance by one batch, and a batch of any size is admitted if its stream has
+/// nothing else in flight.
 #[derive(Debug)]
 pub struct Budget {
     share: usize,
@@ -58,7 +62,8 @@ impl Budget {
         self.used.iter().sum()
     }
 
-    /// Returns the bytes left in the shared pool. At 0, every stream that has used up its own share waits.
+    /// Returns the bytes left in the shared pool. At 0, every stream that has used up its own share
+    /// waits.
     #[must_use]
     pub fn free(&self) -> usize {
         self.pool.saturating_sub(self.pool_used())

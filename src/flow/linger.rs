@@ -1,10 +1,14 @@
 //! The interval between a stream's runs.
 
-use crate::limits::{LINGER_MAX, LATE_AFTER};
+use crate::limits::{LATE_AFTER, LINGER_MAX};
 use crate::record::SourceBatch;
 use std::time::Duration;
 
-/// Spaces out the runs of a lagging source. Every run costs syncs and wake-ups, however small it is. While the source keeps up, each run is sent immediately. A lagging source already has more to send, so its runs are spaced out: each carries more, which saves the resources that the machine was short of. (If the source is itself a replica, its commits appear late by its own replication delay.)
+/// Spaces out the runs of a lagging source. Every run costs syncs and wake-ups, however small it
+/// is. While the source keeps up, each run is sent immediately. A lagging source already has more
+/// to send, so its runs are spaced out: each carries more, which saves the resources that the
+/// machine was short of. (If the source is itself a replica, its commits appear late by its own
+/// replication delay.)
 #[derive(Default, Debug)]
 pub struct Linger {
     lateness: Duration,
@@ -15,7 +19,8 @@ impl Linger {
         self.lateness = batch.lateness().unwrap_or_default();
     }
 
-    /// Returns the minimum interval between the previous run and the next: half of the commits' excess lateness.
+    /// Returns the minimum interval between the previous run and the next: half of the commits'
+    /// excess lateness.
     #[must_use]
     pub fn interval(&self) -> Duration {
         (self.lateness.saturating_sub(LATE_AFTER) / 2).min(LINGER_MAX)
@@ -30,7 +35,8 @@ mod tests {
     fn committed_and_sent(committed: u64, sent: u64) -> SourceBatch {
         let time = HybridTime::from_micros(committed);
         let transaction = SourceTransactionId::first(b"t");
-        let commit = Record::Commit { transaction, branch: None, time, involved: Involved::OnlyThisStream };
+        let commit =
+            Record::Commit { transaction, branch: None, time, involved: Involved::OnlyThisStream };
         SourceBatch {
             records: vec![(OpId::new(1, 2), commit)],
             sent_at: HybridTime::from_micros(sent),

@@ -1,4 +1,7 @@
-//! A puller's bookkeeping, without I/O: how a stream's batches are routed ([`BatchRouter`]), in which order they are sent ([`Window`]) and at what intervals ([`Linger`]), how much may be in flight ([`Budget`]), how long to wait after a failure ([`Backoff`]), and how much WAL the slot retains on the server ([`Forecast`]).
+//! A puller's bookkeeping, without I/O: how a stream's batches are routed ([`BatchRouter`]), in
+//! which order they are sent ([`Window`]) and at what intervals ([`Linger`]), how much may be in
+//! flight ([`Budget`]), how long to wait after a failure ([`Backoff`]), and how much WAL the slot
+//! retains on the server ([`Forecast`]).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

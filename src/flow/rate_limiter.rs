@@ -21,7 +21,8 @@ impl RateLimiter {
     pub fn consume(&mut self, bytes: usize, now: Duration) -> Duration {
         let Some(rate) = self.rate else { return Duration::ZERO };
         // Unused capacity expires, so a pause does not allow a burst.
-        self.busy_until = self.busy_until.max(now) + Duration::from_secs_f64(bytes as f64 / rate as f64);
+        self.busy_until =
+            self.busy_until.max(now) + Duration::from_secs_f64(bytes as f64 / rate as f64);
         self.busy_until - now
     }
 }

@@ -5,7 +5,8 @@
 pub struct Retention {
     /// Bytes of WAL that the server retains for the slot.
     pub retained: u64,
-    /// Bytes of WAL that the server may still write before the slot is lost; `None` if only its disk is the limit.
+    /// Bytes of WAL that the server may still write before the slot is lost; `None` if only its
+    /// disk is the limit.
     pub safe: Option<u64>,
     /// Age in seconds of the oldest prepared transaction in this database; 0 if there is none.
     pub prepared_oldest_seconds: f64,
@@ -14,25 +15,32 @@ pub struct Retention {
 /// A condition that needs an operator's attention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Warning {
-    /// At the current rate the slot will be lost in this many seconds; 0 if it may be lost at any moment.
+    /// At the current rate the slot will be lost in this many seconds; 0 if it may be lost at any
+    /// moment.
     LostIn { seconds: u64 },
-    /// This many bytes are retained, at least twice as many as at the last warning, and only the disk limits the growth.
+    /// This many bytes are retained, at least twice as many as at the last warning, and only the
+    /// disk limits the growth.
     Growing { retained: u64 },
     /// A transaction has been prepared for this long.
     Prepared { seconds: u64 },
 }
 
-/// The retained bytes below which growth alone causes no warning: about an hour of a busy server's WAL.
+/// The retained bytes below which growth alone causes no warning: about an hour of a busy server's
+/// WAL.
 const GROWTH_WARNING_BYTES: u64 = 8 << 30;
-/// How many seconds before the slot is lost the first warning is issued. It is repeated whenever the remaining time halves.
+/// How many seconds before the slot is lost the first warning is issued. It is repeated whenever
+/// the remaining time halves.
 const SLOT_LOSS_WARNING_SECONDS: u64 = 6 * 3600;
-/// How many seconds a transaction may stay prepared before a warning is issued. It is repeated whenever the age doubles.
+/// How many seconds a transaction may stay prepared before a warning is issued. It is repeated
+/// whenever the age doubles.
 const PREPARED_WARNING_SECONDS: u64 = 300;
 
-/// Observes one stream's retention periodically, and decides when to warn. Each warning is repeated only once the condition is twice as bad.
+/// Observes one stream's retention periodically, and decides when to warn. Each warning is repeated
+/// only once the condition is twice as bad.
 #[derive(Clone, Debug, Default)]
 pub struct Forecast {
-    /// The time of the last observation, in milliseconds of any clock, and the bytes that could still be written then.
+    /// The time of the last observation, in milliseconds of any clock, and the bytes that could
+    /// still be written then.
     last: Option<(u64, u64)>,
     warned_lost_in: Option<u64>,
     warned_retained: u64,
@@ -46,7 +54,10 @@ impl Forecast {
             Some(safe) => {
                 if let Some(seconds) = self.lost_in(now_ms, safe) {
                     let worse = self.warned_lost_in.is_none_or(|warned| seconds <= warned / 2);
-                    if seconds <= SLOT_LOSS_WARNING_SECONDS && worse && self.warned_lost_in != Some(0) {
+                    if seconds <= SLOT_LOSS_WARNING_SECONDS
+                        && worse
+                        && self.warned_lost_in != Some(0)
+                    {
                         self.warned_lost_in = Some(seconds);
                         warnings.push(Warning::LostIn { seconds });
                     } else if seconds > SLOT_LOSS_WARNING_SECONDS {
@@ -55,7 +66,9 @@ impl Forecast {
                 }
                 self.last = Some((now_ms, safe));
             }
-            None if retention.retained >= GROWTH_WARNING_BYTES.max(self.warned_retained.saturating_mul(2)) => {
+            None if retention.retained
+                >= GROWTH_WARNING_BYTES.max(self.warned_retained.saturating_mul(2)) =>
+            {
                 self.warned_retained = retention.retained;
                 warnings.push(Warning::Growing { retained: retention.retained });
             }
@@ -72,7 +85,8 @@ impl Forecast {
         warnings
     }
 
-    /// Returns the seconds until the slot is lost, at the rate since the last observation; `None` if the margin is not shrinking.
+    /// Returns the seconds until the slot is lost, at the rate since the last observation; `None`
+    /// if the margin is not shrinking.
     fn lost_in(&self, now_ms: u64, safe: u64) -> Option<u64> {
         if safe == 0 {
             return Some(0);
@@ -107,24 +121,31 @@ mod tests {
         assert_eq!(forecast.observe(70_000, &safe(100 * GIB)), []);
         let slowly = safe(100 * GIB - 1000);
         assert_eq!(forecast.observe(80_000, &slowly), [], "years are no warning");
-        assert_eq!(forecast.observe(90_000, &safe(50 * GIB)), [Warning::LostIn { seconds: 10 }], "it begins anew");
+        assert_eq!(
+            forecast.observe(90_000, &safe(50 * GIB)),
+            [Warning::LostIn { seconds: 10 }],
+            "it begins anew"
+        );
     }
 
     #[test]
     fn unlimited_growth_is_reported_whenever_it_doubles() {
         let mut forecast = Forecast::default();
         let retained = |retained| Retention { retained, ..Retention::default() };
-        let warnings: Vec<_> =
-            [1, 8, 9, 15, 16, 40, 1, 8].map(|gib| forecast.observe(0, &retained(gib * GIB)).len()).to_vec();
+        let warnings: Vec<_> = [1, 8, 9, 15, 16, 40, 1, 8]
+            .map(|gib| forecast.observe(0, &retained(gib * GIB)).len())
+            .to_vec();
         assert_eq!(warnings, [0, 1, 0, 0, 1, 1, 0, 1]);
     }
 
     #[test]
     fn a_transaction_that_stays_prepared_is_reported() {
         let mut forecast = Forecast::default();
-        let prepared = |seconds| Retention { prepared_oldest_seconds: seconds, ..Retention::default() };
-        let warnings: Vec<_> =
-            [10.0, 301.0, 500.0, 602.5, 0.0, 300.0].map(|s| forecast.observe(0, &prepared(s)).len()).to_vec();
+        let prepared =
+            |seconds| Retention { prepared_oldest_seconds: seconds, ..Retention::default() };
+        let warnings: Vec<_> = [10.0, 301.0, 500.0, 602.5, 0.0, 300.0]
+            .map(|s| forecast.observe(0, &prepared(s)).len())
+            .to_vec();
         assert_eq!(warnings, [0, 1, 0, 1, 0, 1]);
     }
 }

@@ -3,9 +3,14 @@
 use crate::record::OpId;
 use std::collections::VecDeque;
 
-/// A puller's pipeline: while one batch is being stored at the replica tablets, the reports of earlier batches are in flight to the log, and the next batch accumulates. Only one batch is stored at a time, because each specifies the position that it follows at its tablets; reports are sent in order, several at once.
+/// A puller's pipeline: while one batch is being stored at the replica tablets, the reports of
+/// earlier batches are in flight to the log, and the next batch accumulates. Only one batch is
+/// stored at a time, because each specifies the position that it follows at its tablets; reports
+/// are sent in order, several at once.
 ///
-/// It maintains `received >= stored >= durable >= checkpointed` (rule "durable first"): the positions received from the source, durable at the replica tablets, also in the log, and acknowledged to the source.
+/// It maintains `received >= stored >= durable >= checkpointed` (rule "durable first"): the
+/// positions received from the source, durable at the replica tablets, also in the log, and
+/// acknowledged to the source.
 #[derive(Debug)]
 pub struct Window {
     received: OpId,
@@ -25,7 +30,8 @@ struct InFlightBatch {
 }
 
 impl Window {
-    /// Creates an empty window at the log's checkpoint. At most `depth` reports may be in flight at once.
+    /// Creates an empty window at the log's checkpoint. At most `depth` reports may be in flight at
+    /// once.
     #[must_use]
     pub fn new(checkpoint: OpId, depth: usize) -> Self {
         Self {
@@ -53,7 +59,10 @@ impl Window {
     /// Records that a batch is being sent to the tablets.
     pub fn storing(&mut self, upto: OpId, bytes: usize) {
         debug_assert!(self.may_store(), "one batch at a time");
-        debug_assert!(self.stored <= upto && upto <= self.received, "stored <= stored now <= received");
+        debug_assert!(
+            self.stored <= upto && upto <= self.received,
+            "stored <= stored now <= received"
+        );
         self.storing = Some(InFlightBatch { upto, bytes });
     }
 
@@ -72,10 +81,15 @@ impl Window {
     /// The log returned a checkpoint other than the report's.
     pub fn reported(&mut self, checkpoint: OpId) -> Result<usize, String> {
         let Some(sent) = self.reporting.pop_front() else {
-            return Err(format!("the log answered checkpoint {checkpoint}, but nothing was reported"));
+            return Err(format!(
+                "the log answered checkpoint {checkpoint}, but nothing was reported"
+            ));
         };
         if checkpoint != sent.upto {
-            return Err(format!("the log answered checkpoint {checkpoint} to a report up to {}", sent.upto));
+            return Err(format!(
+                "the log answered checkpoint {checkpoint} to a report up to {}",
+                sent.upto
+            ));
         }
         self.durable = self.durable.max(checkpoint);
         debug_assert!(self.is_ordered(), "received >= durable >= checkpointed");
@@ -89,7 +103,9 @@ impl Window {
     }
 
     fn is_ordered(&self) -> bool {
-        self.received >= self.stored && self.stored >= self.durable && self.durable >= self.checkpointed
+        self.received >= self.stored
+            && self.stored >= self.durable
+            && self.durable >= self.checkpointed
     }
 
     /// Whether nothing is in flight.

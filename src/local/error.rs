@@ -43,7 +43,8 @@ pub enum Reason {
 pub struct LocalError {
     pub reason: Reason,
     pub message: String,
-    /// For a conflict: the key's values as text, and the ID of the first writer if it is still known.
+    /// For a conflict: the key's values as text, and the ID of the first writer if it is still
+    /// known.
     pub conflict: Option<Box<(Vec<String>, Option<String>)>>,
 }
 

@@ -3,7 +3,8 @@
 use super::value::ColumnType;
 use super::{LocalError, Reason};
 use crate::limits::{
-    LOCAL_COLUMNS_MAX, LOCAL_DEFAULTS_BYTES_MAX, LOCAL_KEY_BYTES_MAX, LOCAL_NAME_BYTES_MAX, LOCAL_ROW_BYTES_MAX,
+    LOCAL_COLUMNS_MAX, LOCAL_DEFAULTS_BYTES_MAX, LOCAL_KEY_BYTES_MAX, LOCAL_NAME_BYTES_MAX,
+    LOCAL_ROW_BYTES_MAX,
 };
 use crate::record::{Key, LocalColumn, LocalTable, LocalWrite, PackedCells, TableId, pack_row};
 use bytes::Bytes;
@@ -31,23 +32,36 @@ impl LocalLayout {
         Ok(Self { types: types.collect::<Result<_, _>>()?, table })
     }
 
-    /// Validates the columns of a new table, and returns them in the normalized form that the transaction log stores.
+    /// Validates the columns of a new table, and returns them in the normalized form that the
+    /// transaction log stores.
     ///
     /// # Errors
     /// The name or a column is invalid.
-    pub fn validate_columns(name: &str, mut columns: Vec<LocalColumn>) -> Result<Vec<LocalColumn>, LocalError> {
+    pub fn validate_columns(
+        name: &str,
+        mut columns: Vec<LocalColumn>,
+    ) -> Result<Vec<LocalColumn>, LocalError> {
         let bad = |what: String| Err(Reason::BadRequest.error(what));
         check_name("table", name)?;
         if columns.len() > LOCAL_COLUMNS_MAX {
-            return bad(format!("table {name} has {} columns; at most {LOCAL_COLUMNS_MAX} are allowed", columns.len()));
+            return bad(format!(
+                "table {name} has {} columns; at most {LOCAL_COLUMNS_MAX} are allowed",
+                columns.len()
+            ));
         }
         if !columns.iter().any(|column| column.key) {
             return bad(format!("table {name} needs a key: mark at least one column"));
         }
-        if columns.iter().filter_map(|column| column.default.as_ref()).map(String::len).sum::<usize>()
+        if columns
+            .iter()
+            .filter_map(|column| column.default.as_ref())
+            .map(String::len)
+            .sum::<usize>()
             > LOCAL_DEFAULTS_BYTES_MAX
         {
-            return bad(format!("the defaults of table {name} have more than {LOCAL_DEFAULTS_BYTES_MAX} bytes"));
+            return bad(format!(
+                "the defaults of table {name} have more than {LOCAL_DEFAULTS_BYTES_MAX} bytes"
+            ));
         }
         let mut names = BTreeSet::new();
         for column in &mut columns {
@@ -58,11 +72,13 @@ impl LocalLayout {
             let column_type = ColumnType::named(&column.type_name)?;
             if column.key && !column_type.has_order() {
                 return bad(format!(
-                    "column {:?} cannot be part of the key: untorn does not order values of type {column_type}",
+                    "column {:?} cannot be part of the key: untorn does not order values of type \
+                     {column_type}",
                     column.name
                 ));
             }
-            (column.type_name, column.not_null) = (column_type.to_string(), column.not_null || column.key);
+            (column.type_name, column.not_null) =
+                (column_type.to_string(), column.not_null || column.key);
         }
         Ok(columns)
     }
@@ -77,10 +93,13 @@ impl LocalLayout {
     pub fn put(&self, values: &[Option<Bytes>]) -> Result<LocalWrite, LocalError> {
         if values.len() != self.types.len() {
             let (name, columns) = (&self.table.name, self.types.len());
-            return Err(Reason::BadRequest
-                .error(format!("{name} has {columns} columns, and the row has {} values", values.len())));
+            return Err(Reason::BadRequest.error(format!(
+                "{name} has {columns} columns, and the row has {} values",
+                values.len()
+            )));
         }
-        let cells = values.iter().enumerate().map(|(index, value)| self.cell(index, value.as_deref()));
+        let cells =
+            values.iter().enumerate().map(|(index, value)| self.cell(index, value.as_deref()));
         self.write(&cells.collect::<Result<Cells<'_>, _>>()?, false)
     }
 
@@ -107,7 +126,8 @@ impl LocalLayout {
     /// Returns the text values of a packed row's key columns.
     #[must_use]
     pub fn key_texts(&self, row: &[u8]) -> Vec<Bytes> {
-        let cells = self.table.columns.iter().zip(PackedCells::of(row)).filter(|(column, _)| column.key);
+        let cells =
+            self.table.columns.iter().zip(PackedCells::of(row)).filter(|(column, _)| column.key);
         cells.map(|(_, cell)| Bytes::copy_from_slice(cell.unwrap_or_default())).collect()
     }
 
@@ -115,8 +135,10 @@ impl LocalLayout {
         let columns = self.table.columns.iter().filter(|column| column.key).count();
         if key.len() > columns || is_complete && key.len() < columns {
             let name = &self.table.name;
-            return Err(Reason::BadRequest
-                .error(format!("the key of {name} has {columns} columns, and {} values were given", key.len())));
+            return Err(Reason::BadRequest.error(format!(
+                "the key of {name} has {columns} columns, and {} values were given",
+                key.len()
+            )));
         }
         let mut values = key.iter();
         let cell = |(index, column): (usize, &LocalColumn)| {
@@ -126,24 +148,44 @@ impl LocalLayout {
         self.table.columns.iter().enumerate().map(cell).collect()
     }
 
-    fn cell<'a>(&self, index: usize, value: Option<&'a [u8]>) -> Result<Option<Cow<'a, str>>, LocalError> {
+    fn cell<'a>(
+        &self,
+        index: usize,
+        value: Option<&'a [u8]>,
+    ) -> Result<Option<Cow<'a, str>>, LocalError> {
         let (column, table) = (&self.table.columns[index], &self.table.name);
         let Some(value) = value else {
             let refused = || {
-                Reason::NullValue
-                    .error(format!("null value in column {:?} of {table} violates not-null constraint", column.name))
+                Reason::NullValue.error(format!(
+                    "null value in column {:?} of {table} violates not-null constraint",
+                    column.name
+                ))
             };
             return if column.not_null { Err(refused()) } else { Ok(None) };
         };
         let text = self.types[index].canonical(value, column.key);
-        text.map(Some).map_err(|error| error.reason.error(format!("{error}, in column {:?} of {table}", column.name)))
+        text.map(Some).map_err(|error| {
+            error.reason.error(format!("{error}, in column {:?} of {table}", column.name))
+        })
     }
 
     fn encode_key(&self, cells: &Cells<'_>) -> Result<Key, LocalError> {
-        let columns = self.table.columns.iter().zip(&self.types).zip(cells).filter(|((column, _), _)| column.key);
-        let texts = columns.filter_map(|((_, column_type), cell)| Some((column_type, cell.as_deref()?)));
-        self.check_size("key", texts.clone().map(|(_, text)| text.len()).sum(), LOCAL_KEY_BYTES_MAX)?;
-        let sorted: SmallVec<[_; 2]> = texts.map(|(column_type, text)| column_type.sort_bytes(text)).collect();
+        let columns = self
+            .table
+            .columns
+            .iter()
+            .zip(&self.types)
+            .zip(cells)
+            .filter(|((column, _), _)| column.key);
+        let texts =
+            columns.filter_map(|((_, column_type), cell)| Some((column_type, cell.as_deref()?)));
+        self.check_size(
+            "key",
+            texts.clone().map(|(_, text)| text.len()).sum(),
+            LOCAL_KEY_BYTES_MAX,
+        )?;
+        let sorted: SmallVec<[_; 2]> =
+            texts.map(|(column_type, text)| column_type.sort_bytes(text)).collect();
         Ok(Key::from_columns(sorted.iter().map(|bytes| &bytes[..])))
     }
 
@@ -152,16 +194,27 @@ impl LocalLayout {
         let key = self.encode_key(cells)?;
         self.check_size("row", bytes, LOCAL_ROW_BYTES_MAX)?;
         let mut row = Vec::with_capacity(bytes + 8 + 4 * cells.len());
-        pack_row(self.table.version(), cells.iter().map(|cell| cell.as_deref().map(str::as_bytes)), &mut row);
-        Ok(LocalWrite { table: self.id(), key: key.0[..].into(), row: row[..].into(), is_delete: deletes })
+        pack_row(
+            self.table.version(),
+            cells.iter().map(|cell| cell.as_deref().map(str::as_bytes)),
+            &mut row,
+        );
+        Ok(LocalWrite {
+            table: self.id(),
+            key: key.0[..].into(),
+            row: row[..].into(),
+            is_delete: deletes,
+        })
     }
 
     fn check_size(&self, what: &str, bytes: usize, limit: usize) -> Result<(), LocalError> {
         if bytes <= limit {
             return Ok(());
         }
-        Err(Reason::TooLarge
-            .error(format!("a {what} of {} has {bytes} bytes, above the limit of {limit}", self.table.name)))
+        Err(Reason::TooLarge.error(format!(
+            "a {what} of {} has {bytes} bytes, above the limit of {limit}",
+            self.table.name
+        )))
     }
 }
 
@@ -170,7 +223,8 @@ fn check_name(what: &str, name: &str) -> Result<(), LocalError> {
         return Ok(());
     }
     Err(Reason::BadRequest.error(format!(
-        "the name of a {what} must have 1 to {LOCAL_NAME_BYTES_MAX} bytes and no zero byte; one has {}",
+        "the name of a {what} must have 1 to {LOCAL_NAME_BYTES_MAX} bytes and no zero byte; one \
+         has {}",
         name.len()
     )))
 }

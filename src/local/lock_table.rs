@@ -1,10 +1,13 @@
-//! The lock table: the open transactions of one owner of the transaction log, and the commits that they may conflict with.
+//! The lock table: the open transactions of one owner of the transaction log, and the commits that
+//! they may conflict with.
 
-use super::row_locks::{RowLock, RowLocks, KeyHash};
 use super::ids::{ClockReading, IncreasingClock, micros};
+use super::row_locks::{KeyHash, RowLock, RowLocks};
 use super::{LocalError, Reason, Writes};
 use crate::coordinator::{LocalSettings, ReadPoint, State};
-use crate::limits::{LOCAL_HORIZON_EVERY, LOCAL_IDS_AHEAD, LOCAL_OPEN_MAX, LOCAL_WRITE_OVERHEAD_BYTES};
+use crate::limits::{
+    LOCAL_HORIZON_EVERY, LOCAL_IDS_AHEAD, LOCAL_OPEN_MAX, LOCAL_WRITE_OVERHEAD_BYTES,
+};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, LocalHorizon, LocalTransactionId, LogPosition, TableId};
 use byteview::ByteView;
@@ -12,12 +15,14 @@ use rustc_hash::FxHashMap;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// How many released row locks are examined per tick (about two milliseconds of work), and per newly requested lock.
+/// How many released row locks are examined per tick (about two milliseconds of work), and per
+/// newly requested lock.
 const PRUNE_LIMITS: (usize, usize) = (16_384, 2);
 /// The memory overhead of a commit, in addition to its writes.
 const COMMIT_BYTES: usize = 1 << 10;
 
-/// Identifies a transaction within the lock table. A read-only transaction needs no other ID, and so never touches the transaction log.
+/// Identifies a transaction within the lock table. A read-only transaction needs no other ID, and
+/// so never touches the transaction log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Ticket(u64);
 
@@ -57,7 +62,8 @@ pub struct WriteConflict {
 pub struct LockResult {
     /// The keys that could not be locked. The transaction has locked all the others.
     pub conflicts: Vec<WriteConflict>,
-    /// Commits after the snapshot were evicted up to this position, so the tablets must be checked for whether those wrote the keys.
+    /// Commits after the snapshot were evicted up to this position, so the tablets must be checked
+    /// for whether those wrote the keys.
     pub unchecked: Option<LogPosition>,
 }
 
@@ -89,7 +95,8 @@ pub struct LockTable {
     visible: ReadPoint,
     /// The position of each table's last write, if that is after `evicted`.
     written: FxHashMap<TableId, LogPosition>,
-    /// The last horizon that was given to the log, and when; the time is `None` before this owner's first.
+    /// The last horizon that was given to the log, and when; the time is `None` before this owner's
+    /// first.
     horizon: (LocalHorizon, Option<Duration>),
     /// The ID bound of the last durable horizon.
     ids_below: HybridTime,
@@ -101,7 +108,11 @@ impl LockTable {
     #[must_use]
     pub fn new(settings: LocalSettings, state: &State, now: ClockReading) -> Self {
         let (last, horizon) = (state.local.last(), state.local.horizon);
-        let above = if planted(Bug::IdsFollowClock) { HybridTime::MIN } else { horizon.ids_below.max(state.time) };
+        let above = if planted(Bug::IdsFollowClock) {
+            HybridTime::MIN
+        } else {
+            horizon.ids_below.max(state.time)
+        };
         Self {
             settings,
             node: state.epoch,
@@ -122,7 +133,8 @@ impl LockTable {
         }
     }
 
-    /// Begins a transaction with a snapshot of the present or of a past time. Every later commit is after `safe`.
+    /// Begins a transaction with a snapshot of the present or of a past time. Every later commit is
+    /// after `safe`.
     ///
     /// # Errors
     /// Too many transactions are open, or the time is in the future.
@@ -133,9 +145,8 @@ impl LockTable {
         safe: HybridTime,
     ) -> Result<(Ticket, ReadPoint), LocalError> {
         if self.open.len() >= LOCAL_OPEN_MAX {
-            return Err(
-                Reason::Exhausted.error(format!("{LOCAL_OPEN_MAX} transactions are open; end some, or try again"))
-            );
+            return Err(Reason::Exhausted
+                .error(format!("{LOCAL_OPEN_MAX} transactions are open; end some, or try again")));
         }
         let snapshot = match at {
             None => self.visible,
@@ -146,7 +157,10 @@ impl LockTable {
         };
         self.last_ticket.0 += 1;
         let deadline = now.monotonic.saturating_add(self.settings.max_transaction_duration);
-        self.open.insert(self.last_ticket, OpenTransaction { id: None, snapshot: snapshot.time, deadline, keys: Vec::new() });
+        self.open.insert(
+            self.last_ticket,
+            OpenTransaction { id: None, snapshot: snapshot.time, deadline, keys: Vec::new() },
+        );
         Ok((self.last_ticket, snapshot))
     }
 
@@ -158,23 +172,30 @@ impl LockTable {
             return Ok(());
         }
         Err(Reason::Expired.error(format!(
-            "the transaction was open for longer than {:?} (local.max_transaction_duration), and is aborted; begin another",
+            "the transaction was open for longer than {:?} (local.max_transaction_duration), and \
+             is aborted; begin another",
             self.settings.max_transaction_duration
         )))
     }
 
     fn expire(&mut self, now: ClockReading) {
-        let is_expired = |open: &OpenTransaction| open.deadline < now.monotonic && !planted(Bug::NeverExpires);
+        let is_expired =
+            |open: &OpenTransaction| open.deadline < now.monotonic && !planted(Bug::NeverExpires);
         while let Some(first) = self.open.first_entry().filter(|first| is_expired(first.get())) {
             self.locks.release(first.remove().keys);
         }
     }
 
-    /// Returns the transaction's ID, assigning one if necessary, and whether the log already allows it. The ID must not be revealed before then; see [`Self::horizon`].
+    /// Returns the transaction's ID, assigning one if necessary, and whether the log already allows
+    /// it. The ID must not be revealed before then; see [`Self::horizon`].
     ///
     /// # Errors
     /// The transaction has exceeded its maximum duration, or the clock is too far off.
-    pub fn assign_id(&mut self, ticket: Ticket, now: ClockReading) -> Result<(LocalTransactionId, bool), LocalError> {
+    pub fn assign_id(
+        &mut self,
+        ticket: Ticket,
+        now: ClockReading,
+    ) -> Result<(LocalTransactionId, bool), LocalError> {
         self.check_open(ticket, now)?;
         if let Some(open) = self.open.get_mut(&ticket) {
             if open.id.is_none() {
@@ -191,7 +212,12 @@ impl LockTable {
     ///
     /// # Errors
     /// The transaction has exceeded its maximum duration.
-    pub fn lock_rows(&mut self, ticket: Ticket, now: ClockReading, keys: &[KeyHash]) -> Result<LockResult, LocalError> {
+    pub fn lock_rows(
+        &mut self,
+        ticket: Ticket,
+        now: ClockReading,
+        keys: &[KeyHash],
+    ) -> Result<LockResult, LocalError> {
         self.check_open(ticket, now)?;
         self.prune(keys.len() * PRUNE_LIMITS.1);
         let snapshot = self.open.get(&ticket).map_or(HybridTime::MIN, |open| open.snapshot);
@@ -206,7 +232,9 @@ impl LockTable {
                 commit.at.time > snapshot && !planted(Bug::UpdateIsLost)
                     || commit.at.time == snapshot && planted(Bug::ShownWriteConflicts)
             };
-            if let Some(holder) = self.open.get(&lock.last).filter(|_| !planted(Bug::SecondWriterGoesOn)) {
+            if let Some(holder) =
+                self.open.get(&lock.last).filter(|_| !planted(Bug::SecondWriterGoesOn))
+            {
                 conflicts.push(WriteConflict { index, winner: holder.id, has_committed: false });
             } else if let Some(commit) = self.commits.get(&before).filter(is_invisible) {
                 conflicts.push(WriteConflict { index, winner: commit.id, has_committed: true });
@@ -229,9 +257,15 @@ impl LockTable {
     #[must_use]
     pub fn look_up(&self, snapshot: ReadPoint, table: TableId, key: &[u8]) -> Lookup {
         let commit = self.commits.get(&self.last_commit(self.locks.get(KeyHash::of(table, key))));
-        let Some(commit) = commit else { return Lookup::Stored(self.evicted.position.min(snapshot.position)) };
+        let Some(commit) = commit else {
+            return Lookup::Stored(self.evicted.position.min(snapshot.position));
+        };
         let is_visible = commit.at.time <= snapshot.time || planted(Bug::SnapshotMoves);
-        match commit.writes.get(table, key).filter(|_| is_visible && commit.at.time <= self.visible.time) {
+        match commit
+            .writes
+            .get(table, key)
+            .filter(|_| is_visible && commit.at.time <= self.visible.time)
+        {
             Some(written) => Lookup::Known(written.visible_row().cloned()),
             None => Lookup::Stored(commit.at.position.min(snapshot.position)),
         }
@@ -255,7 +289,8 @@ impl LockTable {
 
     /// Records that the commit of an open transaction was submitted to the log.
     pub fn committed(&mut self, ticket: Ticket, at: ReadPoint, tables: &[TableId], writes: Writes) {
-        let (id, keys) = self.open.remove(&ticket).map(|open| (open.id, open.keys)).unwrap_or_default();
+        let (id, keys) =
+            self.open.remove(&ticket).map(|open| (open.id, open.keys)).unwrap_or_default();
         let commit = Commit { id, at, keys, writes };
         self.written.extend(tables.iter().map(|table| (*table, at.position)));
         self.commit_bytes += commit.bytes();
@@ -263,7 +298,9 @@ impl LockTable {
         self.commit_order.push_back(ticket);
         self.decided = at;
         // The oldest commit may have any size, since it was already in memory as a transaction.
-        self.evict_while(|lock_table, first| lock_table.commit_bytes - first.bytes() > lock_table.settings.recent_bytes);
+        self.evict_while(|lock_table, first| {
+            lock_table.commit_bytes - first.bytes() > lock_table.settings.recent_bytes
+        });
     }
 
     /// Records that a table drop was submitted to the log.
@@ -298,21 +335,28 @@ impl LockTable {
     }
 
     fn prune(&mut self, limit: usize) {
-        self.locks.prune(limit, |ticket| self.open.contains_key(&ticket) || self.commits.contains_key(&ticket));
+        self.locks.prune(limit, |ticket| {
+            self.open.contains_key(&ticket) || self.commits.contains_key(&ticket)
+        });
     }
 
     fn oldest_snapshot(&self) -> HybridTime {
         self.open.values().map(|open| open.snapshot).fold(self.visible.time, Ord::min)
     }
 
-    /// Whether a horizon should be appended: something has changed since the last one, or versions are waiting to age out.
+    /// Whether a horizon should be appended: something has changed since the last one, or versions
+    /// are waiting to age out.
     #[must_use]
     pub fn is_horizon_due(&self, now: ClockReading, state: &State) -> bool {
         let (last, at) = self.horizon;
-        let Some(since) = at.map(|at| now.monotonic.saturating_sub(at)) else { return state.local.created > 0 };
-        let has_changed = || self.last_id >= last.ended_below || self.oldest_snapshot() != last.pinned;
+        let Some(since) = at.map(|at| now.monotonic.saturating_sub(at)) else {
+            return state.local.created > 0;
+        };
+        let has_changed =
+            || self.last_id >= last.ended_below || self.oldest_snapshot() != last.pinned;
         since >= LOCAL_HORIZON_EVERY
-            && (has_changed() || state.local.is_aging() && since >= self.settings.max_transaction_duration / 4)
+            && (has_changed()
+                || state.local.is_aging() && since >= self.settings.max_transaction_duration / 4)
     }
 
     /// Returns the horizon to append now. It allows every ID assigned so far; see [`Self::allow`].
@@ -336,17 +380,26 @@ impl LockTable {
         self.ids_below = self.ids_below.max(horizon.ids_below);
     }
 
-    /// Whether the transaction with this ID is open; `None` if this owner has not assigned an ID that high.
+    /// Whether the transaction with this ID is open; `None` if this owner has not assigned an ID
+    /// that high.
     pub fn is_open(&mut self, id: LocalTransactionId, now: ClockReading) -> Option<bool> {
         self.expire(now);
-        (id.node < self.node || id <= self.last_id).then(|| self.open.values().any(|open| open.id == Some(id)))
+        (id.node < self.node || id <= self.last_id)
+            .then(|| self.open.values().any(|open| open.id == Some(id)))
     }
 
-    /// Returns the transaction with the oldest snapshot, unless that snapshot is current: its ID if it has one, and how long it has been open.
+    /// Returns the transaction with the oldest snapshot, unless that snapshot is current: its ID if
+    /// it has one, and how long it has been open.
     #[must_use]
-    pub fn oldest_reader(&self, now: ClockReading) -> Option<(Option<LocalTransactionId>, Duration)> {
-        let oldest =
-            self.open.values().filter(|open| open.snapshot < self.visible.time).min_by_key(|open| open.snapshot)?;
+    pub fn oldest_reader(
+        &self,
+        now: ClockReading,
+    ) -> Option<(Option<LocalTransactionId>, Duration)> {
+        let oldest = self
+            .open
+            .values()
+            .filter(|open| open.snapshot < self.visible.time)
+            .min_by_key(|open| open.snapshot)?;
         let left = oldest.deadline.saturating_sub(now.monotonic);
         Some((oldest.id, self.settings.max_transaction_duration.saturating_sub(left)))
     }

@@ -1,8 +1,10 @@
-//! Local tables: write conflicts, transaction IDs and column values. This module is pure; `applier/local/` is its runtime.
+//! Local tables: write conflicts, transaction IDs and column values. This module is pure;
+//! `applier/local/` is its runtime.
 //!
 //! # The protocol
 //!
-//! The owner of the transaction log assigns snapshots and IDs, and decides commits. Its state of open transactions is only in memory, in the [`LockTable`], and is lost when it exits.
+//! The owner of the transaction log assigns snapshots and IDs, and decides commits. Its state of
+//! open transactions is only in memory, in the [`LockTable`], and is lost when it exits.
 //!
 //! | step | what happens | syncs |
 //! |---|---|---|
@@ -13,13 +15,25 @@
 //! | | then one log entry names them. **That is the commit**, and the client gets its response. | one, shared |
 //! | after | The tablets apply the records as versions, as for any transaction. | |
 //!
-//! **The first writer wins.** Locking a key fails if an open transaction has locked it, or if a transaction that committed after the snapshot wrote it. So no transaction waits for a lock, and none fails because of a write that is visible in its snapshot. The lock table retains a commit until no older snapshot is open. If that takes too much memory, it evicts commits earlier, and older snapshots query the tablets.
+//! **The first writer wins.** Locking a key fails if an open transaction has locked it, or if a
+//! transaction that committed after the snapshot wrote it. So no transaction waits for a lock, and
+//! none fails because of a write that is visible in its snapshot. The lock table retains a commit
+//! until no older snapshot is open. If that takes too much memory, it evicts commits earlier, and
+//! older snapshots query the tablets.
 //!
-//! **A local writer is not a stream.** When its commit is decided, it gets a time after every time in the log. So an open transaction holds back neither safe time nor a cut, and the state at a given time never changes.
+//! **A local writer is not a stream.** When its commit is decided, it gets a time after every time
+//! in the log. So an open transaction holds back neither safe time nor a cut, and the state at a
+//! given time never changes.
 //!
-//! **Readers never wait for writers.** A read names the last commit that wrote its key or table, and the tablet only needs to have applied that one. A large transaction is applied one record at a time, interleaved with other calls.
+//! **Readers never wait for writers.** A read names the last commit that wrote its key or table,
+//! and the tablet only needs to have applied that one. A large transaction is applied one record at
+//! a time, interleaved with other calls.
 //!
-//! **Every transaction ends.** The lock table aborts a transaction that exceeds its maximum duration, and a later commit fails. About once per second, a [`crate::record::LocalHorizon`] is appended to the log. It aborts all transactions that ended without a commit, so tablets drop their records. It names the oldest snapshot, so tablets can garbage-collect. And it bounds the IDs that may be assigned, so the next owner's IDs are higher regardless of its clock.
+//! **Every transaction ends.** The lock table aborts a transaction that exceeds its maximum
+//! duration, and a later commit fails. About once per second, a [`crate::record::LocalHorizon`] is
+//! appended to the log. It aborts all transactions that ended without a commit, so tablets drop
+//! their records. It names the oldest snapshot, so tablets can garbage-collect. And it bounds the
+//! IDs that may be assigned, so the next owner's IDs are higher regardless of its clock.
 //!
 //! | what fails | when | result |
 //! |---|---|---|
@@ -30,22 +44,23 @@
 //! | the leader | before the append | only the owner that assigned an ID can commit it, and the next owner's horizon aborts it |
 //! | the leader | during the append | the next owner replays the log, which either has the commit or does not |
 //!
-//! This is snapshot isolation: two transactions that write different keys both commit, whatever they have read.
+//! This is snapshot isolation: two transactions that write different keys both commit, whatever
+//! they have read.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod row_locks;
 mod error;
 mod ids;
-mod lock_table;
 mod layout;
+mod lock_table;
+mod row_locks;
 mod sort_bytes;
 pub mod value;
 mod writes;
 
-pub use row_locks::KeyHash;
 pub use error::{LocalError, Reason};
 pub use ids::ClockReading;
-pub use lock_table::{LockResult, WriteConflict, LockTable, Lookup, Ticket};
 pub use layout::{LocalLayout, Values};
+pub use lock_table::{LockResult, LockTable, Lookup, Ticket, WriteConflict};
+pub use row_locks::KeyHash;
 pub use writes::{Pending, Savepoint, TableWrites, Writes};

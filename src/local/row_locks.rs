@@ -1,4 +1,5 @@
-//! Row locks, which record the last writer of each key. A lock names transactions but not their state, so ending a transaction changes nothing here, however many keys it has.
+//! Row locks, which record the last writer of each key. A lock names transactions but not their
+//! state, so ending a transaction changes nothing here, however many keys it has.
 
 use super::Ticket;
 use crate::record::TableId;
@@ -7,7 +8,8 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::VecDeque;
 use std::hash::Hasher;
 
-/// The number of maps. They grow one at a time, so no caller waits while millions of locks are rehashed.
+/// The number of maps. They grow one at a time, so no caller waits while millions of locks are
+/// rehashed.
 const SHARDS: usize = 256;
 /// The capacity that a map keeps when it shrinks.
 const MIN_CAPACITY: usize = 256;
@@ -62,7 +64,8 @@ impl RowLocks {
         }
     }
 
-    /// Examines up to `limit` released keys, and removes the locks that name no transaction for which `is_live` is true.
+    /// Examines up to `limit` released keys, and removes the locks that name no transaction for
+    /// which `is_live` is true.
     pub(super) fn prune(&mut self, limit: usize, is_live: impl Fn(Ticket) -> bool) {
         for _ in 0..limit {
             let Some(keys) = self.released.front_mut() else { return };

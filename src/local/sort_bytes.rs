@@ -1,4 +1,5 @@
-//! Order-preserving byte encodings of values. They determine where rows are stored, so they must never change.
+//! Order-preserving byte encodings of values. They determine where rows are stored, so they must
+//! never change.
 
 use crate::pg_text::decimal::Decimal;
 use smallvec::SmallVec;
@@ -9,7 +10,8 @@ pub(super) type SortBytes = SmallVec<[u8; 32]>;
 pub(super) fn integer(number: i64) -> SortBytes {
     let unused = if number < 0 { number.leading_ones() } else { number.leading_zeros() } / 8;
     let length = 8 - unused as u8;
-    let mut bytes = SortBytes::from_slice(&[if number < 0 { 0x7F - length } else { 0x80 + length }]);
+    let mut bytes =
+        SortBytes::from_slice(&[if number < 0 { 0x7F - length } else { 0x80 + length }]);
     bytes.extend_from_slice(&number.to_be_bytes()[unused as usize..]);
     bytes
 }
@@ -29,7 +31,8 @@ pub(super) fn decimal(text: &str) -> SortBytes {
     bytes
 }
 
-/// Encodes a date or timestamp. For the years 1 to 9999 the text sorts correctly as it is: the `-` of `-infinity` sorts before the digits, and the `i` of `infinity` after them.
+/// Encodes a date or timestamp. For the years 1 to 9999 the text sorts correctly as it is: the `-`
+/// of `-infinity` sorts before the digits, and the `i` of `infinity` after them.
 pub(super) fn timestamp(text: &str) -> SortBytes {
     text.trim_end_matches("+00").as_bytes().into()
 }

@@ -1,4 +1,5 @@
-//! PostgreSQL's types for local tables. Converts a value in any common input syntax to the text that PostgreSQL would print, and to bytes that sort as the value does.
+//! PostgreSQL's types for local tables. Converts a value in any common input syntax to the text
+//! that PostgreSQL would print, and to bytes that sort as the value does.
 
 use super::sort_bytes::{self, SortBytes};
 use super::{LocalError, Reason};
@@ -88,24 +89,24 @@ impl ColumnType {
         !self.is_array && !matches!(self.scalar, Scalar::Interval | Scalar::Json | Scalar::Jsonb)
     }
 
-    /// Returns the canonical text of a value. In a key, equal values also get equal texts: `1.50` becomes `1.5`, and `-0` becomes `0`.
+    /// Returns the canonical text of a value. In a key, equal values also get equal texts: `1.50`
+    /// becomes `1.5`, and `-0` becomes `0`.
     ///
     /// # Errors
     /// The value is not valid for this type.
     pub fn canonical(self, value: &[u8], is_key: bool) -> Result<Cow<'_, str>, LocalError> {
         let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
-        let text = text.ok_or_else(|| Reason::BadValue.error("a value is not UTF-8, or has a zero byte"))?;
+        let text =
+            text.ok_or_else(|| Reason::BadValue.error("a value is not UTF-8, or has a zero byte"))?;
         let canonical = match self.is_array {
             true => self.scalar.canonical_array(text).map(Cow::Owned),
             false => self.scalar.canonical(text, is_key),
         };
         canonical.map_err(|error| match error {
-            ParseError::Syntax | ParseError::ZeroByte => {
-                Reason::BadValue.error(format!("invalid input syntax for type {self}: {}", quoted(text)))
-            }
-            ParseError::Range => {
-                Reason::OutOfRange.error(format!("value {} is out of range for type {self}", quoted(text)))
-            }
+            ParseError::Syntax | ParseError::ZeroByte => Reason::BadValue
+                .error(format!("invalid input syntax for type {self}: {}", quoted(text))),
+            ParseError::Range => Reason::OutOfRange
+                .error(format!("value {} is out of range for type {self}", quoted(text))),
             ParseError::Length => Reason::TooLong.error(format!("value too long for type {self}")),
         })
     }
@@ -113,7 +114,9 @@ impl ColumnType {
     /// Returns the order-preserving encoding of a canonical text.
     pub(super) fn sort_bytes(self, text: &str) -> SortBytes {
         match self.scalar {
-            Scalar::Int2 | Scalar::Int4 | Scalar::Int8 => sort_bytes::integer(text.parse().unwrap_or_default()),
+            Scalar::Int2 | Scalar::Int4 | Scalar::Int8 => {
+                sort_bytes::integer(text.parse().unwrap_or_default())
+            }
             Scalar::Float4 | Scalar::Float8 | Scalar::Numeric(_) => sort_bytes::decimal(text),
             Scalar::Date | Scalar::Timestamp | Scalar::TimestampTz => sort_bytes::timestamp(text),
             Scalar::Char(_) => text.trim_end_matches(' ').as_bytes().into(),
@@ -129,17 +132,29 @@ fn quoted(text: &str) -> String {
 
 impl Scalar {
     fn named(name: &str) -> Option<Self> {
-        let (name, modifier) = name.split_once('(').map_or((name, None), |(name, rest)| (name.trim_end(), Some(rest)));
+        let (name, modifier) =
+            name.split_once('(').map_or((name, None), |(name, rest)| (name.trim_end(), Some(rest)));
         let (scalar, _) = NAMES.iter().find(|(_, names)| names.contains(&name))?;
         let Some(modifier) = modifier else { return Some(*scalar) };
-        let numbers: Option<Vec<u32>> =
-            modifier.strip_suffix(')')?.split(',').map(|number| number.trim().parse().ok()).collect();
+        let numbers: Option<Vec<u32>> = modifier
+            .strip_suffix(')')?
+            .split(',')
+            .map(|number| number.trim().parse().ok())
+            .collect();
         let (length, precision) = (1..=MODIFIER_MAX.0, 1..=MODIFIER_MAX.1);
         match (scalar, &numbers?[..]) {
-            (Self::Varchar(_), [max_length]) if length.contains(max_length) => Some(Self::Varchar(Some(*max_length))),
-            (Self::Char(_), [max_length]) if length.contains(max_length) => Some(Self::Char(*max_length)),
-            (Self::Numeric(_), [digits]) if precision.contains(digits) => Some(Self::Numeric(Some((*digits, 0)))),
-            (Self::Numeric(_), [digits, scale]) if precision.contains(digits) && scale <= digits => {
+            (Self::Varchar(_), [max_length]) if length.contains(max_length) => {
+                Some(Self::Varchar(Some(*max_length)))
+            }
+            (Self::Char(_), [max_length]) if length.contains(max_length) => {
+                Some(Self::Char(*max_length))
+            }
+            (Self::Numeric(_), [digits]) if precision.contains(digits) => {
+                Some(Self::Numeric(Some((*digits, 0))))
+            }
+            (Self::Numeric(_), [digits, scale])
+                if precision.contains(digits) && scale <= digits =>
+            {
                 Some(Self::Numeric(Some((*digits, *scale))))
             }
             (Self::Time | Self::Timestamp | Self::TimestampTz, [6]) => Some(*scalar),
@@ -160,26 +175,39 @@ impl Scalar {
             Self::Int8 => integer(text.trim_ascii(), i64::MAX)?,
             Self::Float4 | Self::Float8 => {
                 let number = float::parse(text, self == Self::Float4)?;
-                float::print(if is_key && number == 0.0 { 0.0 } else { number }, self == Self::Float4).into()
+                float::print(
+                    if is_key && number == 0.0 { 0.0 } else { number },
+                    self == Self::Float4,
+                )
+                .into()
             }
-            Self::Numeric(modifier) => decimal::canonical(text.trim_ascii(), modifier, is_key)?.into(),
+            Self::Numeric(modifier) => {
+                decimal::canonical(text.trim_ascii(), modifier, is_key)?.into()
+            }
             Self::Date => check_key_range(calendar::print_date(calendar::date(text)?), is_key)?,
-            Self::Time => calendar::print_time_of_day(calendar::time(text)?.0.unsigned_abs()).into(),
+            Self::Time => {
+                calendar::print_time_of_day(calendar::time(text)?.0.unsigned_abs()).into()
+            }
             Self::Timestamp | Self::TimestampTz => {
                 let has_zone = self == Self::TimestampTz;
                 let (timestamp, _) = calendar::timestamp(text, has_zone)?;
-                check_key_range(calendar::print_timestamp(timestamp, has_zone.then_some(0)), is_key)?
+                check_key_range(
+                    calendar::print_timestamp(timestamp, has_zone.then_some(0)),
+                    is_key,
+                )?
             }
             Self::Interval => Interval::read(text)?.to_string().into(),
-            Self::Json => {
-                serde_json::from_str::<&serde_json::value::RawValue>(text).map(|_| text).or(Err(ParseError::Syntax))?.into()
-            }
+            Self::Json => serde_json::from_str::<&serde_json::value::RawValue>(text)
+                .map(|_| text)
+                .or(Err(ParseError::Syntax))?
+                .into(),
             Self::Jsonb => json::canonical(text, false, LOCAL_ROW_BYTES_MAX)?.into(),
         })
     }
 
     fn canonical_array(self, text: &str) -> Result<String, ParseError> {
-        let (mut array, mut remaining) = (TextArray::parse(text, ARRAY_ELEMENTS_MAX)?, LOCAL_ROW_BYTES_MAX);
+        let (mut array, mut remaining) =
+            (TextArray::parse(text, ARRAY_ELEMENTS_MAX)?, LOCAL_ROW_BYTES_MAX);
         for element in array.elements.iter_mut().flatten() {
             *element = self.canonical(element, false)?.into_owned();
             remaining = remaining.checked_sub(element.len()).ok_or(ParseError::Length)?;
@@ -189,22 +217,27 @@ impl Scalar {
 }
 
 fn integer(text: &str, max: i64) -> Result<Cow<'_, str>, ParseError> {
-    let number =
-        Some(scalar::integer(text)?).filter(|number| (-max - 1..=max).contains(number)).ok_or(ParseError::Range)?;
+    let number = Some(scalar::integer(text)?)
+        .filter(|number| (-max - 1..=max).contains(number))
+        .ok_or(ParseError::Range)?;
     let is_canonical = !text.starts_with(['+', '0']) && !text.starts_with("-0");
     Ok(if is_canonical { text.into() } else { number.to_string().into() })
 }
 
 /// In a key, a date or timestamp must be within the years that [`sort_bytes::timestamp`] can order.
 fn check_key_range(printed: String, is_key: bool) -> Result<Cow<'static, str>, ParseError> {
-    let is_outside = printed.ends_with("BC") || printed.find('-').is_some_and(|year_digits| year_digits > 4);
+    let is_outside =
+        printed.ends_with("BC") || printed.find('-').is_some_and(|year_digits| year_digits > 4);
     if is_key && is_outside { Err(ParseError::Range) } else { Ok(printed.into()) }
 }
 
 impl fmt::Display for ColumnType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_same = |scalar: &Scalar| std::mem::discriminant(scalar) == std::mem::discriminant(&self.scalar);
-        let name = NAMES.iter().find(|(scalar, _)| is_same(scalar)).map_or("", |(_, names)| names[0]);
+        let is_same = |scalar: &Scalar| {
+            std::mem::discriminant(scalar) == std::mem::discriminant(&self.scalar)
+        };
+        let name =
+            NAMES.iter().find(|(scalar, _)| is_same(scalar)).map_or("", |(_, names)| names[0]);
         write!(f, "{}{name}", if self.is_array { "_" } else { "" })?;
         match self.scalar {
             Scalar::Numeric(Some((digits, scale))) => write!(f, "({digits},{scale})"),

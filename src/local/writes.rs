@@ -79,17 +79,28 @@ impl Writes {
 
     /// Adds a write, replacing any earlier write of the same key.
     pub fn insert(&mut self, layout: &Arc<LocalLayout>, write: LocalWrite) {
-        let table_index = self.tables.iter().position(|(known, _)| known.id() == layout.id()).unwrap_or(self.tables.len());
+        let table_index = self
+            .tables
+            .iter()
+            .position(|(known, _)| known.id() == layout.id())
+            .unwrap_or(self.tables.len());
         if table_index == self.tables.len() {
             self.tables.push((Arc::clone(layout), TableWrites::default()));
         }
         let (bytes, row_bytes) = (Self::bytes_of(&write), write.row.len());
         let (key, after) = (write.key, self.last_savepoint);
         let pending = Pending { row: write.row, deletes: write.is_delete, after };
-        self.bytes = match Arc::make_mut(&mut self.tables[table_index].1).insert(key.clone(), pending) {
+        self.bytes = match Arc::make_mut(&mut self.tables[table_index].1)
+            .insert(key.clone(), pending)
+        {
             Some(earlier) if earlier.after == after => self.bytes + row_bytes - earlier.row.len(),
             earlier => {
-                self.undos.extend((after > Savepoint::default()).then_some(Undo { after, table_index, key, earlier }));
+                self.undos.extend((after > Savepoint::default()).then_some(Undo {
+                    after,
+                    table_index,
+                    key,
+                    earlier,
+                }));
                 self.bytes + bytes
             }
         };
@@ -105,16 +116,20 @@ impl Writes {
         if savepoint == Savepoint::default() {
             *self = Self { last_savepoint: self.last_savepoint, ..Self::default() };
         }
-        while let Some(Undo { table_index: place, key, earlier, .. }) = self.undos.pop_if(|undo| undo.after >= savepoint) {
+        while let Some(Undo { table_index: place, key, earlier, .. }) =
+            self.undos.pop_if(|undo| undo.after >= savepoint)
+        {
             let (writes, key_bytes) = (Arc::make_mut(&mut self.tables[place].1), key.len());
             let removed = match earlier {
                 Some(earlier) => writes.insert(key, earlier),
                 None => writes.remove(&key),
             };
-            self.bytes -= removed.map_or(0, |gone| LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + gone.row.len());
+            self.bytes -=
+                removed.map_or(0, |gone| LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + gone.row.len());
         }
         // Tables are ordered by their first write, so the empty ones are at the end.
-        self.tables.truncate(self.tables.iter().take_while(|(_, writes)| !writes.is_empty()).count());
+        self.tables
+            .truncate(self.tables.iter().take_while(|(_, writes)| !writes.is_empty()).count());
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Arc<LocalLayout>> {

@@ -1,13 +1,21 @@
 //! Garbage collection: which versions no reader can see any more.
 
-use super::visibility::{VersionMeta, Truncations, VersionStatus};
+use super::visibility::{Truncations, VersionMeta, VersionStatus};
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, TableId};
 
-/// Returns the indexes of the versions of one key that may be dropped, given that every reader's position and time are at or after those of `horizon`, and that nothing more will commit at or before its time. `chain` contains the key's versions, newest first; the newest `keep_versions` of them are always retained, unless the key is deleted.
+/// Returns the indexes of the versions of one key that may be dropped, given that every reader's
+/// position and time are at or after those of `horizon`, and that nothing more will commit at or
+/// before its time. `chain` contains the key's versions, newest first; the newest `keep_versions`
+/// of them are always retained, unless the key is deleted.
 ///
-/// No reader sees anything older than the newest version that every reader sees. If that version is a delete, or was removed by a truncation that every reader sees, the key is deleted: the version is equivalent to its absence, and is dropped with everything older. (So a truncation can be discarded once the sweep has passed everything that it removed.) Versions that a copy replaced are always dropped: they are not older versions of the row, but are treated as never having existed.
+/// No reader sees anything older than the newest version that every reader sees. If that version is
+/// a delete, or was removed by a truncation that every reader sees, the key is deleted: the version
+/// is equivalent to its absence, and is dropped with everything older. (So a truncation can be
+/// discarded once the sweep has passed everything that it removed.) Versions that a copy replaced
+/// are always dropped: they are not older versions of the row, but are treated as never having
+/// existed.
 #[must_use]
 pub fn collectable(
     table: TableId,
@@ -20,16 +28,26 @@ pub fn collectable(
     let (mut dropped, remaining): (Vec<usize>, Vec<usize>) = (0..chain.len()).partition(replaced);
     let versions = || remaining.iter().map(|&index| &chain[index]);
     let status = |version: &VersionMeta| truncations.status(table, version, horizon);
-    let is_visible_to_all = |s: &VersionMeta| s.time <= horizon.time && s.position <= horizon.position;
-    // A version that is not visible yet makes no other version obsolete, and may still become visible.
-    let settled: Option<HybridTime> =
-        versions().find(|s| is_visible_to_all(s) && status(s) != VersionStatus::Superseded).map(|s| s.time);
-    let index_of = |from: &dyn Fn(&VersionMeta) -> bool| versions().position(from).unwrap_or(remaining.len());
+    let is_visible_to_all =
+        |s: &VersionMeta| s.time <= horizon.time && s.position <= horizon.position;
+    // A version that is not visible yet makes no other version obsolete, and may still become
+    // visible.
+    let settled: Option<HybridTime> = versions()
+        .find(|s| is_visible_to_all(s) && status(s) != VersionStatus::Superseded)
+        .map(|s| s.time);
+    let index_of =
+        |from: &dyn Fn(&VersionMeta) -> bool| versions().position(from).unwrap_or(remaining.len());
     let first = settled.map_or(remaining.len(), |settled| {
-        // If every version of the transaction at that time is visible to all readers and dead, the key is deleted for all of them.
+        // If every version of the transaction at that time is visible to all readers and dead, the
+        // key is deleted for all of them.
         let mut of_settled = versions().filter(|s| s.time == settled);
-        let is_deleted = of_settled.all(|s| is_visible_to_all(s) && (s.deleted || status(s) != VersionStatus::Valid));
-        if is_deleted { index_of(&|s| s.time <= settled) } else { index_of(&|s| s.time < settled).max(keep_versions) }
+        let is_deleted = of_settled
+            .all(|s| is_visible_to_all(s) && (s.deleted || status(s) != VersionStatus::Valid));
+        if is_deleted {
+            index_of(&|s| s.time <= settled)
+        } else {
+            index_of(&|s| s.time < settled).max(keep_versions)
+        }
     });
     let first = if planted(Bug::CollectsTooMuch) { first.min(1) } else { first };
     dropped.extend(remaining.iter().skip(first));
@@ -41,7 +59,7 @@ pub fn collectable(
 mod tests {
     use super::super::{Chain, KeyEvent, Offer, SwitchAt, Truncation, history};
     use super::*;
-    use crate::record::{LogPosition, XidSnapshot, SourceTabletId};
+    use crate::record::{LogPosition, SourceTabletId, XidSnapshot};
     use proptest::prelude::*;
     use std::sync::Arc;
 
@@ -67,17 +85,22 @@ mod tests {
             known
         }
 
-        /// A naive reimplementation of the rules: returns the chain index of the version visible at a read point.
+        /// A naive reimplementation of the rules: returns the chain index of the version visible at
+        /// a read point.
         fn visible(&self, at: ReadPoint) -> Option<usize> {
             let seen = |time, position| time <= at.time && position <= at.position;
             let is_truncated = |s: &VersionMeta| {
-                self.truncations
-                    .iter()
-                    .any(|(stream, t)| *stream == s.stream && t.time > s.time && seen(t.time, t.position))
+                self.truncations.iter().any(|(stream, t)| {
+                    *stream == s.stream && t.time > s.time && seen(t.time, t.position)
+                })
             };
-            // A copied row is valid once its copy is visible, and then no older version from its stream is.
+            // A copied row is valid once its copy is visible, and then no older version from its
+            // stream is.
             let is_valid = |s: &VersionMeta| {
-                let visible_switch = self.switches.iter().find(|(stream, of)| *stream == s.stream && seen(of.time, of.position));
+                let visible_switch = self
+                    .switches
+                    .iter()
+                    .find(|(stream, of)| *stream == s.stream && seen(of.time, of.position));
                 match visible_switch.and_then(|(_, switch)| switch.base) {
                     Some(base) if s.position > LogPosition(0) => s.time > base,
                     Some(base) => s.time == base,
@@ -85,12 +108,18 @@ mod tests {
                 }
             };
             let valid: Vec<usize> = (0..self.chain.len())
-                .filter(|&i| seen(self.chain[i].time, self.chain[i].position) && is_valid(&self.chain[i]))
+                .filter(|&i| {
+                    seen(self.chain[i].time, self.chain[i].position) && is_valid(&self.chain[i])
+                })
                 .collect();
             let newest = valid.iter().map(|&i| self.chain[i].time).max()?;
             valid
                 .into_iter()
-                .filter(|&i| self.chain[i].time == newest && !self.chain[i].deleted && !is_truncated(&self.chain[i]))
+                .filter(|&i| {
+                    self.chain[i].time == newest
+                        && !self.chain[i].deleted
+                        && !is_truncated(&self.chain[i])
+                })
                 .min_by_key(|&i| self.chain[i].stream)
         }
 
@@ -152,7 +181,8 @@ mod tests {
             xid: 0,
         });
         let mut truncations = Truncations::default();
-        let truncation = Truncation { time: HybridTime::from_u64(3), position: LogPosition(1), xid: 0 };
+        let truncation =
+            Truncation { time: HybridTime::from_u64(3), position: LogPosition(1), xid: 0 };
         truncations.insert(TABLE, first.stream, truncation);
         let events = history(TABLE, &[first, second], point(1, 3), &truncations);
         assert_eq!(events.first(), Some(&KeyEvent::Version(1)));
@@ -173,7 +203,8 @@ mod tests {
                 Some(KeyEvent::Version(index)) if !world.chain[*index].deleted => Some(*index),
                 _ => None,
             };
-            // If two streams wrote in one transaction and one of them truncated its row, any live version may represent it.
+            // If two streams wrote in one transaction and one of them truncated its row, any live
+            // version may represent it.
             if let Some(shown) = world.visible(at) {
                 let head = head.expect("a shown row heads its history");
                 prop_assert_eq!(world.chain[head].time, world.chain[shown].time);
@@ -184,7 +215,8 @@ mod tests {
         fn collection_changes_no_read_at_or_above_the_horizon(
             world in worlds(), horizon in (0..10_u64, 2..13_u64), above in (0..6_u64, 0..6_u64), keep in 0..4_usize,
         ) {
-            // Nothing commits at or before the horizon's time any more: all such commits were decided before the horizon.
+            // Nothing commits at or before the horizon's time any more: all such commits were
+            // decided before the horizon.
             let horizon_point = point(horizon.0, horizon.1);
             let mut world = world;
             for stamp in &mut world.chain {
@@ -227,14 +259,21 @@ mod tests {
             dropped.sort_unstable();
             dropped
         };
-        assert_eq!(collected(&chain, point(39, 39), &truncations), [0_usize; 0], "it may still be shown");
+        assert_eq!(
+            collected(&chain, point(39, 39), &truncations),
+            [0_usize; 0],
+            "it may still be shown"
+        );
         assert_eq!(collected(&chain, point(40, 40), &truncations), [2, 3]);
         truncations.switch(TABLE, SourceTabletId(1), switch(50, 50, None));
         // Writes that arrive after the part was hidden are visible once a copy is.
         let chain = [&[version(60, 60), version(55, 0)], &chain[..]].concat();
         assert_eq!(collected(&chain, point(70, 70), &truncations), [2, 3, 4, 5]);
         truncations.switch(TABLE, SourceTabletId(1), switch(65, 65, Some(55)));
-        assert_eq!(history(TABLE, &chain, point(70, 70), &truncations), [KeyEvent::Version(0), KeyEvent::Version(1)]);
+        assert_eq!(
+            history(TABLE, &chain, point(70, 70), &truncations),
+            [KeyEvent::Version(0), KeyEvent::Version(1)]
+        );
     }
 
     /// The copy's snapshot sees transactions 5 and 6, which were decided after its base, but not 7.
@@ -249,12 +288,20 @@ mod tests {
         };
         let mut truncations = Truncations::default();
         let snapshot = XidSnapshot { xmin: 7, xmax: 8, running: vec![7] };
-        truncations.insert_snapshot(TABLE, SourceTabletId(1), HybridTime::from_u64(20), Arc::new(snapshot));
+        truncations.insert_snapshot(
+            TABLE,
+            SourceTabletId(1),
+            HybridTime::from_u64(20),
+            Arc::new(snapshot),
+        );
         let base = Some(HybridTime::from_u64(20));
         let visible = SwitchAt { position: LogPosition(40), time: HybridTime::from_u64(40), base };
         truncations.switch(TABLE, SourceTabletId(1), visible);
-        let truncation =
-            |time, xid| Truncation { time: HybridTime::from_u64(time), position: LogPosition(time), xid };
+        let truncation = |time, xid| Truncation {
+            time: HybridTime::from_u64(time),
+            position: LogPosition(time),
+            xid,
+        };
         truncations.insert(TABLE, SourceTabletId(1), truncation(25, 6));
         let world = |chain: &[VersionMeta]| {
             let events = history(TABLE, chain, point(90, 90), &truncations);
@@ -263,7 +310,12 @@ mod tests {
         let copied = version(20, 0, 0, false);
         let deleted = [version(30, 30, 5, true), copied];
         assert_eq!(world(&deleted), (vec![KeyEvent::Version(1)], vec![0]));
-        let continued = [version(50, 50, 5, false), version(31, 31, 7, false), version(30, 30, 6, true), copied];
+        let continued = [
+            version(50, 50, 5, false),
+            version(31, 31, 7, false),
+            version(30, 30, 6, true),
+            copied,
+        ];
         let events = vec![KeyEvent::Version(0), KeyEvent::Version(1), KeyEvent::Version(3)];
         assert_eq!(
             world(&continued),
@@ -271,7 +323,10 @@ mod tests {
             "a number says nothing about what came after the copy was shown"
         );
         truncations.insert(TABLE, SourceTabletId(1), truncation(32, 7));
-        assert_eq!(truncations.status(TABLE, &copied, point(90, 90)), VersionStatus::Removed(truncation(32, 7)));
+        assert_eq!(
+            truncations.status(TABLE, &copied, point(90, 90)),
+            VersionStatus::Removed(truncation(32, 7))
+        );
     }
 
     #[test]
@@ -283,12 +338,20 @@ mod tests {
             deleted: false,
             xid: 0,
         };
-        let truncation = Truncation { time: HybridTime::from_u64(30), position: LogPosition(30), xid: 0 };
+        let truncation =
+            Truncation { time: HybridTime::from_u64(30), position: LogPosition(30), xid: 0 };
         let truncations = vec![(SourceTabletId(2), truncation)];
-        let world = World { chain: vec![version(20, 2), version(10, 1)], truncations, switches: Vec::new() };
+        let world = World {
+            chain: vec![version(20, 2), version(10, 1)],
+            truncations,
+            switches: Vec::new(),
+        };
         assert_eq!(world.picked(point(29, 29)), Some(0));
         assert_eq!(world.picked(point(30, 30)), None);
         let events = history(TABLE, &world.chain, point(30, 30), &world.known());
-        assert_eq!(events, [KeyEvent::Removed(truncation), KeyEvent::Version(0), KeyEvent::Version(1)]);
+        assert_eq!(
+            events,
+            [KeyEvent::Removed(truncation), KeyEvent::Version(0), KeyEvent::Version(1)]
+        );
     }
 }

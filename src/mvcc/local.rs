@@ -1,6 +1,9 @@
 //! Which versions of a local table may be garbage-collected.
 //!
-//! In a local table, times increase with log positions and a key has one writer at a time, so a snapshot is just a time. A version is **due** once `max_versions` newer ones exist, or once twice the maximum transaction duration has passed since it was replaced. It is collected when it is due and no snapshot or copy needs it.
+//! In a local table, times increase with log positions and a key has one writer at a time, so a
+//! snapshot is just a time. A version is **due** once `max_versions` newer ones exist, or once
+//! twice the maximum transaction duration has passed since it was replaced. It is collected when it
+//! is due and no snapshot or copy needs it.
 
 use crate::planted::{Bug, planted};
 use crate::record::HybridTime;
@@ -31,7 +34,9 @@ impl LocalRetention {
         self.aged.min(self.pinned)
     }
 
-    /// Returns the status of a version that has `newer` newer versions. `ended` is when it was replaced or, if it is the newest version and a delete, when that happened. If a version is collectable, so are all older ones.
+    /// Returns the status of a version that has `newer` newer versions. `ended` is when it was
+    /// replaced or, if it is the newest version and a delete, when that happened. If a version is
+    /// collectable, so are all older ones.
     #[must_use]
     pub fn status(&self, newer: usize, ended: Option<HybridTime>) -> LocalVersionStatus {
         let Some(ended) = ended else { return LocalVersionStatus::Current };

@@ -1,8 +1,9 @@
-//! Which version of a key is visible at a read point: within one transaction, after a truncation, and after a switch.
+//! Which version of a key is visible at a read point: within one transaction, after a truncation,
+//! and after a switch.
 
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, LogPosition, XidSnapshot, SourceTabletId, TableId};
+use crate::record::{HybridTime, LogPosition, SourceTabletId, TableId, XidSnapshot};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -26,7 +27,8 @@ impl VersionMeta {
     #[must_use]
     pub fn is_in_or_after_copy(&self, base: HybridTime) -> bool {
         if self.position > LogPosition(0) {
-            // A write that committed exactly at the copy's source time takes the place of its copied row.
+            // A write that committed exactly at the copy's source time takes the place of its
+            // copied row.
             return self.time >= base && !planted(Bug::CopiedRowsAlone);
         }
         self.time == base || (planted(Bug::OldCopyStays) && self.time < base)
@@ -44,12 +46,14 @@ pub struct Truncation {
     pub xid: u32,
 }
 
-/// Sets which of a stream's versions of a table are valid from a position and time on (see [`crate::coordinator::TableSwitch`]).
+/// Sets which of a stream's versions of a table are valid from a position and time on (see
+/// [`crate::coordinator::TableSwitch`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SwitchAt {
     pub position: LogPosition,
     pub time: HybridTime,
-    /// The base of the visible copy: its rows and later writes are valid. `None` means that nothing is.
+    /// The base of the visible copy: its rows and later writes are valid. `None` means that nothing
+    /// is.
     pub base: Option<HybridTime>,
 }
 
@@ -58,7 +62,8 @@ impl SwitchAt {
         self.base.is_some_and(|base| version.is_in_or_after_copy(base))
     }
 
-    /// Returns the time before which versions are invalid, whichever switch follows: a new base is after every earlier switch.
+    /// Returns the time before which versions are invalid, whichever switch follows: a new base is
+    /// after every earlier switch.
     #[must_use]
     pub fn cutoff(&self) -> HybridTime {
         self.base.unwrap_or(self.time)
@@ -109,7 +114,12 @@ impl Truncations {
 
     /// Returns the first truncation of a stream's part of a table after `time`.
     #[must_use]
-    pub fn first_after(&self, table: TableId, stream: SourceTabletId, time: HybridTime) -> Option<&Truncation> {
+    pub fn first_after(
+        &self,
+        table: TableId,
+        stream: SourceTabletId,
+        time: HybridTime,
+    ) -> Option<&Truncation> {
         let of_origin = self.by_origin.get(&(table, stream))?;
         of_origin.get(of_origin.partition_point(|truncation| truncation.time <= time))
     }
@@ -122,14 +132,20 @@ impl Truncations {
 
     /// Returns every truncation, by table and stream, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (TableId, SourceTabletId, Truncation)> + '_ {
-        self.by_origin.iter().flat_map(|(&(table, stream), all)| all.iter().map(move |t| (table, stream, *t)))
+        self.by_origin
+            .iter()
+            .flat_map(|(&(table, stream), all)| all.iter().map(move |t| (table, stream, *t)))
     }
 
     /// Adds a switch. Idempotent.
     pub fn switch(&mut self, table: TableId, stream: SourceTabletId, switch: SwitchAt) {
         let switches = self.switches.entry((table, stream)).or_default();
-        let index = switches.partition_point(|known| (known.position, known.time) < (switch.position, switch.time));
-        match switches.get_mut(index).filter(|known| (known.position, known.time) == (switch.position, switch.time)) {
+        let index = switches
+            .partition_point(|known| (known.position, known.time) < (switch.position, switch.time));
+        match switches
+            .get_mut(index)
+            .filter(|known| (known.position, known.time) == (switch.position, switch.time))
+        {
             Some(known) => *known = switch,
             None => switches.insert(index, switch),
         }
@@ -137,14 +153,19 @@ impl Truncations {
 
     /// Returns every switch, by table and stream, oldest first.
     pub fn switches(&self) -> impl Iterator<Item = (TableId, SourceTabletId, SwitchAt)> + '_ {
-        self.switches
-            .iter()
-            .flat_map(|(&(table, stream), switches)| switches.iter().map(move |switch| (table, stream, *switch)))
+        self.switches.iter().flat_map(|(&(table, stream), switches)| {
+            switches.iter().map(move |switch| (table, stream, *switch))
+        })
     }
 
     /// Whether a switch of the table part is known at or after this position and time.
     #[must_use]
-    pub fn has_switched(&self, table: TableId, stream: SourceTabletId, at: (LogPosition, HybridTime)) -> bool {
+    pub fn has_switched(
+        &self,
+        table: TableId,
+        stream: SourceTabletId,
+        at: (LogPosition, HybridTime),
+    ) -> bool {
         let last = self.switches.get(&(table, stream)).and_then(|switches| switches.last());
         last.is_some_and(|switch| (switch.position, switch.time) >= at)
     }
@@ -173,28 +194,52 @@ impl Truncations {
     }
 
     /// Returns the last switch that a reader sees.
-    fn switch_at(&self, table: TableId, stream: SourceTabletId, at: ReadPoint) -> Option<&SwitchAt> {
+    fn switch_at(
+        &self,
+        table: TableId,
+        stream: SourceTabletId,
+        at: ReadPoint,
+    ) -> Option<&SwitchAt> {
         let switches = self.switches.get(&(table, stream))?;
         switches.iter().rev().find(|switch| sees(at, switch.time, switch.position))
     }
 
-    /// Records the snapshot of the copy with this base. Writes of the transactions that it sees are ignored on top of the copy.
-    pub fn insert_snapshot(&mut self, table: TableId, stream: SourceTabletId, base: HybridTime, snapshot: Arc<XidSnapshot>) {
+    /// Records the snapshot of the copy with this base. Writes of the transactions that it sees are
+    /// ignored on top of the copy.
+    pub fn insert_snapshot(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+        base: HybridTime,
+        snapshot: Arc<XidSnapshot>,
+    ) {
         self.snapshots.insert((table, stream, base), snapshot);
     }
 
-    /// Removes the snapshots of copies that have a base before `before` and never became visible, and returns their bases. None of those copies may still be in progress.
-    pub fn remove_unused_snapshots(&mut self, table: TableId, stream: SourceTabletId, before: HybridTime) -> Vec<HybridTime> {
+    /// Removes the snapshots of copies that have a base before `before` and never became visible,
+    /// and returns their bases. None of those copies may still be in progress.
+    pub fn remove_unused_snapshots(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+        before: HybridTime,
+    ) -> Vec<HybridTime> {
         let switches = self.switches.get(&(table, stream)).map_or(&[][..], Vec::as_slice);
         let of_part = (table, stream, HybridTime::MIN)..(table, stream, before);
-        let removed =
-            self.snapshots.extract_if(of_part, |(_, _, base), _| switches.iter().all(|switch| switch.base != Some(*base)));
+        let removed = self.snapshots.extract_if(of_part, |(_, _, base), _| {
+            switches.iter().all(|switch| switch.base != Some(*base))
+        });
         removed.map(|((_, _, base), _)| base).collect()
     }
 
     /// Returns the snapshot of the copy with this base, if known.
     #[must_use]
-    pub fn snapshot(&self, table: TableId, stream: SourceTabletId, base: HybridTime) -> Option<&Arc<XidSnapshot>> {
+    pub fn snapshot(
+        &self,
+        table: TableId,
+        stream: SourceTabletId,
+        base: HybridTime,
+    ) -> Option<&Arc<XidSnapshot>> {
         self.snapshots.get(&(table, stream, base))
     }
 
@@ -206,7 +251,8 @@ impl Truncations {
         newest.is_some_and(|((_, _, base), _)| !self.is_past(table, stream, *base))
     }
 
-    /// Whether the copy with this base already contains what a transaction of the stream wrote after the base.
+    /// Whether the copy with this base already contains what a transaction of the stream wrote
+    /// after the base.
     fn is_in_copy(
         &self,
         table: TableId,
@@ -236,7 +282,8 @@ impl Truncations {
             .is_some_and(|switch| switch.base.is_some())
     }
 
-    /// Whether the copy with this base is already visible, or never will be because the part was switched after the copy started.
+    /// Whether the copy with this base is already visible, or never will be because the part was
+    /// switched after the copy started.
     #[must_use]
     pub fn is_past(&self, table: TableId, stream: SourceTabletId, base: HybridTime) -> bool {
         self.switches
@@ -245,17 +292,21 @@ impl Truncations {
             .is_some_and(|switch| switch.cutoff() >= base)
     }
 
-    /// Whether no reader at or after `horizon` will ever see this version, because a copy replaced it, or its stream or table left.
+    /// Whether no reader at or after `horizon` will ever see this version, because a copy replaced
+    /// it, or its stream or table left.
     #[must_use]
     pub fn is_replaced(&self, table: TableId, version: &VersionMeta, horizon: ReadPoint) -> bool {
-        self.switch_at(table, version.stream, horizon)
-            .is_some_and(|switch| version.time < switch.cutoff() || self.is_in_visible_copy(table, switch, version))
+        self.switch_at(table, version.stream, horizon).is_some_and(|switch| {
+            version.time < switch.cutoff() || self.is_in_visible_copy(table, switch, version)
+        })
     }
 
-    /// Whether the copy that a switch makes visible already contains this version's write. Every transaction that its snapshot sees was decided before the switch.
+    /// Whether the copy that a switch makes visible already contains this version's write. Every
+    /// transaction that its snapshot sees was decided before the switch.
     fn is_in_visible_copy(&self, table: TableId, switch: &SwitchAt, version: &VersionMeta) -> bool {
         let written = (version.time, version.xid);
-        version.time < switch.time && switch.base.is_some_and(|base| self.is_in_copy(table, version.stream, base, written))
+        version.time < switch.time
+            && switch.base.is_some_and(|base| self.is_in_copy(table, version.stream, base, written))
     }
 
     /// Returns a version's status for a reader at `at`.
@@ -263,7 +314,9 @@ impl Truncations {
     pub fn status(&self, table: TableId, version: &VersionMeta, at: ReadPoint) -> VersionStatus {
         let switch = self.switch_at(table, version.stream, at);
         match switch {
-            Some(switch) if !switch.admits(version) || self.is_in_visible_copy(table, switch, version) => {
+            Some(switch)
+                if !switch.admits(version) || self.is_in_visible_copy(table, switch, version) =>
+            {
                 return VersionStatus::Superseded;
             }
             Some(_) => {}
@@ -271,12 +324,24 @@ impl Truncations {
             None if version.position == LogPosition(0) => return VersionStatus::Superseded,
             None => {}
         }
-        self.truncation_status(table, version, at, switch.and_then(|switch| Some((switch.base?, switch.time))))
+        self.truncation_status(
+            table,
+            version,
+            at,
+            switch.and_then(|switch| Some((switch.base?, switch.time))),
+        )
     }
 
-    /// Like [`Truncations::status`], but as if the in-progress copy with this base were already visible: its rows and later writes are valid, and older versions have their current status.
+    /// Like [`Truncations::status`], but as if the in-progress copy with this base were already
+    /// visible: its rows and later writes are valid, and older versions have their current status.
     #[must_use]
-    pub fn status_in_copy(&self, table: TableId, version: &VersionMeta, at: ReadPoint, base: HybridTime) -> VersionStatus {
+    pub fn status_in_copy(
+        &self,
+        table: TableId,
+        version: &VersionMeta,
+        at: ReadPoint,
+        base: HybridTime,
+    ) -> VersionStatus {
         if !version.is_in_or_after_copy(base) {
             return self.status(table, version, at);
         }
@@ -286,7 +351,8 @@ impl Truncations {
         self.truncation_status(table, version, at, Some((base, HybridTime::MAX)))
     }
 
-    /// Returns the effect of truncations on a version, ignoring truncations that the copy already reflects. `copy` is the copy's base, and the time at which it becomes visible.
+    /// Returns the effect of truncations on a version, ignoring truncations that the copy already
+    /// reflects. `copy` is the copy's base, and the time at which it becomes visible.
     fn truncation_status(
         &self,
         table: TableId,
@@ -298,7 +364,10 @@ impl Truncations {
             return VersionStatus::Valid;
         }
         let of_origin = if planted(Bug::TruncatesAllStreams) {
-            self.by_origin.iter().find(|((of, _), _)| *of == table).map(|(_, truncations)| truncations)
+            self.by_origin
+                .iter()
+                .find(|((of, _), _)| *of == table)
+                .map(|(_, truncations)| truncations)
         } else {
             self.by_origin.get(&(table, version.stream))
         };
@@ -306,7 +375,9 @@ impl Truncations {
         let first_later = of_origin.partition_point(|truncation| truncation.time <= version.time);
         let is_in_copy = |t: &Truncation| {
             let of_copy = copy.filter(|(_, visible_at)| t.time < *visible_at);
-            of_copy.is_some_and(|(base, _)| self.is_in_copy(table, version.stream, base, (t.time, t.xid)))
+            of_copy.is_some_and(|(base, _)| {
+                self.is_in_copy(table, version.stream, base, (t.time, t.xid))
+            })
         };
         let applies = |t: &&Truncation| sees(at, t.time, t.position) && !is_in_copy(t);
         of_origin[first_later..]
@@ -348,7 +419,10 @@ impl<'a> Chain<'a> {
     /// Offers the next version.
     #[inline]
     pub fn offer(&mut self, version: &VersionMeta) -> Offer {
-        if planted(Bug::LastAppliedWins) && self.best.is_some() && sees(self.at, version.time, version.position) {
+        if planted(Bug::LastAppliedWins)
+            && self.best.is_some()
+            && sees(self.at, version.time, version.position)
+        {
             if self.position < version.position {
                 self.position = version.position;
                 self.best = Some((version.time, !version.deleted));
@@ -395,9 +469,15 @@ pub enum KeyEvent {
     Removed(Truncation),
 }
 
-/// Returns everything that happened to one key up to a read point, newest first. `chain` contains the key's versions, newest first.
+/// Returns everything that happened to one key up to a read point, newest first. `chain` contains
+/// the key's versions, newest first.
 #[must_use]
-pub fn history(table: TableId, chain: &[VersionMeta], at: ReadPoint, truncations: &Truncations) -> Vec<KeyEvent> {
+pub fn history(
+    table: TableId,
+    chain: &[VersionMeta],
+    at: ReadPoint,
+    truncations: &Truncations,
+) -> Vec<KeyEvent> {
     let mut events: Vec<KeyEvent> = Vec::with_capacity(chain.len());
     let mut newer: Option<HybridTime> = None;
     let mut index = 0;
@@ -406,20 +486,27 @@ pub fn history(table: TableId, chain: &[VersionMeta], at: ReadPoint, truncations
         let group_time = first.time;
         while let Some(version) = chain.get(index).filter(|s| s.time == group_time) {
             let status = truncations.status(table, version, at);
-            // A write takes precedence over another stream's delete, and a valid version over one that a truncation removed.
-            let beats = winner.is_none_or(|(_, best, best_status)| match (best.deleted, version.deleted) {
-                (true, false) => true,
-                (false, true) => false,
-                _ => best_status != VersionStatus::Valid && status == VersionStatus::Valid,
-            });
-            if sees(at, version.time, version.position) && status != VersionStatus::Superseded && beats {
+            // A write takes precedence over another stream's delete, and a valid version over one
+            // that a truncation removed.
+            let beats =
+                winner.is_none_or(|(_, best, best_status)| match (best.deleted, version.deleted) {
+                    (true, false) => true,
+                    (false, true) => false,
+                    _ => best_status != VersionStatus::Valid && status == VersionStatus::Valid,
+                });
+            if sees(at, version.time, version.position)
+                && status != VersionStatus::Superseded
+                && beats
+            {
                 winner = Some((index, *version, status));
             }
             index += 1;
         }
         let Some((winner_index, version, status)) = winner else { continue };
         match status {
-            VersionStatus::Removed(by) if !version.deleted && newer.is_none_or(|newer| by.time < newer) => {
+            VersionStatus::Removed(by)
+                if !version.deleted && newer.is_none_or(|newer| by.time < newer) =>
+            {
                 events.push(KeyEvent::Removed(by));
             }
             _ => {}

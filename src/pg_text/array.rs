@@ -34,10 +34,19 @@ impl TextArray {
             array.parse_level(&mut chars, 0, max_elements)?;
         }
         let is_at_end = next_non_space(&mut chars).is_none();
-        array.parse_bounds(bounds.trim_ascii()).filter(|()| is_at_end).map(|()| array).ok_or(ParseError::Syntax)
+        array
+            .parse_bounds(bounds.trim_ascii())
+            .filter(|()| is_at_end)
+            .map(|()| array)
+            .ok_or(ParseError::Syntax)
     }
 
-    fn parse_level(&mut self, chars: &mut CharStream<'_>, level: usize, max_elements: usize) -> Result<(), ParseError> {
+    fn parse_level(
+        &mut self,
+        chars: &mut CharStream<'_>,
+        level: usize,
+        max_elements: usize,
+    ) -> Result<(), ParseError> {
         next_non_space(chars).filter(|ch| *ch == '{').ok_or(ParseError::Syntax)?;
         for length in 1.. {
             if level + 1 < self.dimensions.len() {
@@ -63,7 +72,12 @@ impl TextArray {
         if text.is_empty() {
             return Some(());
         }
-        let mut bounds = text.strip_suffix('=')?.trim_ascii_end().strip_prefix('[')?.strip_suffix(']')?.split("][");
+        let mut bounds = text
+            .strip_suffix('=')?
+            .trim_ascii_end()
+            .strip_prefix('[')?
+            .strip_suffix(']')?
+            .split("][");
         for (length, first) in &mut self.dimensions {
             let bound = bounds.next()?;
             let (lower, upper) = bound.split_once(':').unwrap_or(("1", bound));
@@ -80,7 +94,11 @@ impl TextArray {
         }
         let mut text = String::new();
         if self.dimensions.iter().any(|(_, first)| *first != 1) {
-            text.extend(self.dimensions.iter().map(|(length, first)| format!("[{first}:{}]", upper_bound(*length, *first))));
+            text.extend(
+                self.dimensions
+                    .iter()
+                    .map(|(length, first)| format!("[{first}:{}]", upper_bound(*length, *first))),
+            );
             text.push('=');
         }
         print_level(&self.dimensions, &self.elements, &mut text);
@@ -101,7 +119,9 @@ fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
     let is_quoted = chars.next_if_eq(&'"').is_some();
     // Trailing whitespace belongs to the element only if it is escaped.
     let (mut text, mut escaped_len) = (String::new(), 0);
-    while let Some(ch) = chars.next_if(|letter| !if is_quoted { "\"" } else { ",}" }.contains(*letter)) {
+    while let Some(ch) =
+        chars.next_if(|letter| !if is_quoted { "\"" } else { ",}" }.contains(*letter))
+    {
         match ch {
             '\\' => {
                 text.push(chars.next()?);
@@ -115,7 +135,8 @@ fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
         return chars.next().map(|_| Some(text));
     }
     text.truncate(text.trim_ascii_end().len().max(escaped_len));
-    (!text.is_empty()).then(|| (escaped_len > 0 || !text.eq_ignore_ascii_case("null")).then_some(text))
+    (!text.is_empty())
+        .then(|| (escaped_len > 0 || !text.eq_ignore_ascii_case("null")).then_some(text))
 }
 
 fn print_level(dimensions: &[(usize, i32)], elements: &[Option<String>], text: &mut String) {

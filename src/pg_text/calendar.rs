@@ -1,4 +1,5 @@
-//! Dates and times in ISO format, stored as days and microseconds since 2000. `i64::MIN` and `i64::MAX` are the infinities.
+//! Dates and times in ISO format, stored as days and microseconds since 2000. `i64::MIN` and
+//! `i64::MAX` are the infinities.
 
 use super::ParseError;
 use crate::postgres::timestamp::{self, DAYS_TO_2000};
@@ -62,13 +63,21 @@ pub fn weekday(days: i64) -> i64 {
 pub fn print_time_of_day(micros: u64) -> String {
     let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
     let clock = format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60);
-    if fraction == 0 { clock } else { format!("{clock}.{fraction:06}").trim_end_matches('0').to_owned() }
+    if fraction == 0 {
+        clock
+    } else {
+        format!("{clock}.{fraction:06}").trim_end_matches('0').to_owned()
+    }
 }
 
 /// Formats a UTC offset, in microseconds east of Greenwich: `+01`, `-05:30`.
 #[must_use]
 pub fn print_offset(east: i64) -> String {
-    format!("{}{}", if east < 0 { '-' } else { '+' }, print_time_of_day(east.unsigned_abs()).trim_end_matches(":00"))
+    format!(
+        "{}{}",
+        if east < 0 { '-' } else { '+' },
+        print_time_of_day(east.unsigned_abs()).trim_end_matches(":00")
+    )
 }
 
 #[must_use]
@@ -81,7 +90,8 @@ pub fn print_date(days: i64) -> String {
 pub fn print_timestamp(time: i64, east: Option<i64>) -> String {
     print_infinity(time).unwrap_or_else(|| {
         let local = time.saturating_add(east.unwrap_or(0));
-        let (clock, offset) = (print_time_of_day(local.rem_euclid(DAY).unsigned_abs()), east.map(print_offset));
+        let (clock, offset) =
+            (print_time_of_day(local.rem_euclid(DAY).unsigned_abs()), east.map(print_offset));
         print_day(local.div_euclid(DAY), &format!(" {clock}{}", offset.unwrap_or_default()))
     })
 }
@@ -99,7 +109,9 @@ fn print_day(days: i64, clock: &str) -> String {
 pub fn date(text: &str) -> Result<i64, ParseError> {
     match infinity(text) {
         Some(infinity) => Ok(infinity),
-        None => checked_date(parse(text, |fields| fields.date.is_some())?.0).ok_or(ParseError::Range),
+        None => {
+            checked_date(parse(text, |fields| fields.date.is_some())?.0).ok_or(ParseError::Range)
+        }
     }
 }
 
@@ -108,25 +120,38 @@ pub fn time(text: &str) -> Result<(i64, Option<i64>), ParseError> {
     parse(text, |fields| fields.time.is_some()).map(|(_, clock, east)| (clock, east))
 }
 
-/// Parses a timestamp, and returns whether it is in UTC. It is if the type `has_zone` and the text has an offset. Otherwise it is the local time as written.
+/// Parses a timestamp, and returns whether it is in UTC. It is if the type `has_zone` and the text
+/// has an offset. Otherwise it is the local time as written.
 pub fn timestamp(text: &str, has_zone: bool) -> Result<(i64, bool), ParseError> {
     if let Some(infinity) = infinity(text) {
         return Ok((infinity, true));
     }
     let (days, clock, east) = parse(text, |fields| fields.date.is_some())?;
     let east = east.filter(|_| has_zone);
-    Ok((checked_timestamp(days, clock - east.unwrap_or(0)).ok_or(ParseError::Range)?, east.is_some()))
+    Ok((
+        checked_timestamp(days, clock - east.unwrap_or(0)).ok_or(ParseError::Range)?,
+        east.is_some(),
+    ))
 }
 
 fn infinity(text: &str) -> Option<i64> {
     let names = [("infinity", i64::MAX), ("-infinity", i64::MIN)];
-    names.into_iter().find(|(name, _)| text.trim_ascii().eq_ignore_ascii_case(name)).map(|(_, time)| time)
+    names
+        .into_iter()
+        .find(|(name, _)| text.trim_ascii().eq_ignore_ascii_case(name))
+        .map(|(_, time)| time)
 }
 
 /// Parses a date and time into days, microseconds of the day, and the UTC offset.
-fn parse(text: &str, has_required_fields: fn(&DateTimeFields) -> bool) -> Result<(i64, i64, Option<i64>), ParseError> {
+fn parse(
+    text: &str,
+    has_required_fields: fn(&DateTimeFields) -> bool,
+) -> Result<(i64, i64, Option<i64>), ParseError> {
     let text = Some(text.trim_ascii()).filter(|text| !text.eq_ignore_ascii_case("epoch"));
-    let fields = Scanner(text.unwrap_or("1970-01-01 00:00Z")).date_time().filter(has_required_fields).ok_or(ParseError::Syntax)?;
+    let fields = Scanner(text.unwrap_or("1970-01-01 00:00Z"))
+        .date_time()
+        .filter(has_required_fields)
+        .ok_or(ParseError::Syntax)?;
     let (days, clock) = fields.checked().ok_or(ParseError::Range)?;
     Ok((days, clock, fields.offset))
 }
@@ -146,8 +171,11 @@ impl DateTimeFields {
             (self.date.unwrap_or([2000, 1, 1]), self.time.unwrap_or_default());
         let year = if self.is_before_christ { 1 - written_year } else { written_year };
         let clock = hours * HOUR + minutes * MINUTE + micros;
-        let is_date = written_year > 0 && (1..=12).contains(&month) && (1..=days_in_month(year, month)).contains(&day);
-        (is_date && minutes < 60 && micros <= MINUTE && clock <= DAY).then(|| (days(year, month, day), clock))
+        let is_date = written_year > 0
+            && (1..=12).contains(&month)
+            && (1..=days_in_month(year, month)).contains(&day);
+        (is_date && minutes < 60 && micros <= MINUTE && clock <= DAY)
+            .then(|| (days(year, month, day), clock))
     }
 }
 
@@ -155,7 +183,8 @@ struct Scanner<'a>(&'a str);
 
 impl Scanner<'_> {
     fn eat(&mut self, word: &str) -> bool {
-        let is_match = self.0.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
+        let is_match =
+            self.0.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
         if is_match {
             self.0 = &self.0[word.len()..];
         }

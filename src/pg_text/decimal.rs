@@ -18,8 +18,13 @@ pub fn special(text: &str) -> Option<&'static str> {
     specials.iter().find(|(names, _)| is_one_of(names)).map(|(_, printed)| *printed)
 }
 
-/// Formats a number as a column with this precision and scale would. Without a modifier, `trim_zeros` removes trailing zeros from the fraction.
-pub fn canonical(text: &str, modifier: Option<(u32, u32)>, trim_zeros: bool) -> Result<String, ParseError> {
+/// Formats a number as a column with this precision and scale would. Without a modifier,
+/// `trim_zeros` removes trailing zeros from the fraction.
+pub fn canonical(
+    text: &str,
+    modifier: Option<(u32, u32)>,
+    trim_zeros: bool,
+) -> Result<String, ParseError> {
     match special(text) {
         Some(special) if modifier.is_none() || special == "NaN" => return Ok(special.into()),
         Some(_) => return Err(ParseError::Range),
@@ -41,7 +46,8 @@ pub struct Decimal {
     pub is_negative: bool,
     /// The significant digits, without leading or trailing zeros. Empty for zero.
     pub digits: String,
-    /// How many digits precede the decimal point. May be negative, or exceed the length of `digits`.
+    /// How many digits precede the decimal point. May be negative, or exceed the length of
+    /// `digits`.
     pub point: i64,
     /// The number of decimal places as written.
     pub scale: i64,
@@ -51,7 +57,10 @@ impl Decimal {
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
-        let exponent = exponent.parse::<i64>().map_err(|_| ParseError::Syntax)?.clamp(i32::MIN.into(), i32::MAX.into());
+        let exponent = exponent
+            .parse::<i64>()
+            .map_err(|_| ParseError::Syntax)?
+            .clamp(i32::MIN.into(), i32::MAX.into());
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let all = [integer, fraction].concat();
         if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -86,10 +95,13 @@ impl Decimal {
     }
 
     fn print(&self, scale: i64) -> String {
-        let digit = |index: i64| usize::try_from(index).ok().and_then(|place| self.digits.as_bytes().get(place));
+        let digit = |index: i64| {
+            usize::try_from(index).ok().and_then(|place| self.digits.as_bytes().get(place))
+        };
         let digit = |index: i64| digit(index).map_or('0', |digit| char::from(*digit));
         let point = if self.digits.is_empty() { 0 } else { self.point };
-        let mut text = String::from(if self.is_negative && !self.digits.is_empty() { "-" } else { "" });
+        let mut text =
+            String::from(if self.is_negative && !self.digits.is_empty() { "-" } else { "" });
         text.extend((point.min(1) - 1..point).map(digit));
         text.extend((scale > 0).then_some('.'));
         text.extend((point..point + scale).map(digit));

@@ -7,8 +7,16 @@ pub fn parse(text: &str, is_single: bool) -> Result<f64, ParseError> {
     let text = text.trim_ascii();
     let number = if is_single { text.parse::<f32>().map(f64::from) } else { text.parse() };
     let number = number.map_err(|_| ParseError::Syntax)?;
-    let has_digits = || text.bytes().take_while(|byte| !b"eE".contains(byte)).any(|byte| matches!(byte, b'1'..=b'9'));
-    if (number.is_infinite() || number == 0.0) && has_digits() { Err(ParseError::Range) } else { Ok(number) }
+    let has_digits = || {
+        text.bytes()
+            .take_while(|byte| !b"eE".contains(byte))
+            .any(|byte| matches!(byte, b'1'..=b'9'))
+    };
+    if (number.is_infinite() || number == 0.0) && has_digits() {
+        Err(ParseError::Range)
+    } else {
+        Ok(number)
+    }
 }
 
 /// Formats a number with the fewest digits that distinguish it from its neighbors.
@@ -17,11 +25,14 @@ pub fn print(number: f64, is_single: bool) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "Infinity" } else { "-Infinity" }.into();
     }
-    let mut scientific = if is_single { format!("{:e}", number as f32) } else { format!("{number:e}") };
+    let mut scientific =
+        if is_single { format!("{:e}", number as f32) } else { format!("{number:e}") };
     while is_halfway(number, is_single, &scientific) == Some(true) {
-        let digits = scientific.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
+        let digits =
+            scientific.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
         let mut longer = (digits..17).map(|decimals| format!("{number:.decimals$e}"));
-        scientific = longer.find(|longer| parse(longer, is_single) == Ok(number)).unwrap_or_default();
+        scientific =
+            longer.find(|longer| parse(longer, is_single) == Ok(number)).unwrap_or_default();
     }
     let Some((digits, exponent)) = scientific.split_once('e') else { return scientific };
     match (is_single, exponent.parse().unwrap_or(0)) {
@@ -31,7 +42,9 @@ pub fn print(number: f64, is_single: bool) -> String {
     }
 }
 
-/// Whether these digits are exactly halfway between the number and a neighbor. Rust prints such digits if they round to the number, but PostgreSQL never does. Returns `None` if they have too many decimal places or zeros to be halfway.
+/// Whether these digits are exactly halfway between the number and a neighbor. Rust prints such
+/// digits if they round to the number, but PostgreSQL never does. Returns `None` if they have too
+/// many decimal places or zeros to be halfway.
 fn is_halfway(number: f64, is_single: bool, scientific: &str) -> Option<bool> {
     let neighbors = match is_single {
         true => [(number as f32).next_down(), (number as f32).next_up()].map(f64::from),
@@ -40,8 +53,11 @@ fn is_halfway(number: f64, is_single: bool, scientific: &str) -> Option<bool> {
     let decimal = Decimal::parse(scientific).ok().filter(|_| neighbors[1] - neighbors[0] > 2.0)?;
     let zeros = u32::try_from(decimal.point - decimal.digits.len() as i64).ok()?;
     // All values are halved once per zero, so that they fit in a `u128`.
-    let twice = (2 * decimal.digits.parse::<u128>().ok()?).checked_mul(5_u128.checked_pow(zeros)?)?;
-    let halved = |number: f64| Some(number.abs() / 2_f64.powi(zeros as i32)).filter(|halved| halved.fract() == 0.0);
+    let twice =
+        (2 * decimal.digits.parse::<u128>().ok()?).checked_mul(5_u128.checked_pow(zeros)?)?;
+    let halved = |number: f64| {
+        Some(number.abs() / 2_f64.powi(zeros as i32)).filter(|halved| halved.fract() == 0.0)
+    };
     let sum = |neighbor| (halved(number)? as u128).checked_add(halved(neighbor)? as u128);
     Some(neighbors.into_iter().any(|neighbor| sum(neighbor) == Some(twice)))
 }

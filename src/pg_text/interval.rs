@@ -35,7 +35,13 @@ pub fn unit(word: &str) -> String {
 /// Returns the microseconds in a unit of fixed length.
 #[must_use]
 pub fn micros_of(unit: &str) -> Option<i64> {
-    let lengths = [("microsecond", 1), ("millisecond", 1_000), ("second", SECOND), ("minute", MINUTE), ("hour", HOUR)];
+    let lengths = [
+        ("microsecond", 1),
+        ("millisecond", 1_000),
+        ("second", SECOND),
+        ("minute", MINUTE),
+        ("hour", HOUR),
+    ];
     lengths.iter().find(|(name, _)| *name == unit).map(|(_, micros)| *micros)
 }
 
@@ -43,11 +49,16 @@ impl Interval {
     /// Builds an interval from months, days and microseconds, if they are in range.
     #[must_use]
     pub fn checked([months, days, micros]: [i128; 3]) -> Option<Self> {
-        Some(Self { months: months.try_into().ok()?, days: days.try_into().ok()?, micros: micros.try_into().ok()? })
+        Some(Self {
+            months: months.try_into().ok()?,
+            days: days.try_into().ok()?,
+            micros: micros.try_into().ok()?,
+        })
     }
 
     pub fn read(text: &str) -> Result<Self, ParseError> {
-        Self::checked(parse_parts(&text.to_ascii_lowercase()).ok_or(ParseError::Syntax)?).ok_or(ParseError::Range)
+        Self::checked(parse_parts(&text.to_ascii_lowercase()).ok_or(ParseError::Syntax)?)
+            .ok_or(ParseError::Range)
     }
 }
 
@@ -57,13 +68,16 @@ fn parse_parts(text: &str) -> Option<[i128; 3]> {
     let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
     let (mut sum, mut units) = ([0; 3], Vec::new());
     while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|it| !"+-.:0123456789".contains(it)).unwrap_or(rest.len()));
+        let (number, tail) =
+            rest.split_at(rest.find(|it| !"+-.:0123456789".contains(it)).unwrap_or(rest.len()));
         let tail = tail.trim_ascii_start();
         let (word, tail) = tail.split_at(tail.bytes().take_while(u8::is_ascii_alphabetic).count());
         rest = tail.trim_ascii_start();
         let (unit, amounts) = match (number.contains(':'), word) {
             (true, "") => ("hour".to_owned(), [0, 0, parse_time(number)?]),
-            (false, "") if rest.is_empty() => ("second".to_owned(), parse_amount(number, "second")?),
+            (false, "") if rest.is_empty() => {
+                ("second".to_owned(), parse_amount(number, "second")?)
+            }
             (false, "") if rest.contains(':') => ("day".to_owned(), parse_amount(number, "day")?),
             _ => (unit(word), parse_amount(number, &unit(word))?),
         };
@@ -79,20 +93,23 @@ fn parse_parts(text: &str) -> Option<[i128; 3]> {
 fn parse_time(text: &str) -> Option<i128> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let mut fields = unsigned.splitn(3, ':');
-    let (hours, minutes) = (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u8>().ok()?);
+    let (hours, minutes) =
+        (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u8>().ok()?);
     let [_, _, seconds] = parse_amount(fields.next().unwrap_or("0"), "second")?;
     let micros = (i128::from(hours) * 60 + i128::from(minutes)) * i128::from(MINUTE) + seconds;
-    (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds)).then_some(if text.starts_with('-') {
-        -micros
-    } else {
-        micros
-    })
+    (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds))
+        .then_some(if text.starts_with('-') { -micros } else { micros })
 }
 
 fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
     let sign = number.parse::<f64>().ok()?.signum();
-    let (whole, fraction) = number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
-    let whole = if whole.is_empty() { 0 } else { i128::from(whole.parse::<i64>().ok()?).abs() * sign as i128 };
+    let (whole, fraction) =
+        number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
+    let whole = if whole.is_empty() {
+        0
+    } else {
+        i128::from(whole.parse::<i64>().ok()?).abs() * sign as i128
+    };
     let fraction = format!("0.{fraction}").parse::<f64>().ok()? * sign;
     let rounded = |factor: i64| (fraction * factor as f64).round_ties_even() as i128;
     let in_days = |days: f64| (days as i128, (days.fract() * DAY as f64).round_ties_even() as i128);
@@ -105,7 +122,10 @@ fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
         "month" => (whole, 0, in_days(fraction * 30.0)),
         "week" => (0, whole * 7, in_days(fraction * 7.0)),
         "day" => (0, whole, in_days(fraction)),
-        _ => return micros_of(unit).map(|micros| [0, 0, whole * i128::from(micros) + rounded(micros)]),
+        _ => {
+            return micros_of(unit)
+                .map(|micros| [0, 0, whole * i128::from(micros) + rounded(micros)]);
+        }
     };
     Some([months, days + more_days, micros])
 }
@@ -113,7 +133,9 @@ fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
 impl std::fmt::Display for Interval {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (mut parts, mut follows_negative) = (Vec::new(), false);
-        for (amount, unit) in [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")] {
+        for (amount, unit) in
+            [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")]
+        {
             if amount != 0 {
                 let sign = if follows_negative && amount > 0 { "+" } else { "" };
                 parts.push(format!("{sign}{amount} {unit}{}", if amount == 1 { "" } else { "s" }));
@@ -123,7 +145,8 @@ impl std::fmt::Display for Interval {
         if parts.is_empty() || self.micros != 0 {
             let plus = if follows_negative { "+" } else { "" };
             let sign = if self.micros < 0 { "-" } else { plus };
-            parts.push(format!("{sign}{}", calendar::print_time_of_day(self.micros.unsigned_abs())));
+            parts
+                .push(format!("{sign}{}", calendar::print_time_of_day(self.micros.unsigned_abs())));
         }
         out.write_str(&parts.join(" "))
     }

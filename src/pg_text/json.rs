@@ -30,7 +30,8 @@ pub fn string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Formats a document as `jsonb` does, in about `max_bytes` at most: keys are unique, shorter keys come first, and numbers are `numeric`. With `trim_zeros`, equal documents have the same text.
+/// Formats a document as `jsonb` does, in about `max_bytes` at most: keys are unique, shorter keys
+/// come first, and numbers are `numeric`. With `trim_zeros`, equal documents have the same text.
 pub fn canonical(text: &str, trim_zeros: bool, max_bytes: usize) -> Result<String, ParseError> {
     let mut printer = Printer { out: String::with_capacity(text.len()), trim_zeros, max_bytes };
     printer.print(text, 0).map(|()| printer.out)
@@ -50,14 +51,19 @@ impl Printer {
         }
         match Json::parse(text).map_err(|_| ParseError::Syntax)? {
             Json::Object(members) => {
-                let mut members: Vec<_> = members.into_iter().map(|(name, raw)| (Some(name), raw)).collect();
+                let mut members: Vec<_> =
+                    members.into_iter().map(|(name, raw)| (Some(name), raw)).collect();
                 members.sort_by_key(|(name, _)| name.as_ref().map(String::len));
                 self.members(['{', '}'], members, depth)?;
             }
-            Json::Array(elements) => self.members(['[', ']'], elements.into_iter().map(|raw| (None, raw)), depth)?,
+            Json::Array(elements) => {
+                self.members(['[', ']'], elements.into_iter().map(|raw| (None, raw)), depth)?
+            }
             Json::String(text) => self.string(&text)?,
             Json::Plain(word @ ("true" | "false" | "null")) => self.out.push_str(word),
-            Json::Plain(number) => self.out.push_str(&decimal::canonical(number, None, self.trim_zeros)?),
+            Json::Plain(number) => {
+                self.out.push_str(&decimal::canonical(number, None, self.trim_zeros)?)
+            }
         }
         Ok(())
     }
@@ -82,7 +88,9 @@ impl Printer {
     }
 
     fn string(&mut self, text: &str) -> Result<(), ParseError> {
-        self.out.push_str(&string(Some(text).filter(|text| !text.contains('\0')).ok_or(ParseError::ZeroByte)?));
+        self.out.push_str(&string(
+            Some(text).filter(|text| !text.contains('\0')).ok_or(ParseError::ZeroByte)?,
+        ));
         Ok(())
     }
 }

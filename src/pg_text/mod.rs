@@ -1,4 +1,5 @@
-//! PostgreSQL's text formats: each type is parsed from its common input forms and printed as PostgreSQL prints it. Pure.
+//! PostgreSQL's text formats: each type is parsed from its common input forms and printed as
+//! PostgreSQL prints it. Pure.
 //!
 //! Local tables, the console's protocol and its SQL all parse and print values here.
 

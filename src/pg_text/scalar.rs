@@ -23,7 +23,11 @@ pub fn boolean(text: &str) -> Result<bool, ParseError> {
 /// Enforces a length limit. Excess trailing spaces are truncated, as SQL requires.
 pub fn at_most(text: &str, characters: u32) -> Result<&str, ParseError> {
     let end = text.char_indices().nth(characters as usize).map_or(text.len(), |(end, _)| end);
-    if text[end..].bytes().all(|byte| byte == b' ') { Ok(&text[..end]) } else { Err(ParseError::Length) }
+    if text[end..].bytes().all(|byte| byte == b' ') {
+        Ok(&text[..end])
+    } else {
+        Err(ParseError::Length)
+    }
 }
 
 pub fn padded(text: &str, characters: u32) -> Result<String, ParseError> {
@@ -40,7 +44,10 @@ pub fn hex(bytes: &[u8]) -> String {
 #[must_use]
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    text.as_bytes().chunks(2).map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8)).collect()
+    text.as_bytes()
+        .chunks(2)
+        .map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8))
+        .collect()
 }
 
 /// Parses the hex format or the escape format.
@@ -54,7 +61,9 @@ pub fn bytea(text: &str) -> Result<Vec<u8>, ParseError> {
         let (byte, consumed) = match *rest {
             [] => return Ok(bytes),
             [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] => ((a & 7) << 6 | (b & 7) << 3 | c & 7, 4),
+            [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] => {
+                ((a & 7) << 6 | (b & 7) << 3 | c & 7, 4)
+            }
             [b'\\', ..] => return Err(ParseError::Syntax),
             [byte, ..] => (byte, 1),
         };
@@ -71,7 +80,8 @@ pub fn print_bytea(bytes: &[u8]) -> String {
 /// Parses a UUID, with optional braces and an optional hyphen after any group of four digits.
 pub fn uuid(text: &str) -> Result<[u8; 16], ParseError> {
     let inner = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).unwrap_or(text);
-    let is_grouped = inner.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
+    let is_grouped =
+        inner.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
     let bytes = from_hex(&inner.replace('-', "")).filter(|_| is_grouped);
     bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(ParseError::Syntax)
 }

@@ -1,6 +1,9 @@
-//! The switches for the mutants that `tests/mutants` inserts into a copy of the sources. Nothing in the unmodified sources calls them.
+//! The switches for the mutants that `tests/mutants` inserts into a copy of the sources. Nothing in
+//! the unmodified sources calls them.
 //!
-//! Each switch also records whether its mutant would have made a difference at that call. A survey without any mutant then shows in which runs a mutant is worth trying. For example, an off-by-one comparison matters only when both sides are equal.
+//! Each switch also records whether its mutant would have made a difference at that call. A survey
+//! without any mutant then shows in which runs a mutant is worth trying. For example, an off-by-one
+//! comparison matters only when both sides are equal.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -8,7 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 /// More than the number of mutants that `cargo mutants` lists for the core.
 const MUTANTS_MAX: usize = 1 << 13;
 
-/// The mutant that is enabled in this process; 0 means none. Tests set it through an environment variable.
+/// The mutant that is enabled in this process; 0 means none. Tests set it through an environment
+/// variable.
 static ON: LazyLock<AtomicU32> = LazyLock::new(|| {
     let named = std::env::var("UNTORN_MUTANT").ok().and_then(|number| number.parse().ok());
     AtomicU32::new(named.unwrap_or_default())
@@ -21,7 +25,8 @@ pub fn mutant(number: u32) -> bool {
     mutant_where(number, true)
 }
 
-/// Whether this mutant is enabled, for a call site where it makes a difference only if `has_effect` is true.
+/// Whether this mutant is enabled, for a call site where it makes a difference only if `has_effect`
+/// is true.
 #[must_use]
 pub fn mutant_where(number: u32, has_effect: bool) -> bool {
     if has_effect && let Some(flag) = EFFECTIVE.get(number as usize) {
@@ -38,5 +43,9 @@ pub fn mutate(number: u32) {
 /// Returns the mutants that made a difference, or would have, since the last call.
 #[must_use]
 pub fn take_effective() -> Vec<u32> {
-    (0..).zip(&EFFECTIVE).filter(|(_, flag)| flag.swap(false, Ordering::Relaxed)).map(|(number, _)| number).collect()
+    (0..)
+        .zip(&EFFECTIVE)
+        .filter(|(_, flag)| flag.swap(false, Ordering::Relaxed))
+        .map(|(number, _)| number)
+        .collect()
 }

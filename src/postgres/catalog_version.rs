@@ -1,6 +1,9 @@
-//! Two cheap queries that detect whether a server's tables may have changed since they were last read.
+//! Two cheap queries that detect whether a server's tables may have changed since they were last
+//! read.
 
-/// A fingerprint that changes whenever a publication's tables or their column types change: the number of catalog rows and a hash of their `xmin` values. Temporary tables, table row types and array types are excluded.
+/// A fingerprint that changes whenever a publication's tables or their column types change: the
+/// number of catalog rows and a hash of their `xmin` values. Temporary tables, table row types and
+/// array types are excluded.
 pub const CATALOG: &str = "
     WITH c AS MATERIALIZED (
         SELECT oid, xmin FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p', 'c') AND relpersistence <> 't'),
@@ -20,6 +23,8 @@ pub const CATALOG: &str = "
         pg_catalog.sum(pg_catalog.hashint8extended(entry::int8 * 16 + catalog, writer::text::int8)))
     FROM written";
 
-/// A fingerprint of the server's write activity: the end of the WAL; the start time, because another server may reach the same LSN; and the current snapshot, because a commit becomes visible some time after its WAL is written.
+/// A fingerprint of the server's write activity: the end of the WAL; the start time, because
+/// another server may reach the same LSN; and the current snapshot, because a commit becomes
+/// visible some time after its WAL is written.
 pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
     pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";

@@ -1,12 +1,15 @@
 //! Verification of server certificates. It trusts the same certificates as libpq.
 //!
-//! webpki does the verification where it can. It cannot parse the version 1 certificates that PostgreSQL's manual creates, rejects a CA certificate as a server certificate, and ignores common names. Those cases are handled here.
+//! webpki does the verification where it can. It cannot parse the version 1 certificates that
+//! PostgreSQL's manual creates, rejects a CA certificate as a server certificate, and ignores
+//! common names. Those cases are handled here.
 
 use super::chain::{self, ParsedCertificate};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{
-    CryptoProvider, verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key,
+    CryptoProvider, verify_tls12_signature, verify_tls13_signature,
+    verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -33,7 +36,8 @@ impl CertificateVerifier {
         Self { trusted: None, provider }
     }
 
-    /// Creates a verifier that requires the server's certificate to chain to one of `roots`, or to be one of them. With `check_hostname`, it must also match the server's host name.
+    /// Creates a verifier that requires the server's certificate to chain to one of `roots`, or to
+    /// be one of them. With `check_hostname`, it must also match the server's host name.
     ///
     /// # Errors
     /// None of `roots` is usable as a trust anchor.
@@ -45,10 +49,20 @@ impl CertificateVerifier {
         let mut store = RootCertStore::empty();
         let (_, unparsable) = store.add_parsable_certificates(roots.iter().cloned());
         if store.is_empty() {
-            return Err(format!("no certificate that can be trusted ({unparsable} cannot be read)"));
+            return Err(format!(
+                "no certificate that can be trusted ({unparsable} cannot be read)"
+            ));
         }
-        let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone()).build();
-        Ok(Self { trusted: Some(TrustRoots { webpki: webpki.map_err(|e| e.to_string())?, roots, check_hostname }), provider })
+        let webpki =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone()).build();
+        Ok(Self {
+            trusted: Some(TrustRoots {
+                webpki: webpki.map_err(|e| e.to_string())?,
+                roots,
+                check_hostname,
+            }),
+            provider,
+        })
     }
 }
 
@@ -61,19 +75,29 @@ impl TrustRoots {
         now: UnixTime,
         provider: &CryptoProvider,
     ) -> Result<(), Error> {
-        let result = self.webpki.verify_server_cert(certificate, intermediates, server, &[], now).map(|_| ());
+        let result = self
+            .webpki
+            .verify_server_cert(certificate, intermediates, server, &[], now)
+            .map(|_| ());
         match result {
             Ok(()) => return Ok(()),
-            // The name is checked last, so a certificate with a name mismatch has passed all other checks.
+            // The name is checked last, so a certificate with a name mismatch has passed all other
+            // checks.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
             Err(Error::InvalidCertificate(
-                CertificateError::Other(_) | CertificateError::BadEncoding | CertificateError::UnknownIssuer,
+                CertificateError::Other(_)
+                | CertificateError::BadEncoding
+                | CertificateError::UnknownIssuer,
             )) => chain::verify(certificate, intermediates, &self.roots, now, provider)?,
             other => return other,
         }
-        if self.check_hostname { ParsedCertificate::new(certificate)?.verify_hostname(server) } else { Ok(()) }
+        if self.check_hostname {
+            ParsedCertificate::new(certificate)?.verify_hostname(server)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -100,10 +124,17 @@ impl ServerCertVerifier for CertificateVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
         match verify_tls12_signature(message, certificate, signature, algorithms) {
-            Err(Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::BadEncoding)) => {
-                let by_scheme = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
+            Err(Error::InvalidCertificate(
+                CertificateError::Other(_) | CertificateError::BadEncoding,
+            )) => {
+                let by_scheme =
+                    algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
                 let candidates = by_scheme.flat_map(|(_, algorithms)| algorithms.iter().copied());
-                ParsedCertificate::new(certificate)?.verify_signature(candidates, message, signature.signature())?;
+                ParsedCertificate::new(certificate)?.verify_signature(
+                    candidates,
+                    message,
+                    signature.signature(),
+                )?;
                 Ok(HandshakeSignatureValid::assertion())
             }
             other => other,
@@ -118,7 +149,9 @@ impl ServerCertVerifier for CertificateVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
         match verify_tls13_signature(message, certificate, signature, algorithms) {
-            Err(Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::BadEncoding)) => {
+            Err(Error::InvalidCertificate(
+                CertificateError::Other(_) | CertificateError::BadEncoding,
+            )) => {
                 let key = ParsedCertificate::new(certificate)?.public_key()?;
                 verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
             }

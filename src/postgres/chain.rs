@@ -1,4 +1,5 @@
-//! Verification of the certificates that webpki cannot handle: their signatures, their names, and their chain to a CA. Anything that this module does not understand is rejected.
+//! Verification of the certificates that webpki cannot handle: their signatures, their names, and
+//! their chain to a CA. Anything that this module does not understand is rejected.
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{
@@ -22,7 +23,8 @@ const INTERMEDIATES_MAX: usize = 8;
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 const ANY_EXTENDED_KEY_USAGE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
-/// The extensions that may be critical: basic constraints, key usage, extended key usage and subject alternative names.
+/// The extensions that may be critical: basic constraints, key usage, extended key usage and
+/// subject alternative names.
 const SUPPORTED_EXTENSIONS: [ObjectIdentifier; 4] = [
     ObjectIdentifier::new_unwrap("2.5.29.19"),
     ObjectIdentifier::new_unwrap("2.5.29.15"),
@@ -44,13 +46,17 @@ pub fn verify(
         return Ok(());
     }
     current.check_server_usage()?;
-    let roots: Vec<ParsedCertificate> = roots.iter().filter_map(|root| ParsedCertificate::new(root).ok()).collect();
+    let roots: Vec<ParsedCertificate> =
+        roots.iter().filter_map(|root| ParsedCertificate::new(root).ok()).collect();
     let mut intermediates: Vec<ParsedCertificate> =
         intermediates.iter().filter_map(|one| ParsedCertificate::new(one).ok()).collect();
     for depth in 0..=INTERMEDIATES_MAX {
-        let is_issuer = |by: &ParsedCertificate| by.parsed.tbs_certificate.subject == current.parsed.tbs_certificate.issuer;
-        let mut issuers =
-            roots.iter().filter(|root| is_issuer(root) && root.check_validity(now).is_ok() && root.check_extensions().is_ok());
+        let is_issuer = |by: &ParsedCertificate| {
+            by.parsed.tbs_certificate.subject == current.parsed.tbs_certificate.issuer
+        };
+        let mut issuers = roots.iter().filter(|root| {
+            is_issuer(root) && root.check_validity(now).is_ok() && root.check_extensions().is_ok()
+        });
         if issuers.any(|root| root.verify_issued(&current, provider).is_ok()) {
             return Ok(());
         }
@@ -68,17 +74,24 @@ pub fn verify(
     Err(CertificateError::UnknownIssuer.into())
 }
 
-/// Returns the channel binding data (RFC 5929, `tls-server-end-point`): the server's certificate, hashed with the hash function of its signature algorithm. `None` if that algorithm has no known hash function.
+/// Returns the channel binding data (RFC 5929, `tls-server-end-point`): the server's certificate,
+/// hashed with the hash function of its signature algorithm. `None` if that algorithm has no known
+/// hash function.
 #[must_use]
 pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let algorithm = ParsedCertificate::new(certificate).ok()?.parsed.signature_algorithm;
     match algorithm.oid.to_string().as_str() {
         // RSA and ECDSA, each with SHA-1 (which counts as SHA-256) and SHA-256.
-        "1.2.840.113549.1.1.5" | "1.2.840.113549.1.1.11" | "1.2.840.10045.4.1" | "1.2.840.10045.4.3.2" => {
-            Some(Sha256::digest(certificate).to_vec())
+        "1.2.840.113549.1.1.5"
+        | "1.2.840.113549.1.1.11"
+        | "1.2.840.10045.4.1"
+        | "1.2.840.10045.4.3.2" => Some(Sha256::digest(certificate).to_vec()),
+        "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => {
+            Some(Sha384::digest(certificate).to_vec())
         }
-        "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => Some(Sha384::digest(certificate).to_vec()),
-        "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => Some(Sha512::digest(certificate).to_vec()),
+        "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => {
+            Some(Sha512::digest(certificate).to_vec())
+        }
         _ => None,
     }
 }
@@ -125,9 +138,12 @@ impl ParsedCertificate {
     ) -> Result<(), Error> {
         let key = &self.parsed.tbs_certificate.subject_public_key_info;
         let key_algorithm = algorithm_id(&key.algorithm);
-        let mut candidates = algorithms.filter(|algorithm| *algorithm.public_key_alg_id() == *key_algorithm);
+        let mut candidates =
+            algorithms.filter(|algorithm| *algorithm.public_key_alg_id() == *key_algorithm);
         let is_verified = candidates.any(|algorithm| {
-            algorithm.verify_signature(key.subject_public_key.raw_bytes(), message, signature).is_ok()
+            algorithm
+                .verify_signature(key.subject_public_key.raw_bytes(), message, signature)
+                .is_ok()
         });
         if is_verified { Ok(()) } else { Err(CertificateError::BadSignature.into()) }
     }
@@ -136,15 +152,20 @@ impl ParsedCertificate {
     fn verify_issued(&self, other: &Self, provider: &CryptoProvider) -> Result<(), Error> {
         let signature_algorithm = algorithm_id(&other.parsed.signature_algorithm);
         let algorithms = provider.signature_verification_algorithms.all.iter().copied();
-        let candidates = algorithms.filter(|algorithm| *algorithm.signature_alg_id() == *signature_algorithm);
+        let candidates =
+            algorithms.filter(|algorithm| *algorithm.signature_alg_id() == *signature_algorithm);
         self.verify_signature(candidates, &other.signed_bytes, other.parsed.signature.raw_bytes())
     }
 
     fn check_validity(&self, now: UnixTime) -> Result<(), Error> {
         let validity = self.parsed.tbs_certificate.validity;
         match now.as_secs() {
-            now if now < validity.not_before.to_unix_duration().as_secs() => Err(CertificateError::NotValidYet.into()),
-            now if now > validity.not_after.to_unix_duration().as_secs() => Err(CertificateError::Expired.into()),
+            now if now < validity.not_before.to_unix_duration().as_secs() => {
+                Err(CertificateError::NotValidYet.into())
+            }
+            now if now > validity.not_after.to_unix_duration().as_secs() => {
+                Err(CertificateError::Expired.into())
+            }
             _ => Ok(()),
         }
     }
@@ -153,19 +174,25 @@ impl ParsedCertificate {
     fn check_server_usage(&self) -> Result<(), Error> {
         self.check_extensions()?;
         match self.extension::<ExtendedKeyUsage>()? {
-            Some(uses) if !uses.0.iter().any(|used| [SERVER_AUTH, ANY_EXTENDED_KEY_USAGE].contains(used)) => {
+            Some(uses)
+                if !uses
+                    .0
+                    .iter()
+                    .any(|used| [SERVER_AUTH, ANY_EXTENDED_KEY_USAGE].contains(used)) =>
+            {
                 Err(CertificateError::InvalidPurpose.into())
             }
             _ => Ok(()),
         }
     }
 
-    /// Checks that the certificate may be an intermediate CA with `depth` other intermediates below it.
+    /// Checks that the certificate may be an intermediate CA with `depth` other intermediates below
+    /// it.
     fn check_intermediate(&self, depth: usize) -> Result<(), Error> {
         self.check_extensions()?;
         let ca = self.extension::<BasicConstraints>()?.filter(|constraints| constraints.ca);
-        let allows_depth = ca
-            .is_some_and(|ca| ca.path_len_constraint.is_none_or(|max| depth <= usize::from(max)));
+        let allows_depth =
+            ca.is_some_and(|ca| ca.path_len_constraint.is_none_or(|max| depth <= usize::from(max)));
         let may_sign = self.extension::<KeyUsage>()?.is_none_or(|usage| usage.key_cert_sign());
         if self.parsed.tbs_certificate.version == Version::V3 && allows_depth && may_sign {
             Ok(())
@@ -178,20 +205,28 @@ impl ParsedCertificate {
         let extensions = self.parsed.tbs_certificate.extensions.iter().flatten();
         // Name constraints are binding even if they are not marked critical.
         let name_constraints = ObjectIdentifier::new_unwrap("2.5.29.30");
-        let is_unsupported =
-            |oid: &ObjectIdentifier, critical| *oid == name_constraints || critical && !SUPPORTED_EXTENSIONS.contains(oid);
-        match extensions.into_iter().any(|extension| is_unsupported(&extension.extn_id, extension.critical)) {
+        let is_unsupported = |oid: &ObjectIdentifier, critical| {
+            *oid == name_constraints || critical && !SUPPORTED_EXTENSIONS.contains(oid)
+        };
+        match extensions
+            .into_iter()
+            .any(|extension| is_unsupported(&extension.extn_id, extension.critical))
+        {
             true => Err(CertificateError::UnhandledCriticalExtension.into()),
             false => Ok(()),
         }
     }
 
-    fn extension<'a, T: Decode<'a> + der::oid::AssociatedOid>(&'a self) -> Result<Option<T>, Error> {
-        let found = self.parsed.tbs_certificate.get::<T>().map_err(|_| CertificateError::BadEncoding)?;
+    fn extension<'a, T: Decode<'a> + der::oid::AssociatedOid>(
+        &'a self,
+    ) -> Result<Option<T>, Error> {
+        let found =
+            self.parsed.tbs_certificate.get::<T>().map_err(|_| CertificateError::BadEncoding)?;
         Ok(found.map(|(_, value)| value))
     }
 
-    /// Checks the host name as libpq does: the common name is used only if there is no subject alternative name of the same kind (DNS name or IP address) as the server's name.
+    /// Checks the host name as libpq does: the common name is used only if there is no subject
+    /// alternative name of the same kind (DNS name or IP address) as the server's name.
     ///
     /// # Errors
     /// No name matches. The error lists the certificate's names.
@@ -208,7 +243,8 @@ impl ParsedCertificate {
                 GeneralName::IpAddress(bytes) => {
                     use_common_name &= address.is_none();
                     let ipv4 = <[u8; 4]>::try_from(bytes.as_bytes()).map(IpAddr::from);
-                    let found = ipv4.or_else(|_| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
+                    let found =
+                        ipv4.or_else(|_| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
                     if found.is_ok() && found.ok() == address {
                         return Ok(());
                     }
@@ -228,24 +264,31 @@ impl ParsedCertificate {
     }
 
     fn common_name(&self) -> Option<String> {
-        let attributes = self.parsed.tbs_certificate.subject.0.iter().flat_map(|name| name.0.iter());
-        let mut common = attributes.filter(|attribute| attribute.oid == COMMON_NAME).map(|attribute| &attribute.value);
+        let attributes =
+            self.parsed.tbs_certificate.subject.0.iter().flat_map(|name| name.0.iter());
+        let mut common = attributes
+            .filter(|attribute| attribute.oid == COMMON_NAME)
+            .map(|attribute| &attribute.value);
         let value = common.next()?;
         let utf8 = value.decode_as::<Utf8StringRef<'_>>().map(|text| text.as_str().to_owned());
-        utf8.or_else(|_| value.decode_as::<PrintableStringRef<'_>>().map(|text| text.as_str().to_owned()))
-            .or_else(|_| value.decode_as::<TeletexStringRef<'_>>().map(|text| text.as_str().to_owned()))
-            .ok()
+        utf8.or_else(|_| {
+            value.decode_as::<PrintableStringRef<'_>>().map(|text| text.as_str().to_owned())
+        })
+        .or_else(|_| value.decode_as::<TeletexStringRef<'_>>().map(|text| text.as_str().to_owned()))
+        .ok()
     }
 }
 
 /// Whether a certificate's name matches a server's name. `*.` matches one label.
 fn name_matches(name: &str, server: &str) -> bool {
     let server = server.trim_end_matches('.');
-    let is_subdomain_of = |domain: &str| server.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain));
+    let is_subdomain_of = |domain: &str| {
+        server.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))
+    };
     name.eq_ignore_ascii_case(server)
-        || name
-            .strip_prefix("*.")
-            .is_some_and(|domain| domain.contains('.') && server.parse::<IpAddr>().is_err() && is_subdomain_of(domain))
+        || name.strip_prefix("*.").is_some_and(|domain| {
+            domain.contains('.') && server.parse::<IpAddr>().is_err() && is_subdomain_of(domain)
+        })
 }
 
 /// Encodes an algorithm identifier as rustls compares it: without the outer DER tag and length.

@@ -1,4 +1,5 @@
-//! The exact types of columns, and whether a column of one type stores the values of another type unchanged.
+//! The exact types of columns, and whether a column of one type stores the values of another type
+//! unchanged.
 
 use super::{Failure, Sql};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,10 @@ pub struct Scalar {
 pub type ColumnTypes = BTreeMap<String, ColumnType>;
 
 /// Reads the column types of these tables, keyed by table OID.
-pub async fn read_column_types(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<u32, ColumnTypes>, Failure> {
+pub async fn read_column_types(
+    sql: &mut Sql,
+    tables: &[u32],
+) -> Result<HashMap<u32, ColumnTypes>, Failure> {
     let query = "
         WITH RECURSIVE used AS MATERIALIZED (
             SELECT attrelid, attname, atttypid, atttypmod FROM pg_catalog.pg_attribute
@@ -61,21 +65,27 @@ pub async fn read_column_types(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<
             .zip(row.get::<_, Vec<String>>(5))
             .map(|((name, modifier), attribute)| Scalar { name, modifier, attribute })
             .collect();
-        found.entry(row.get(0)).or_default().insert(row.get(1), ColumnType { sql: row.get(2), scalars });
+        found
+            .entry(row.get(0))
+            .or_default()
+            .insert(row.get(1), ColumnType { sql: row.get(2), scalars });
     }
     Ok(found)
 }
 
 impl ColumnType {
-    /// Whether a column of this type may silently alter a value of the `source` type. A value that the server rejects with an error does not count.
+    /// Whether a column of this type may silently alter a value of the `source` type. A value that
+    /// the server rejects with an error does not count.
     #[must_use]
     pub fn may_round(&self, source: &Self) -> bool {
         match (&self.scalars[..], &source.scalars[..]) {
             ([target], _) if target.is_text() => false,
             (target, source) if target.len() == source.len() => {
-                // The text form of a record has no attribute names, so a different order swaps the values.
+                // The text form of a record has no attribute names, so a different order swaps the
+                // values.
                 let is_moved = |h: &Scalar, s: &Scalar| {
-                    h.attribute != s.attribute && target.iter().any(|other| other.attribute == s.attribute)
+                    h.attribute != s.attribute
+                        && target.iter().any(|other| other.attribute == s.attribute)
                 };
                 target.iter().zip(source).any(|(h, s)| !h.preserves(s) || is_moved(h, s))
             }
@@ -86,7 +96,8 @@ impl ColumnType {
 }
 
 impl Scalar {
-    /// Whether the type stores any text unchanged. A value that is too long for a `varchar` is rejected when it is written.
+    /// Whether the type stores any text unchanged. A value that is too long for a `varchar` is
+    /// rejected when it is written.
     fn is_text(&self) -> bool {
         matches!(&*self.name, "text" | "varchar" | "citext" | "enum")
     }
@@ -96,9 +107,13 @@ impl Scalar {
         match &*self.name {
             "int2" | "int4" | "int8" | "date" => 0,
             // The scale is a signed 11-bit number.
-            "numeric" if self.modifier >= VARHDRSZ => (((self.modifier - VARHDRSZ) & 0x7ff) ^ 1024) - 1024,
+            "numeric" if self.modifier >= VARHDRSZ => {
+                (((self.modifier - VARHDRSZ) & 0x7ff) ^ 1024) - 1024
+            }
             "timestamp" | "timestamptz" | "time" | "timetz" | "interval" if self.modifier < 0 => 6,
-            "timestamp" | "timestamptz" | "time" | "timetz" | "interval" => (self.modifier & 0xffff).min(6),
+            "timestamp" | "timestamptz" | "time" | "timetz" | "interval" => {
+                (self.modifier & 0xffff).min(6)
+            }
             _ => i32::MAX,
         }
     }
@@ -112,14 +127,22 @@ impl Scalar {
         let has_digits = self.scale() >= source.scale();
         match (&*source.name, &*self.name) {
             _ if self.is_text() => true,
-            ("interval", "interval") => has_digits && source.interval_fields() & !self.interval_fields() == 0,
+            ("interval", "interval") => {
+                has_digits && source.interval_fields() & !self.interval_fields() == 0
+            }
             (from, to) if from == to => has_digits,
             // A fraction, or a number that is out of range, is an error.
-            ("int2" | "int4" | "int8" | "numeric" | "float4" | "float8", "int2" | "int4" | "int8") => true,
+            (
+                "int2" | "int4" | "int8" | "numeric" | "float4" | "float8",
+                "int2" | "int4" | "int8",
+            ) => true,
             ("int2" | "int4" | "int8" | "float4" | "float8", "numeric")
             | ("date" | "timestamp" | "timestamptz", "timestamp" | "timestamptz")
             | ("time", "timetz") => has_digits,
-            ("int2", "float4") | ("int2" | "int4" | "float4", "float8") | ("json", "jsonb") | ("jsonb", "json") => true,
+            ("int2", "float4")
+            | ("int2" | "int4" | "float4", "float8")
+            | ("json", "jsonb")
+            | ("jsonb", "json") => true,
             _ => false,
         }
     }
@@ -164,7 +187,11 @@ mod tests {
     #[test]
     fn reordered_attributes_swap_values() {
         let record = |attributes: [&str; 2]| {
-            let scalar = |attribute: &str| Scalar { name: "int4".into(), modifier: -1, attribute: attribute.into() };
+            let scalar = |attribute: &str| Scalar {
+                name: "int4".into(),
+                modifier: -1,
+                attribute: attribute.into(),
+            };
             ColumnType { sql: String::new(), scalars: attributes.map(scalar).into() }
         };
         assert!(record([".lon", ".lat"]).may_round(&record([".lat", ".lon"])));

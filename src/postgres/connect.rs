@@ -27,20 +27,26 @@ pub struct Target {
 }
 
 impl Target {
-    /// Creates a target from the `name`, `url` and `password_file` of a configuration entry. The URL accepts libpq's parameters.
+    /// Creates a target from the `name`, `url` and `password_file` of a configuration entry. The
+    /// URL accepts libpq's parameters.
     ///
     /// # Errors
     /// The URL is invalid, or a TLS file that it names is unusable.
     pub fn parse(name: &str, url: &str, password_file: Option<PathBuf>) -> Result<Self, String> {
-        let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok()).map_err(|what| format!("the URL {what}"))?;
+        let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok())
+            .map_err(|what| format!("the URL {what}"))?;
         let hosts = parameters.host_addresses().map_err(|what| format!("the URL {what}"))?;
         if parameters.text("user").is_none() {
             return Err("the URL names no user".into());
         }
         let tls = Tls::new(&parameters)?;
         // Several hosts are a primary and its standbys: the one that accepts writes is used.
-        let wants_primary = parameters.text("target_session_attrs").is_some_and(|wanted| wanted != "any");
-        let seconds = parameters.text("connect_timeout").and_then(|text| text.parse().ok()).filter(|seconds| *seconds > 0);
+        let wants_primary =
+            parameters.text("target_session_attrs").is_some_and(|wanted| wanted != "any");
+        let seconds = parameters
+            .text("connect_timeout")
+            .and_then(|text| text.parse().ok())
+            .filter(|seconds| *seconds > 0);
         let connect_timeout = seconds.map_or(limits::CONNECT_TIMEOUT, Duration::from_secs);
         Ok(Self {
             name: name.to_owned(),
@@ -72,15 +78,21 @@ impl Target {
         self.hosts.iter().map(|address| (&address.host, address.port))
     }
 
-    /// Returns the TLS settings for a new connection. Certificate files are reloaded, because they may be renewed while the daemon runs. If loading fails because a file is being written, the settings from startup are used.
+    /// Returns the TLS settings for a new connection. Certificate files are reloaded, because they
+    /// may be renewed while the daemon runs. If loading fails because a file is being written, the
+    /// settings from startup are used.
     #[must_use]
     pub fn tls(&self) -> Tls {
-        let has_files = ["sslrootcert", "sslcert"].iter().any(|name| self.parameters.text(name).is_some());
-        let renewed = (has_files && self.tls.client.is_some()).then(|| Tls::new(&self.parameters).ok()).flatten();
+        let has_files =
+            ["sslrootcert", "sslcert"].iter().any(|name| self.parameters.text(name).is_some());
+        let renewed = (has_files && self.tls.client.is_some())
+            .then(|| Tls::new(&self.parameters).ok())
+            .flatten();
         renewed.unwrap_or_else(|| self.tls.clone())
     }
 
-    /// Whether text must be read as it is stored, because the server cannot convert some of it to UTF-8.
+    /// Whether text must be read as it is stored, because the server cannot convert some of it to
+    /// UTF-8.
     #[must_use]
     pub fn reads_raw_text(&self) -> bool {
         self.raw.load(Ordering::Relaxed)
@@ -115,7 +127,10 @@ mod tests {
             target("postgres://u:p@10.0.0.1:5433/app?sslmode=disable").unwrap().label().label,
             "a (10.0.0.1:5433/app)"
         );
-        assert_eq!(target("postgres://u@h1:5433,h2:5434").unwrap().label().label, "a (h1:5433,h2:5434/u)");
+        assert_eq!(
+            target("postgres://u@h1:5433,h2:5434").unwrap().label().label,
+            "a (h1:5433,h2:5434/u)"
+        );
         assert!(target("http://u@h/app").err().unwrap().contains("URL"));
     }
 
@@ -126,7 +141,8 @@ mod tests {
             ("sslcert=/no/such.crt&sslkey=/no/such.key", "sslcert /no/such.crt"),
             ("sslcert=/no/such.crt", "sslkey"),
         ] {
-            let error = Target::parse("a", &format!("postgres://u@h/db?{text}"), None).err().unwrap();
+            let error =
+                Target::parse("a", &format!("postgres://u@h/db?{text}"), None).err().unwrap();
             assert!(error.contains(expected), "{error}");
         }
     }

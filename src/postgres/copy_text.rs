@@ -3,7 +3,8 @@
 use crate::record::Cell;
 use bytes::{Bytes, BytesMut};
 
-/// Splits `COPY` data into complete lines without their terminators, and leaves an incomplete last line in `partial`. Newlines within values are escaped in this format.
+/// Splits `COPY` data into complete lines without their terminators, and leaves an incomplete last
+/// line in `partial`. Newlines within values are escaped in this format.
 pub fn lines(partial: &mut BytesMut, mut fragment: Bytes) -> Vec<Bytes> {
     let mut lines = Vec::with_capacity(1);
     while let Some(end) = memchr::memchr(b'\n', &fragment) {
@@ -74,8 +75,14 @@ mod tests {
 
     #[test]
     fn null_empty_and_escapes_are_distinguished() {
-        assert_eq!(texts("1\t\\N\t\t\\\\N"), [Some("1".into()), None, Some(String::new()), Some("\\N".into())]);
-        assert_eq!(texts("a\\tb\\nc\\\\d\\b\\f\\r\\v"), [Some("a\tb\nc\\d\u{8}\u{c}\r\u{b}".into())]);
+        assert_eq!(
+            texts("1\t\\N\t\t\\\\N"),
+            [Some("1".into()), None, Some(String::new()), Some("\\N".into())]
+        );
+        assert_eq!(
+            texts("a\\tb\\nc\\\\d\\b\\f\\r\\v"),
+            [Some("a\tb\nc\\d\u{8}\u{c}\r\u{b}".into())]
+        );
         assert_eq!(texts(""), [Some(String::new())]);
         assert!(cells(&Bytes::from_static(b"a\\"), 1).unwrap_err().contains("escape"));
     }

@@ -1,4 +1,5 @@
-//! The current definition of a published table at its source. The replica's table is compared with it.
+//! The current definition of a published table at its source. The replica's table is compared with
+//! it.
 
 use super::column_types::ColumnType;
 use crate::record::Column;

@@ -8,12 +8,14 @@ use std::fmt;
 pub struct Failure {
     /// The SQLSTATE, or empty for a connection failure.
     pub code: String,
-    /// The message with detail and hint. It contains no row values, because it is logged and displayed.
+    /// The message with detail and hint. It contains no row values, because it is logged and
+    /// displayed.
     pub message: String,
     pub origin: Box<Origin>,
 }
 
-/// The fields of an error that do not depend on the server's language. Each is empty if the server did not send it.
+/// The fields of an error that do not depend on the server's language. Each is empty if the server
+/// did not send it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Origin {
     /// The function in the server's source code that raised it.

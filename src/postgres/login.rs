@@ -2,9 +2,9 @@
 
 use super::connect::Target;
 use super::error::Failure;
-use super::require_auth::RequireAuth;
 use super::parameters::{HostAddress, Parameters};
 use super::password::{self, PasswordLookup};
+use super::require_auth::RequireAuth;
 use super::socket::{Socket, Wire};
 use super::tls::Transport;
 use std::future::Future;
@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 pub struct Login {
     pub user: String,
     pub database: String,
-    /// The current password, which may change while the daemon runs, or the reason why there is none.
+    /// The current password, which may change while the daemon runs, or the reason why there is
+    /// none.
     pub password: Result<Vec<u8>, String>,
     /// Command-line options for the server. Some hosted services use them to route to the database.
     pub options: Option<String>,
@@ -67,15 +68,19 @@ pub trait Session: Sized + Send {
     fn backend_pid(&self) -> i32;
 
     /// Runs one statement and returns the first column of its row.
-    fn query_value(&mut self, sql: &str) -> impl Future<Output = Result<Option<String>, Failure>> + Send;
+    fn query_value(
+        &mut self,
+        sql: &str,
+    ) -> impl Future<Output = Result<Option<String>, Failure>> + Send;
 }
 
 /// Queries the session's backend process ID and whether the server is a standby.
-const IDENTIFY_BACKEND: &str =
-    "SELECT pg_catalog.pg_backend_pid() || CASE WHEN pg_catalog.pg_is_in_recovery() THEN ' standby' ELSE '' END";
+const IDENTIFY_BACKEND: &str = "SELECT pg_catalog.pg_backend_pid() || CASE WHEN \
+     pg_catalog.pg_is_in_recovery() THEN ' standby' ELSE '' END";
 
 impl Target {
-    /// Opens a session with the first host that accepts one. If there are several hosts, it must be the primary. Returns the session and its backend process ID.
+    /// Opens a session with the first host that accepts one. If there are several hosts, it must be
+    /// the primary. Returns the session and its backend process ID.
     pub async fn open<S: Session>(&self) -> Result<(S, i32), Failure> {
         let tls = self.tls();
         let mut failures: Vec<(&HostAddress, Failure)> = Vec::new();
@@ -84,24 +89,36 @@ impl Target {
             for (attempt, transport) in tls.transports.iter().enumerate() {
                 let connecting = async {
                     let mut wire = Wire::connect(host, *transport, &tls, S::wrap_tcp).await?;
-                    wire.require_auth = self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
+                    wire.require_auth = self
+                        .parameters
+                        .text("require_auth")
+                        .and_then(|text| RequireAuth::parse(text).ok());
                     let encrypted = wire.encrypted;
-                    // `pg_hba.conf` may allow the login only with the other transport (with or without TLS).
+                    // `pg_hba.conf` may allow the login only with the other transport (with or
+                    // without TLS).
                     let with_retry_hint = |failure: Failure| {
-                        let should_retry = failure.code == "28000" && encrypted == (*transport != Transport::Plain);
+                        let should_retry = failure.code == "28000"
+                            && encrypted == (*transport != Transport::Plain);
                         (failure, should_retry)
                     };
                     let mut session = S::log_in(wire, &login).await.map_err(with_retry_hint)?;
-                    let backend = session.query_value(IDENTIFY_BACKEND).await.map_err(|failure| (failure, false))?.unwrap_or_default();
+                    let backend = session
+                        .query_value(IDENTIFY_BACKEND)
+                        .await
+                        .map_err(|failure| (failure, false))?
+                        .unwrap_or_default();
                     Ok((session, backend))
                 };
                 let result = tokio::time::timeout(self.connect_timeout, connecting).await;
                 let (failure, should_retry) = match result {
-                    Ok(Ok((_, backend))) if self.require_primary && backend.ends_with("standby") => {
+                    Ok(Ok((_, backend)))
+                        if self.require_primary && backend.ends_with("standby") =>
+                    {
                         (Failure::connection("a standby, which takes no writes"), false)
                     }
                     Ok(Ok((session, backend))) => {
-                        let pid = backend.split(' ').next().and_then(|process| process.parse().ok());
+                        let pid =
+                            backend.split(' ').next().and_then(|process| process.parse().ok());
                         return Ok((session, pid.unwrap_or_default()));
                     }
                     Ok(Err(failure)) => failure,
@@ -109,8 +126,10 @@ impl Target {
                 };
                 match failures.last_mut().filter(|(at, _)| attempt > 0 && *at == host) {
                     Some((_, previous)) => {
-                        let then = if *transport == Transport::Plain { "without TLS" } else { "over TLS" };
-                        previous.message = format!("{}; {then}: {}", previous.message, failure.message);
+                        let then =
+                            if *transport == Transport::Plain { "without TLS" } else { "over TLS" };
+                        previous.message =
+                            format!("{}; {then}: {}", previous.message, failure.message);
                     }
                     None => failures.push((host, failure)),
                 }
@@ -124,13 +143,23 @@ impl Target {
 
     fn combine_failures(&self, mut failures: Vec<(&HostAddress, Failure)>) -> Failure {
         if failures.len() < 2 {
-            return failures.pop().map_or_else(|| Failure::connection("the URL names no host"), |(_, failure)| failure);
+            return failures.pop().map_or_else(
+                || Failure::connection("the URL names no host"),
+                |(_, failure)| failure,
+            );
         }
         // An SQLSTATE from a server is more informative than a connection failure.
-        let code = failures.iter().rev().map(|(_, failure)| failure.code.clone()).find(|code| !code.is_empty());
+        let code = failures
+            .iter()
+            .rev()
+            .map(|(_, failure)| failure.code.clone())
+            .find(|code| !code.is_empty());
         let each = failures.iter().map(|(host, failure)| format!("{host}: {}", failure.message));
         let each: Vec<String> = each.collect();
-        Failure::new(&code.unwrap_or_default(), format!("no host takes writes ({})", each.join("; ")))
+        Failure::new(
+            &code.unwrap_or_default(),
+            format!("no host takes writes ({})", each.join("; ")),
+        )
     }
 
     async fn login(&self, host: &HostAddress) -> Login {
@@ -143,10 +172,15 @@ impl Target {
         }
     }
 
-    /// Looks up the password: first in the URL, then in the configured `password_file`, then in the service or the environment, then in libpq's password file.
+    /// Looks up the password: first in the URL, then in the configured `password_file`, then in the
+    /// service or the environment, then in libpq's password file.
     async fn password(&self, host: &HostAddress) -> Result<Vec<u8>, String> {
-        if let Some(path) = self.password_file.as_deref().filter(|_| !self.parameters.password_in_url) {
-            let mut contents = tokio::fs::read(path).await.map_err(|error| format!(" ({}: {error})", path.display()))?;
+        if let Some(path) =
+            self.password_file.as_deref().filter(|_| !self.parameters.password_in_url)
+        {
+            let mut contents = tokio::fs::read(path)
+                .await
+                .map_err(|error| format!(" ({}: {error})", path.display()))?;
             while contents.last().is_some_and(|byte| b"\r\n".contains(byte)) {
                 contents.pop();
             }

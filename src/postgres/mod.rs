@@ -1,4 +1,6 @@
-//! Connections to PostgreSQL servers: libpq-compatible parameters, optional TLS, and a session that drives its own I/O. Sources and replicas share this module; each of them interprets failures in its own module.
+//! Connections to PostgreSQL servers: libpq-compatible parameters, optional TLS, and a session that
+//! drives its own I/O. Sources and replicas share this module; each of them interprets failures in
+//! its own module.
 
 pub mod catalog_version;
 mod certificate;
@@ -9,12 +11,12 @@ pub mod copy_text;
 pub mod definition;
 pub mod error;
 pub mod login;
-mod require_auth;
 mod open_sql;
 pub mod parameters;
 mod password;
 pub mod pool;
 pub mod raw;
+mod require_auth;
 mod server_message;
 mod service;
 pub mod settings;
@@ -33,7 +35,8 @@ use crate::record::Key;
 /// What `untorn check --connect` found on a server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// Whether this is an error that must be fixed before anything works. Otherwise it is only a warning.
+    /// Whether this is an error that must be fixed before anything works. Otherwise it is only a
+    /// warning.
     pub is_error: bool,
     /// One line that names the server and describes the problem.
     pub text: String,
@@ -59,13 +62,16 @@ pub fn literal(text: &str) -> String {
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// Quotes bytes as a string literal. If they are not UTF-8, only a `SQL_ASCII` database accepts the literal.
+/// Quotes bytes as a string literal. If they are not UTF-8, only a `SQL_ASCII` database accepts the
+/// literal.
 fn bytes_literal(bytes: &[u8]) -> String {
-    let escaped = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
+    let escaped =
+        |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
     std::str::from_utf8(bytes).map_or_else(|_| format!("E'{}'", escaped(bytes)), literal)
 }
 
-/// Builds a condition that matches the rows with these keys. `columns` must be quoted already. The values are untyped literals, so they take on the column types.
+/// Builds a condition that matches the rows with these keys. `columns` must be quoted already. The
+/// values are untyped literals, so they take on the column types.
 #[must_use]
 pub fn key_condition(columns: &[String], keys: &[Key]) -> String {
     let row = |key: &Key| {

@@ -1,4 +1,5 @@
-//! libpq's connection parameters, taken from the URL, then from the service that it names, then from the environment. Both configuration validation and the connection itself use them.
+//! libpq's connection parameters, taken from the URL, then from the service that it names, then
+//! from the environment. Both configuration validation and the connection itself use them.
 
 use super::require_auth::RequireAuth;
 use super::service::{self, EnvLookup};
@@ -9,7 +10,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tokio_postgres::config::Host;
 
-/// The parameters that have the same effect as in libpq, each with its environment variable, if any. libpq parameters that are neither here nor in [`IGNORED`] are rejected with an explicit error, because accepting them would suggest that they take effect.
+/// The parameters that have the same effect as in libpq, each with its environment variable, if
+/// any. libpq parameters that are neither here nor in [`IGNORED`] are rejected with an explicit
+/// error, because accepting them would suggest that they take effect.
 const SUPPORTED: [(&str, &str); 23] = [
     ("host", "PGHOST"),
     ("hostaddr", "PGHOSTADDR"),
@@ -36,7 +39,8 @@ const SUPPORTED: [(&str, &str); 23] = [
     ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION"),
 ];
 
-/// Parameters that are accepted but have no effect, because untorn uses its own value or supports only one behavior.
+/// Parameters that are accepted but have no effect, because untorn uses its own value or supports
+/// only one behavior.
 const IGNORED: [&str; 18] = [
     "application_name",
     "fallback_application_name",
@@ -62,14 +66,16 @@ const DEFAULT_PORT: u16 = 5432;
 /// The default Unix socket directories: Debian's and PostgreSQL's own.
 pub const SOCKET_DIRS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 const BAD_PORT: &str = "has a port that is not a number up to 65535";
-/// The error for a misplaced `@`. It quotes nothing from the URL, because any part of it may belong to the password.
-const MISPLACED_AT: &str = "has an @ where none can be: write the characters @ / ? : # % of a password as %40 %2F %3F %3A %23 %25, or put \
-                      it into password_file";
+/// The error for a misplaced `@`. It quotes nothing from the URL, because any part of it may belong
+/// to the password.
+const MISPLACED_AT: &str = "has an @ where none can be: write the characters @ / ? : # % of a \
+     password as %40 %2F %3F %3A %23 %25, or put it into password_file";
 
 /// The resolved parameters of a connection.
 #[derive(Clone, Default)]
 pub struct Parameters {
-    /// The values from the URL, the service and the environment, and the paths of libpq's default files. All except the password are UTF-8.
+    /// The values from the URL, the service and the environment, and the paths of libpq's default
+    /// files. All except the password are UTF-8.
     values: BTreeMap<&'static str, Vec<u8>>,
     /// Whether the password is in the URL, in which case no other password source is consulted.
     pub password_in_url: bool,
@@ -98,7 +104,8 @@ impl Parameters {
     /// Parses a URL and fills in the values from its service and the environment.
     ///
     /// # Errors
-    /// The message is the end of a sentence about the URL: "has …". It never contains part of a password.
+    /// The message is the end of a sentence about the URL: "has …". It never contains part of a
+    /// password.
     pub fn from_url(url: &str, env: EnvLookup<'_>) -> Result<Self, String> {
         let mut parameters = Self::default();
         parameters.read_url(url)?;
@@ -106,8 +113,9 @@ impl Parameters {
         let service = parameters.text("service").map(str::to_owned).or_else(|| env("PGSERVICE"));
         if let Some(service) = service {
             for (name, value) in service::read(&service, env)? {
-                let known =
-                    known(&name).ok_or_else(|| format!("names service {service:?}, which has {name}: {UNKNOWN}"))?;
+                let known = known(&name).ok_or_else(|| {
+                    format!("names service {service:?}, which has {name}: {UNKNOWN}")
+                })?;
                 parameters.values.entry(known).or_insert(value.into_bytes());
             }
         }
@@ -117,14 +125,17 @@ impl Parameters {
             }
         }
         let home = env("HOME").map(PathBuf::from);
-        let in_home = |name: &str| home.as_ref().map(|home| home.join(name)).filter(|path| path.exists());
+        let in_home =
+            |name: &str| home.as_ref().map(|home| home.join(name)).filter(|path| path.exists());
         for (name, file) in [
             ("passfile", ".pgpass"),
             ("sslrootcert", ".postgresql/root.crt"),
             ("sslcert", ".postgresql/postgresql.crt"),
             ("sslkey", ".postgresql/postgresql.key"),
         ] {
-            if let Some(path) = in_home(file).and_then(|path| path.into_os_string().into_string().ok()) {
+            if let Some(path) =
+                in_home(file).and_then(|path| path.into_os_string().into_string().ok())
+            {
                 parameters.values.entry(name).or_insert(path.into_bytes());
             }
         }
@@ -176,15 +187,19 @@ impl Parameters {
             let (host, port) = match entry.strip_prefix('[') {
                 Some(address) => {
                     let (address, port) = address.split_once(']').ok_or("has a [ without its ]")?;
-                    (address, port.strip_prefix(':').or(port.is_empty().then_some("")).ok_or(BAD_PORT)?)
+                    (
+                        address,
+                        port.strip_prefix(':').or(port.is_empty().then_some("")).ok_or(BAD_PORT)?,
+                    )
                 }
                 None => entry.split_once(':').unwrap_or((entry, "")),
             };
             hosts.push(host);
             ports.push(port);
         }
-        let join_list =
-            |list: Vec<&str>| if list.iter().all(|one| one.is_empty()) { String::new() } else { list.join(",") };
+        let join_list = |list: Vec<&str>| {
+            if list.iter().all(|one| one.is_empty()) { String::new() } else { list.join(",") }
+        };
         self.put("host", &join_list(hosts))?;
         self.put("port", &join_list(ports))
     }
@@ -207,10 +222,16 @@ impl Parameters {
         self.host_addresses()?;
         let one_of = |name: &str, allowed: &[&str]| match self.text(name) {
             Some(value) if !allowed.contains(&value) => {
-                // A value that is not a plain word may be part of something else, such as the password.
-                let is_word = value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+                // A value that is not a plain word may be part of something else, such as the
+                // password.
+                let is_word = value
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
                 let value = if is_word { value } else { "…" };
-                Err(format!("has {name}={value}, which is not possible; use {}", allowed.join(", ")))
+                Err(format!(
+                    "has {name}={value}, which is not possible; use {}",
+                    allowed.join(", ")
+                ))
             }
             _ => Ok(()),
         };
@@ -226,10 +247,13 @@ impl Parameters {
         let mode = self.text("sslmode").unwrap_or("verify-full");
         if self.text("sslrootcert") == Some("system") && mode != "verify-full" {
             return Err(format!(
-                "has sslmode={mode} with sslrootcert=system: anybody can get a certificate from those authorities; use verify-full"
+                "has sslmode={mode} with sslrootcert=system: anybody can get a certificate from \
+                 those authorities; use verify-full"
             ));
         }
-        if self.text("sslnegotiation") == Some("direct") && ["disable", "allow", "prefer"].contains(&self.ssl_mode()) {
+        if self.text("sslnegotiation") == Some("direct")
+            && ["disable", "allow", "prefer"].contains(&self.ssl_mode())
+        {
             return Err("has sslnegotiation=direct, which needs sslmode=require or more".into());
         }
         Ok(())
@@ -266,7 +290,8 @@ impl Parameters {
         self.text("sslmode").unwrap_or(if is_system { "verify-full" } else { "prefer" })
     }
 
-    /// Whether the server's certificate must chain to an explicitly configured CA, or match the host name.
+    /// Whether the server's certificate must chain to an explicitly configured CA, or match the
+    /// host name.
     #[must_use]
     pub fn verifies_certificate(&self) -> bool {
         match self.ssl_mode() {
@@ -281,11 +306,16 @@ impl Parameters {
     /// # Errors
     /// The message has the same form as for [`Self::from_url`].
     pub fn host_addresses(&self) -> Result<Vec<HostAddress>, String> {
-        let list = |name: &str| self.text(name).map(|text| text.split(',').collect::<Vec<_>>()).unwrap_or_default();
+        let list = |name: &str| {
+            self.text(name).map(|text| text.split(',').collect::<Vec<_>>()).unwrap_or_default()
+        };
         let (hosts, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
         let count = hosts.len().max(addresses.len()).max(1);
         let has_valid_len = |list: &[&str]| list.is_empty() || list.len() == count;
-        if !has_valid_len(&hosts) || !has_valid_len(&addresses) || !(has_valid_len(&ports) || ports.len() == 1) {
+        if !has_valid_len(&hosts)
+            || !has_valid_len(&addresses)
+            || !(has_valid_len(&ports) || ports.len() == 1)
+        {
             return Err("has different numbers of hosts, addresses and ports".into());
         }
         let host_at = |i: usize| {
@@ -294,8 +324,9 @@ impl Parameters {
             let port = if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
             let (host, address) = (item(&hosts), item(&addresses));
             let address = Some(address).filter(|address| !address.is_empty());
-            let address =
-                address.map(|address| address.parse().map_err(|_| "has a hostaddr that is not an IP address"));
+            let address = address.map(|address| {
+                address.parse().map_err(|_| "has a hostaddr that is not an IP address")
+            });
             let address: Option<IpAddr> = address.transpose()?;
             let host = match (host, address) {
                 (host, Some(address)) if host.is_empty() => Host::Tcp(address.to_string()),

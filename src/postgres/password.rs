@@ -14,11 +14,18 @@ pub enum PasswordLookup {
 }
 
 /// Looks up a password. As in libpq, a file that other users can access is ignored.
-pub async fn find(path: &Path, address: &HostAddress, database: &str, user: &str) -> PasswordLookup {
+pub async fn find(
+    path: &Path,
+    address: &HostAddress,
+    database: &str,
+    user: &str,
+) -> PasswordLookup {
     let display_path = path.display();
     let (text, mode) = match (tokio::fs::read(path).await, tokio::fs::metadata(path).await) {
         (Ok(text), Ok(metadata)) => (text, metadata.permissions().mode()),
-        (Err(error), _) | (_, Err(error)) => return PasswordLookup::None(format!("{display_path}: {error}")),
+        (Err(error), _) | (_, Err(error)) => {
+            return PasswordLookup::None(format!("{display_path}: {error}"));
+        }
     };
     if mode & 0o077 != 0 {
         return PasswordLookup::None(format!(
@@ -26,19 +33,26 @@ pub async fn find(path: &Path, address: &HostAddress, database: &str, user: &str
         ));
     }
     let host = match &address.host {
-        Host::Unix(dir) if SOCKET_DIRS.iter().any(|default| dir == Path::new(default)) => "localhost".into(),
+        Host::Unix(dir) if SOCKET_DIRS.iter().any(|default| dir == Path::new(default)) => {
+            "localhost".into()
+        }
         Host::Unix(dir) => dir.to_string_lossy(),
         Host::Tcp(host) => host.into(),
     };
     let port = address.port.to_string();
     let login = [&*host, &port, database, user].map(str::as_bytes);
-    let not_found = || PasswordLookup::None(format!("{display_path} has no line for {host}:{port}:{database}:{user}"));
+    let not_found = || {
+        PasswordLookup::None(format!(
+            "{display_path} has no line for {host}:{port}:{database}:{user}"
+        ))
+    };
     first_match(&text, login).map_or_else(not_found, PasswordLookup::Password)
 }
 
 /// Returns the password of the first line that matches host, port, database and user.
 fn first_match(text: &[u8], login: [&[u8]; 4]) -> Option<Vec<u8>> {
-    let lines = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+    let lines =
+        text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     lines.filter(|line| !line.starts_with(b"#")).find_map(|line| {
         let mut fields = vec![Vec::new()];
         let mut bytes = line.iter().copied();
@@ -51,8 +65,8 @@ fn first_match(text: &[u8], login: [&[u8]; 4]) -> Option<Vec<u8>> {
                 other => fields.last_mut()?.push(other),
             }
         }
-        let is_match =
-            fields.len() == 5 && fields.iter().zip(login).all(|(field, wanted)| field == b"*" || field == wanted);
+        let is_match = fields.len() == 5
+            && fields.iter().zip(login).all(|(field, wanted)| field == b"*" || field == wanted);
         is_match.then(|| fields.pop()).flatten()
     })
 }

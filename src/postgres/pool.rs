@@ -1,35 +1,49 @@
 //! Detects connection poolers between untorn and a server.
 //!
-//! A pooler in session mode is harmless. One that hands the server session to another client after each transaction is rejected before anything is set. Otherwise other applications would inherit untorn's settings, and write with their foreign keys and triggers disabled.
+//! A pooler in session mode is harmless. One that hands the server session to another client after
+//! each transaction is rejected before anything is set. Otherwise other applications would inherit
+//! untorn's settings, and write with their foreign keys and triggers disabled.
 
 use super::connect::Target;
 use super::error::Failure;
 use super::login::Session;
 use super::sql::Sql;
 
-/// How many times the backend process IDs of two sessions are probed. A pool hands out the most or the least recently returned connection, so two probes suffice on an idle pool. On a busy one, any probe that another client interleaves with does.
+/// How many times the backend process IDs of two sessions are probed. A pool hands out the most or
+/// the least recently returned connection, so two probes suffice on an idle pool. On a busy one,
+/// any probe that another client interleaves with does.
 const PROBES: usize = 6;
 
-const REJECTION_MESSAGE: &str = "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the like) that gives the \
-                       session to other clients between transactions. They would write without foreign keys and triggers, as \
-                       untorn does; write the server's own address, or that of a pool with pool_mode = session";
+const REJECTION_MESSAGE: &str = "the URL leads to a connection pooler (PgBouncer, Supavisor, \
+     pgcat, RDS Proxy or the like) that gives the session to other clients between transactions. \
+     They would write without foreign keys and triggers, as untorn does; write the server's own \
+     address, or that of a pool with pool_mode = session";
 
-/// Rejects a pooler that shares this session with other clients. `pid` is the backend that serves the session now; on a direct connection it equals the one reported at login.
+/// Rejects a pooler that shares this session with other clients. `pid` is the backend that serves
+/// the session now; on a direct connection it equals the one reported at login.
 ///
 /// # Errors
 /// The URL leads to such a pooler, or the check itself failed.
-pub async fn reject_transaction_pooler(target: &Target, sql: &mut Sql, pid: i32) -> Result<(), Failure> {
+pub async fn reject_transaction_pooler(
+    target: &Target,
+    sql: &mut Sql,
+    pid: i32,
+) -> Result<(), Failure> {
     if sql.backend_pid() == pid {
         return Ok(());
     }
     let (mut other, _) = target.open::<Sql>().await.map_err(|failure| Failure {
-        message: format!("{} (of a connection pooler, which must have room for several sessions)", failure.message),
+        message: format!(
+            "{} (of a connection pooler, which must have room for several sessions)",
+            failure.message
+        ),
         ..failure
     })?;
     let pid_query = "SELECT pg_catalog.pg_backend_pid()";
     let own_pid = sql.query_value(pid_query).await?;
     for _ in 0..PROBES {
-        // Twice per session: a round-robin pool would always give two alternating clients the same backend each.
+        // Twice per session: a round-robin pool would always give two alternating clients the same
+        // backend each.
         for _ in 0..2 {
             if other.query_value(pid_query).await? == own_pid {
                 return Err(rejection());

@@ -1,4 +1,5 @@
-//! `require_auth`: the authentication methods that a server may request. A server that requests another one may be an impostor, and gets no response.
+//! `require_auth`: the authentication methods that a server may request. A server that requests
+//! another one may be an impostor, and gets no response.
 
 use std::io;
 
@@ -25,12 +26,20 @@ impl RequireAuth {
         let words: Vec<&str> = text.split(',').map(str::trim).collect();
         let excluded: Vec<&str> = words.iter().filter_map(|word| word.strip_prefix('!')).collect();
         let named = if excluded.is_empty() { &words } else { &excluded };
-        if named.len() != words.len() || named.iter().any(|word| METHODS.iter().all(|(known, _)| known != word)) {
+        if named.len() != words.len()
+            || named.iter().any(|word| METHODS.iter().all(|(known, _)| known != word))
+        {
             let known = METHODS.map(|(known, _)| known).join(", ");
-            return Err(format!("has a require_auth that is not a list of {known}, or of these with a ! before each"));
+            return Err(format!(
+                "has a require_auth that is not a list of {known}, or of these with a ! before \
+                 each"
+            ));
         }
         let is_allowed = |(known, _): &&(&str, u32)| named.contains(known) == excluded.is_empty();
-        Ok(Self { allowed: METHODS.iter().filter(is_allowed).map(|(_, code)| *code).collect(), received: Vec::new() })
+        Ok(Self {
+            allowed: METHODS.iter().filter(is_allowed).map(|(_, code)| *code).collect(),
+            received: Vec::new(),
+        })
     }
 
     /// Inspects the first bytes that the server sends.
@@ -48,8 +57,12 @@ impl RequireAuth {
         if self.allowed.contains(&method) {
             return Ok(());
         }
-        let method = METHODS.iter().find(|(_, code)| *code == method).map_or("another method", |(known, _)| known);
-        let why = format!("the server asks for the login {method:?}, which require_auth does not allow");
+        let method = METHODS
+            .iter()
+            .find(|(_, code)| *code == method)
+            .map_or("another method", |(known, _)| known);
+        let why =
+            format!("the server asks for the login {method:?}, which require_auth does not allow");
         Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 }
@@ -61,22 +74,35 @@ mod tests {
     #[test]
     fn only_allowed_methods_are_accepted() {
         let request = |method: u8| [b'R', 0, 0, 0, 8, 0, 0, 0, method, b'x'];
-        for (text, allowed) in
-            [("scram-sha-256", &[10][..]), ("md5, none", &[0, 5]), ("!password,!none", &[5, 7, 9, 10])]
-        {
+        for (text, allowed) in [
+            ("scram-sha-256", &[10][..]),
+            ("md5, none", &[0, 5]),
+            ("!password,!none", &[5, 7, 9, 10]),
+        ] {
             let methods = RequireAuth::parse(text).unwrap();
             for method in [0, 3, 5, 7, 9, 10, 12] {
                 let request = request(method);
                 let accepts = |at: usize| {
                     let mut methods = methods.clone();
-                    methods.inspect(&request[..at]).and_then(|()| methods.inspect(&request[at..])).is_ok()
+                    methods
+                        .inspect(&request[..at])
+                        .and_then(|()| methods.inspect(&request[at..]))
+                        .is_ok()
                 };
-                assert!((0..request.len()).all(|at| accepts(at) == allowed.contains(&method)), "{text} {method}");
+                assert!(
+                    (0..request.len()).all(|at| accepts(at) == allowed.contains(&method)),
+                    "{text} {method}"
+                );
             }
         }
-        assert!(RequireAuth::parse("md5").unwrap().inspect(b"E123456789").is_ok(), "what goes wrong is told");
         assert!(
-            RequireAuth::parse("md5,!none").is_err() && RequireAuth::parse("").is_err() && RequireAuth::parse("oauth").is_err()
+            RequireAuth::parse("md5").unwrap().inspect(b"E123456789").is_ok(),
+            "what goes wrong is told"
+        );
+        assert!(
+            RequireAuth::parse("md5,!none").is_err()
+                && RequireAuth::parse("").is_err()
+                && RequireAuth::parse("oauth").is_err()
         );
     }
 }

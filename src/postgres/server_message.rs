@@ -1,6 +1,8 @@
 //! A server's errors and notices, and their redaction: they are logged and appear in `status`.
 //!
-//! Messages are in the server's language (`lc_messages`), which few roles may set. Classification and redaction therefore use the fields that are the same in every language: the SQLSTATE and the routine in the server's source code.
+//! Messages are in the server's language (`lc_messages`), which few roles may set. Classification
+//! and redaction therefore use the fields that are the same in every language: the SQLSTATE and the
+//! routine in the server's source code.
 
 use super::error::{Failure, Origin};
 use tokio_postgres::error::DbError;
@@ -61,11 +63,13 @@ impl ServerMessage {
         }
     }
 
-    /// Converts the message to a failure that is safe to display: with detail and hint, but without row values.
+    /// Converts the message to a failure that is safe to display: with detail and hint, but without
+    /// row values.
     #[must_use]
     pub fn into_failure(mut self) -> Failure {
         // A disk that rejects writes is reported with the SQLSTATE of a missing privilege.
-        let is_file_error = ["fd.c", "md.c", "slru.c", "xlog.c", "copydir.c"].contains(&&self.file[..]);
+        let is_file_error =
+            ["fd.c", "md.c", "slru.c", "xlog.c", "copydir.c"].contains(&&self.file[..]);
         if is_file_error && self.code == "42501" {
             self.code = "58030".into();
         }
@@ -84,27 +88,45 @@ impl ServerMessage {
         if let Some(raised) = self.raised_by_function() {
             return raised;
         }
-        // For a constraint violation (class 23), the detail contains the row. For invalid data (class 22), the message quotes the value, and the detail and hint may too.
-        let may_quote_rows = ["22", "23", "P0", "38", "39", "XX"].iter().any(|class| self.code.starts_with(class));
-        let mut text =
-            if self.code.starts_with("22") { redact_data_error(&self.code, &self.message) } else { self.message.clone() };
-        let hint = self.hint.as_deref().filter(|hint| !may_quote_rows || hint.is_ascii() && !hint.contains('"'));
-        for extra in [self.detail.as_deref().filter(|_| !may_quote_rows), hint].into_iter().flatten() {
+        // For a constraint violation (class 23), the detail contains the row. For invalid data
+        // (class 22), the message quotes the value, and the detail and hint may too.
+        let may_quote_rows =
+            ["22", "23", "P0", "38", "39", "XX"].iter().any(|class| self.code.starts_with(class));
+        let mut text = if self.code.starts_with("22") {
+            redact_data_error(&self.code, &self.message)
+        } else {
+            self.message.clone()
+        };
+        let hint = self
+            .hint
+            .as_deref()
+            .filter(|hint| !may_quote_rows || hint.is_ascii() && !hint.contains('"'));
+        for extra in
+            [self.detail.as_deref().filter(|_| !may_quote_rows), hint].into_iter().flatten()
+        {
             text = format!("{text} ({extra})");
         }
         text
     }
 
-    /// Describes an error raised by a user-defined function. Its message may contain anything, so only its location is reported.
+    /// Describes an error raised by a user-defined function. Its message may contain anything, so
+    /// only its location is reported.
     fn raised_by_function(&self) -> Option<String> {
         let pl_routines = ["exec_stmt_raise", "exec_stmt_assert", "PLy_", "plperl", "pltcl"];
-        if !self.code.starts_with("P0") && !pl_routines.iter().any(|routine| self.routine.starts_with(routine)) {
+        if !self.code.starts_with("P0")
+            && !pl_routines.iter().any(|routine| self.routine.starts_with(routine))
+        {
             return None;
         }
-        let location = self.context.iter().flat_map(|context| context.lines()).find(|line| line.starts_with("PL/"));
+        let location = self
+            .context
+            .iter()
+            .flat_map(|context| context.lines())
+            .find(|line| line.starts_with("PL/"));
         let location = location.map(|place| format!(" ({place})")).unwrap_or_default();
         Some(format!(
-            "a function there raised an error{location}; its message may contain row values, so see the server's log"
+            "a function there raised an error{location}; its message may contain row values, so \
+             see the server's log"
         ))
     }
 }
@@ -147,17 +169,24 @@ const ENGLISH_PREFIXES: [&str; 34] = [
     "zero ",
 ];
 
-/// Returns the message for invalid data, without the data. Not every language puts the value in quotes, so the server's text is used only if it is certainly English.
+/// Returns the message for invalid data, without the data. Not every language puts the value in
+/// quotes, so the server's text is used only if it is certainly English.
 fn redact_data_error(code: &str, message: &str) -> String {
     let is_encoding_error = ["22021", "22P05"].contains(&code);
     let (before, after) = match (message.find('"'), message.rfind('"')) {
-        (Some(from), Some(to)) if from < to && !is_encoding_error => (&message[..=from], &message[to..]),
+        (Some(from), Some(to)) if from < to && !is_encoding_error => {
+            (&message[..=from], &message[to..])
+        }
         _ => (message, ""),
     };
-    if before.is_ascii() && after.is_ascii() && ENGLISH_PREFIXES.iter().any(|prefix| message.starts_with(prefix)) {
+    if before.is_ascii()
+        && after.is_ascii()
+        && ENGLISH_PREFIXES.iter().any(|prefix| message.starts_with(prefix))
+    {
         if is_encoding_error {
             // Here the quotes contain encoding names, and the data is printed as hex bytes.
-            let words: Vec<&str> = message.split(' ').filter(|word| !word.starts_with("0x")).collect();
+            let words: Vec<&str> =
+                message.split(' ').filter(|word| !word.starts_with("0x")).collect();
             return words.join(" ").trim_end_matches(':').to_owned();
         }
         return if after.is_empty() { before.to_owned() } else { format!("{before}…{after}") };
@@ -180,7 +209,8 @@ impl From<tokio_postgres::Error> for Failure {
             return ServerMessage::from(server).into_failure();
         }
         // tokio-postgres's own message only names the operation. Its source gives the cause.
-        let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+        let cause = std::error::Error::source(&error)
+            .map_or_else(|| error.to_string(), ToString::to_string);
         Self::connection(cause)
     }
 }
@@ -198,8 +228,20 @@ mod tests {
     #[test]
     fn row_values_are_redacted() {
         let check = "new row for relation \"t\" violates check constraint \"t_check\"";
-        assert_eq!(redacted(&[(b'C', "23514"), (b'M', check), (b'D', "Failing row contains (1, secret).")]), check);
-        let slots = redacted(&[(b'C', "53400"), (b'M', "all replication slots are in use"), (b'D', "one"), (b'H', "two")]);
+        assert_eq!(
+            redacted(&[
+                (b'C', "23514"),
+                (b'M', check),
+                (b'D', "Failing row contains (1, secret).")
+            ]),
+            check
+        );
+        let slots = redacted(&[
+            (b'C', "53400"),
+            (b'M', "all replication slots are in use"),
+            (b'D', "one"),
+            (b'H', "two"),
+        ]);
         assert_eq!(slots, "all replication slots are in use (one) (two)");
         for (code, message, expected) in [
             (
@@ -219,8 +261,16 @@ mod tests {
                 "a value cannot be read as its column's type",
             ),
             // Georgian has no quotes here.
-            ("22P02", "დიაპაზონის არასწორი სტრიქონი: secret", "a value cannot be read as its column's type"),
-            ("22003", "secret დიაპაზონს გარეთაა ტიპისთვის: real", "a number is out of its type's range"),
+            (
+                "22P02",
+                "დიაპაზონის არასწორი სტრიქონი: secret",
+                "a value cannot be read as its column's type",
+            ),
+            (
+                "22003",
+                "secret დიაპაზონს გარეთაა ტიპისთვის: real",
+                "a number is out of its type's range",
+            ),
             (
                 "22021",
                 "invalid byte sequence for encoding \"UTF8\": 0xe9 0x20",
@@ -238,11 +288,18 @@ mod tests {
 
     #[test]
     fn function_errors_report_only_their_location() {
-        let context = "PL/pgSQL function guard() line 3 at RAISE\nSQL statement \"INSERT INTO t VALUES ('secret')\"";
+        let context = "PL/pgSQL function guard() line 3 at RAISE\nSQL statement \"INSERT INTO t VALUES \
+             ('secret')\"";
         for code in ["P0001", "23514", "45000"] {
-            let raised = redacted(&[(b'C', code), (b'M', "no secret"), (b'R', "exec_stmt_raise"), (b'W', context)]);
+            let raised = redacted(&[
+                (b'C', code),
+                (b'M', "no secret"),
+                (b'R', "exec_stmt_raise"),
+                (b'W', context),
+            ]);
             assert!(
-                raised.contains("(PL/pgSQL function guard() line 3 at RAISE)") && !raised.contains("secret"),
+                raised.contains("(PL/pgSQL function guard() line 3 at RAISE)")
+                    && !raised.contains("secret"),
                 "{raised}"
             );
         }
@@ -250,7 +307,11 @@ mod tests {
 
     #[test]
     fn classification_is_independent_of_the_language() {
-        let fields = [(b'C', "42704"), (b'M', "Publikation »untorn« existiert nicht"), (b'R', "get_publication_oid")];
+        let fields = [
+            (b'C', "42704"),
+            (b'M', "Publikation »untorn« existiert nicht"),
+            (b'R', "get_publication_oid"),
+        ];
         let mut server_message = ServerMessage::default();
         fields.iter().for_each(|(kind, value)| server_message.set_field(*kind, value));
         let failure = server_message.into_failure();

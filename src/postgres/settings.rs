@@ -1,10 +1,13 @@
-//! The settings that every session sets, regardless of role, database or server defaults: all those that affect the text form of a value or the behavior of untorn's statements.
+//! The settings that every session sets, regardless of role, database or server defaults: all those
+//! that affect the text form of a value or the behavior of untorn's statements.
 
 use super::error::Failure;
 use super::literal;
 use super::sql::Sql;
 
-/// The settings for sources and replicas and for both kinds of session, so that copied, streamed and written rows have the same text form. Settings that a server's version does not have are skipped.
+/// The settings for sources and replicas and for both kinds of session, so that copied, streamed
+/// and written rows have the same text form. Settings that a server's version does not have are
+/// skipped.
 const COMMON: [(&str, &str); 21] = [
     // A fixed format for money: another locale reads 12,50 as 1250, without an error.
     ("lc_monetary", "C"),
@@ -27,7 +30,8 @@ const COMMON: [(&str, &str); 21] = [
     ("exit_on_error", "off"),
     // Otherwise a GIN index scan may return only some of the matching rows.
     ("gin_fuzzy_search_limit", "0"),
-    // A copy may take hours, in one transaction that sometimes waits for the replica. Code that waits for a lock sets its own timeout.
+    // A copy may take hours, in one transaction that sometimes waits for the replica. Code that
+    // waits for a lock sets its own timeout.
     ("lock_timeout", "0"),
     ("statement_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -35,15 +39,23 @@ const COMMON: [(&str, &str); 21] = [
     ("transaction_timeout", "0"),
 ];
 
-/// Text is exchanged as UTF-8, except with a `SQL_ASCII` database, which accepts any bytes and returns them unchanged.
-const ENCODING: &str =
-    "CASE pg_catalog.current_setting('server_encoding') WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END";
+/// Text is exchanged as UTF-8, except with a `SQL_ASCII` database, which accepts any bytes and
+/// returns them unchanged.
+const ENCODING: &str = "CASE pg_catalog.current_setting('server_encoding') WHEN 'SQL_ASCII' THEN \
+     'SQL_ASCII' ELSE 'UTF8' END";
 
-/// Makes values that name a table, type or function (`regclass` and similar) schema-qualified, because the search path may differ on another server.
+/// Makes values that name a table, type or function (`regclass` and similar) schema-qualified,
+/// because the search path may differ on another server.
 pub const QUALIFIED_NAMES: (&str, &str) = ("search_path", "");
 
-/// Lets a session with [`QUALIFIED_NAMES`] compare these columns of a table, by adding the schemas of their types to the search path: an extension's types have their operators in the extension's schema.
-pub async fn add_operator_schemas(sql: &mut Sql, table: &str, columns: &[&str]) -> Result<(), Failure> {
+/// Lets a session with [`QUALIFIED_NAMES`] compare these columns of a table, by adding the schemas
+/// of their types to the search path: an extension's types have their operators in the extension's
+/// schema.
+pub async fn add_operator_schemas(
+    sql: &mut Sql,
+    table: &str,
+    columns: &[&str],
+) -> Result<(), Failure> {
     let path = "SELECT pg_catalog.set_config('search_path', pg_catalog.string_agg(DISTINCT pg_catalog.quote_ident(n.nspname), ', '), false)
          FROM pg_catalog.pg_attribute a
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
@@ -60,8 +72,10 @@ pub async fn add_operator_schemas(sql: &mut Sql, table: &str, columns: &[&str]) 
 pub fn statement(overrides: &[(&str, &str)]) -> String {
     let is_overridden = |name: &str| overrides.iter().any(|(more, _)| *more == name);
     let all = COMMON.iter().filter(|(name, _)| !is_overridden(name)).chain(overrides);
-    let rows: Vec<String> = all.map(|(name, value)| format!("('{name}', {})", literal(value))).collect();
-    // Request English messages if the role may set that, both for users and for the code that parses them.
+    let rows: Vec<String> =
+        all.map(|(name, value)| format!("('{name}', {})", literal(value))).collect();
+    // Request English messages if the role may set that, both for users and for the code that
+    // parses them.
     format!(
         "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES {}) AS s (name, value)
          WHERE pg_catalog.current_setting(name, true) <> value

@@ -2,8 +2,8 @@
 
 use super::chain;
 use super::error::Failure;
-use super::require_auth::RequireAuth;
 use super::parameters::HostAddress;
+use super::require_auth::RequireAuth;
 use super::tls::{Tls, Transport};
 use crate::limits;
 use postgres_protocol::message::frontend;
@@ -55,7 +55,9 @@ impl Wire {
         match &tls.client {
             Some(client) if transport != Transport::Plain => {
                 let connector = TlsConnector::from(client.clone());
-                Self::encrypt(wrap_tcp(tcp), name, connector, transport, tls.direct).await.map_err(|failure| (failure, true))
+                Self::encrypt(wrap_tcp(tcp), name, connector, transport, tls.direct)
+                    .await
+                    .map_err(|failure| (failure, true))
             }
             _ => Ok(Self::plain(wrap_tcp(tcp))),
         }
@@ -83,14 +85,19 @@ impl Wire {
             socket.write_all(&out).await?;
             if socket.read_u8().await? != b'S' {
                 return match transport {
-                    Transport::Encrypted => Err(Failure::connection("the server does not offer TLS, which sslmode asks for")),
+                    Transport::Encrypted => Err(Failure::connection(
+                        "the server does not offer TLS, which sslmode asks for",
+                    )),
                     _ => Ok(Self::plain(socket)),
                 };
             }
         }
-        let name = ServerName::try_from(host.to_owned()).map_err(|e| Failure::connection(format!("TLS to {host}: {e}")))?;
-        let stream =
-            connector.connect(name, socket).await.map_err(|e| Failure::connection(format!("TLS: {e}{}", tls_hint(&e))))?;
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|e| Failure::connection(format!("TLS to {host}: {e}")))?;
+        let stream = connector
+            .connect(name, socket)
+            .await
+            .map_err(|e| Failure::connection(format!("TLS: {e}{}", tls_hint(&e))))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let server_end_point = certificate.and_then(chain::server_end_point);
         Ok(Self { socket: Box::new(stream), encrypted: true, server_end_point, require_auth: None })
@@ -107,12 +114,14 @@ fn tls_hint(error: &io::Error) -> &'static str {
     let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
     match tls_error {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
-            " (the server's certificate leads to no authority that is trusted: name its authority, or the certificate, in sslrootcert)"
+            " (the server's certificate leads to no authority that is trusted: name its \
+             authority, or the certificate, in sslrootcert)"
         }
         Some(rustls::Error::AlertReceived(
             rustls::AlertDescription::HandshakeFailure | rustls::AlertDescription::ProtocolVersion,
         )) => {
-            " (untorn speaks TLS 1.3, and 1.2 with ECDHE, to servers whose key is RSA from 2048 bits on, ECDSA P-256 or P-384, or Ed25519)"
+            " (untorn speaks TLS 1.3, and 1.2 with ECDHE, to servers whose key is RSA from 2048 \
+             bits on, ECDSA P-256 or P-384, or Ed25519)"
         }
         _ => "",
     }
@@ -122,14 +131,20 @@ fn tls_hint(error: &io::Error) -> &'static str {
 fn with_keepalive(socket: TcpStream) -> io::Result<TcpStream> {
     socket.set_nodelay(true)?;
     let options = socket2::SockRef::from(&socket);
-    options.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(limits::CONNECTION_DEAD_AFTER / 2))?;
+    options.set_tcp_keepalive(
+        &socket2::TcpKeepalive::new().with_time(limits::CONNECTION_DEAD_AFTER / 2),
+    )?;
     #[cfg(target_os = "linux")]
     options.set_tcp_user_timeout(Some(limits::CONNECTION_DEAD_AFTER))?;
     Ok(socket)
 }
 
 impl AsyncRead for Wire {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.socket).poll_read(cx, buf);
         match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
@@ -140,7 +155,11 @@ impl AsyncRead for Wire {
 }
 
 impl AsyncWrite for Wire {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write(cx, buf)
     }
 
@@ -156,6 +175,8 @@ impl AsyncWrite for Wire {
 /// Provides the channel binding data to tokio-postgres.
 impl TlsStream for Wire {
     fn channel_binding(&self) -> ChannelBinding {
-        self.server_end_point.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+        self.server_end_point
+            .clone()
+            .map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }

@@ -1,4 +1,5 @@
-//! A SQL session that drives its own connection: the caller that awaits a response also performs the I/O, so no task has to be spawned.
+//! A SQL session that drives its own connection: the caller that awaits a response also performs
+//! the I/O, so no task has to be spawned.
 
 use super::error::Failure;
 use super::login::{BindingMode, Login, Session};
@@ -16,8 +17,8 @@ use tokio_postgres::error::Severity;
 use tokio_postgres::tls::TlsConnect;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{
-    AsyncMessage, Client, Config, Connection, CopyInSink, CopyOutStream, Row, SimpleQueryMessage, Statement,
-    ToStatement,
+    AsyncMessage, Client, Config, Connection, CopyInSink, CopyOutStream, Row, SimpleQueryMessage,
+    Statement, ToStatement,
 };
 
 /// The maximum size of one `COPY` data message.
@@ -45,10 +46,12 @@ impl Session for Sql {
         if let Some(options) = &login.options {
             config.options(options);
         }
-        // The wire has already negotiated TLS, or decided against it, so tokio-postgres must use it unchanged.
+        // The wire has already negotiated TLS, or decided against it, so tokio-postgres must use it
+        // unchanged.
         config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
         let (client, connection) = match config.connect_raw(wire, PassThrough).await {
-            // tokio-postgres reports a missing password without saying where one was looked for, so its error is replaced.
+            // tokio-postgres reports a missing password without saying where one was looked for, so
+            // its error is replaced.
             Err(error) if error.as_db_error().is_none() && login.password.is_err() => {
                 let failure = Failure::from(error);
                 return Err(if failure.message == "password missing" {
@@ -61,7 +64,12 @@ impl Session for Sql {
         };
         let backend_pid = login_pid(&client).await?;
         let warnings = Arc::default();
-        Ok(Self { client, backend_pid, connection: Box::pin(run_connection(connection, Arc::clone(&warnings))), warnings })
+        Ok(Self {
+            client,
+            backend_pid,
+            connection: Box::pin(run_connection(connection, Arc::clone(&warnings))),
+            warnings,
+        })
     }
 
     fn backend_pid(&self) -> i32 {
@@ -73,17 +81,23 @@ impl Session for Sql {
     }
 }
 
-/// Polls a connection until it closes, and counts its warnings. By default tokio-postgres would log the notices of functions and triggers, including row values.
-async fn run_connection(mut connection: Connection<Wire, Wire>, warnings: Arc<AtomicU64>) -> Result<(), tokio_postgres::Error> {
+/// Polls a connection until it closes, and counts its warnings. By default tokio-postgres would log
+/// the notices of functions and triggers, including row values.
+async fn run_connection(
+    mut connection: Connection<Wire, Wire>,
+    warnings: Arc<AtomicU64>,
+) -> Result<(), tokio_postgres::Error> {
     while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
-        if matches!(message?, AsyncMessage::Notice(notice) if notice.parsed_severity() == Some(Severity::Warning)) {
+        if matches!(message?, AsyncMessage::Notice(notice) if notice.parsed_severity() == Some(Severity::Warning))
+        {
             warnings.fetch_add(1, Ordering::Relaxed);
         }
     }
     Ok(())
 }
 
-/// Returns the backend process ID that the server reported at login. tokio-postgres exposes it only in a cancel request, which consists of a length, a code, the process ID and the secret key.
+/// Returns the backend process ID that the server reported at login. tokio-postgres exposes it only
+/// in a cancel request, which consists of a length, a code, the process ID and the secret key.
 async fn login_pid(client: &Client) -> Result<i32, Failure> {
     let (ours, mut theirs) = tokio::io::duplex(64);
     client.cancel_token().cancel_query_raw(Wire::from_socket(ours), PassThrough).await?;
@@ -106,13 +120,15 @@ impl TlsConnect<Wire> for PassThrough {
 }
 
 impl Sql {
-    /// Returns the session unless the server is known to have closed it since its last use. Sends no query.
+    /// Returns the session unless the server is known to have closed it since its last use. Sends
+    /// no query.
     #[must_use]
     pub fn if_alive(mut self) -> Option<Self> {
         self.is_alive().then_some(self)
     }
 
-    /// Whether the session is still open, as far as is known without a query. A closed session must not be used again.
+    /// Whether the session is still open, as far as is known without a query. A closed session must
+    /// not be used again.
     pub fn is_alive(&mut self) -> bool {
         self.connection.as_mut().now_or_never().is_none()
     }
@@ -127,7 +143,11 @@ impl Sql {
     ///
     /// # Errors
     /// A server error or a connection failure. After a connection failure the session is unusable.
-    pub async fn query<S>(&mut self, sql: &S, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, Failure>
+    pub async fn query<S>(
+        &mut self,
+        sql: &S,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, Failure>
     where
         S: ?Sized + ToStatement + Sync,
     {
@@ -145,11 +165,16 @@ impl Sql {
     }
 
     /// Runs a prepared statement and returns the number of affected rows.
-    pub async fn execute(&mut self, sql: &Statement, parameters: &[&(dyn ToSql + Sync)]) -> Result<u64, Failure> {
+    pub async fn execute(
+        &mut self,
+        sql: &Statement,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<u64, Failure> {
         drive(&mut self.connection, self.client.execute(sql, parameters)).await
     }
 
-    /// Runs prepared statements in a pipeline, and returns for each the number of rows that it affected or found.
+    /// Runs prepared statements in a pipeline, and returns for each the number of rows that it
+    /// affected or found.
     ///
     /// # Errors
     /// The connection is lost.
@@ -157,13 +182,18 @@ impl Sql {
         &mut self,
         statements: &[(Statement, Vec<&(dyn ToSql + Sync)>)],
     ) -> Result<Vec<Result<u64, Failure>>, Failure> {
-        let results = statements.iter().map(|(statement, parameters)| self.client.execute(statement, parameters));
+        let results = statements
+            .iter()
+            .map(|(statement, parameters)| self.client.execute(statement, parameters));
         let results = drive(&mut self.connection, join_all(results).map(Ok)).await?;
         Ok(results.into_iter().map(|result| result.map_err(Failure::from)).collect())
     }
 
     /// Starts a `COPY … FROM STDIN`.
-    pub async fn copy_in(&mut self, sql: &str) -> Result<Pin<Box<CopyInSink<bytes::Bytes>>>, Failure> {
+    pub async fn copy_in(
+        &mut self,
+        sql: &str,
+    ) -> Result<Pin<Box<CopyInSink<bytes::Bytes>>>, Failure> {
         Ok(Box::pin(drive(&mut self.connection, self.client.copy_in(sql)).await?))
     }
 
@@ -174,7 +204,8 @@ impl Sql {
         mut data: bytes::Bytes,
     ) -> Result<(), Failure> {
         use futures::SinkExt;
-        // Each message is copied twice more before it is sent, and the server accepts any message boundaries.
+        // Each message is copied twice more before it is sent, and the server accepts any message
+        // boundaries.
         while data.len() > COPY_MESSAGE_BYTES {
             drive(&mut self.connection, copy.send(data.split_to(COPY_MESSAGE_BYTES))).await?;
         }
@@ -182,7 +213,10 @@ impl Sql {
     }
 
     /// Finishes a `COPY` and returns the number of copied rows.
-    pub async fn finish_copy(&mut self, copy: &mut Pin<Box<CopyInSink<bytes::Bytes>>>) -> Result<u64, Failure> {
+    pub async fn finish_copy(
+        &mut self,
+        copy: &mut Pin<Box<CopyInSink<bytes::Bytes>>>,
+    ) -> Result<u64, Failure> {
         drive(&mut self.connection, copy.as_mut().finish()).await
     }
 
@@ -214,7 +248,10 @@ impl Sql {
     }
 
     /// Returns the next fragment of `COPY` data.
-    pub async fn next_copy_data(&mut self, copy: &mut Pin<Box<CopyOutStream>>) -> Result<Option<bytes::Bytes>, Failure> {
+    pub async fn next_copy_data(
+        &mut self,
+        copy: &mut Pin<Box<CopyOutStream>>,
+    ) -> Result<Option<bytes::Bytes>, Failure> {
         use futures::TryStreamExt;
         drive(&mut self.connection, copy.try_next()).await
     }

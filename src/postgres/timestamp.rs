@@ -1,4 +1,6 @@
-//! Converts PostgreSQL's text form of dates and timestamps (`DateStyle = ISO`) to ISO 8601 and to PostgreSQL's internal numbers. The functions return `None` for any other text, such as `infinity`, which is then left unchanged.
+//! Converts PostgreSQL's text form of dates and timestamps (`DateStyle = ISO`) to ISO 8601 and to
+//! PostgreSQL's internal numbers. The functions return `None` for any other text, such as
+//! `infinity`, which is then left unchanged.
 
 /// Converts a `timestamp` to ISO 8601. The value has no time zone, so the result has none either.
 #[must_use]
@@ -22,7 +24,10 @@ pub fn iso_utc(text: &str) -> Option<String> {
     let (year, month, day) = civil_from_days(days(year, month, day) + utc.div_euclid(86_400));
     let second = utc.rem_euclid(86_400);
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    Some(format!("{}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}+00:00", iso_year(year)))
+    Some(format!(
+        "{}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}+00:00",
+        iso_year(year)
+    ))
 }
 
 /// Converts a `date` to ISO 8601.
@@ -39,14 +44,19 @@ pub fn date_number(text: &str) -> Option<i32> {
     i32::try_from(days_from_2000(text.as_bytes().try_into().ok()?)?).ok()
 }
 
-/// Returns the microseconds since 2000-01-01 for a `timestamp`, or for a `timestamptz` printed in UTC, in the years 1 to 9999. This runs for every row that is written, so it parses in a single pass.
+/// Returns the microseconds since 2000-01-01 for a `timestamp`, or for a `timestamptz` printed in
+/// UTC, in the years 1 to 9999. This runs for every row that is written, so it parses in a single
+/// pass.
 #[must_use]
 pub fn timestamp_number(text: &str) -> Option<i64> {
     let (date, rest) = text.as_bytes().split_first_chunk::<10>()?;
-    let (&[b' ', h, i, b':', m, n, b':', s, t], rest) = rest.split_first_chunk::<9>()? else { return None };
+    let (&[b' ', h, i, b':', m, n, b':', s, t], rest) = rest.split_first_chunk::<9>()? else {
+        return None;
+    };
     let [hour, minute, second] = [[h, i], [m, n], [s, t]].map(|pair| parse_digits(&pair));
     // 24:00:00 and leap seconds are not handled here, because they roll over to another time.
-    let [hour, minute, second] = [hour.filter(|&h| h < 24)?, minute.filter(|&m| m < 60)?, second.filter(|&s| s < 60)?];
+    let [hour, minute, second] =
+        [hour.filter(|&h| h < 24)?, minute.filter(|&m| m < 60)?, second.filter(|&s| s < 60)?];
     let fraction = rest.strip_suffix(b"+00").unwrap_or(rest);
     let seconds = days_from_2000(date)? * 86_400 + hour * 3600 + minute * 60 + second;
     Some(seconds * 1_000_000 + micros(fraction)?)
@@ -67,23 +77,30 @@ pub fn utc(micros: u64) -> String {
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}{fraction} UTC")
 }
 
-/// Parses the output of [`utc`] and other common forms: with `T` or a space; with an offset, `Z`, or no zone for UTC; without seconds; or a date alone. Returns microseconds since 1970, and truncates finer digits.
+/// Parses the output of [`utc`] and other common forms: with `T` or a space; with an offset, `Z`,
+/// or no zone for UTC; without seconds; or a date alone. Returns microseconds since 1970, and
+/// truncates finer digits.
 #[must_use]
 pub fn from_text(text: &str) -> Option<u64> {
     let text = text.trim();
-    let without_utc_suffix = text.strip_suffix(['Z', 'z']).or_else(|| text.strip_suffix("UTC")).map(str::trim_end);
-    let (date, time) = without_utc_suffix.unwrap_or(text).split_once([' ', 'T', 't']).unwrap_or((text, "00:00"));
+    let without_utc_suffix =
+        text.strip_suffix(['Z', 'z']).or_else(|| text.strip_suffix("UTC")).map(str::trim_end);
+    let (date, time) =
+        without_utc_suffix.unwrap_or(text).split_once([' ', 'T', 't']).unwrap_or((text, "00:00"));
     let (time, offset) = time.split_at(time.find(['+', '-']).unwrap_or(time.len()));
     let east = match offset.split_at_checked(1) {
         None => 0,
-        Some((sign, hours)) if without_utc_suffix.is_none() => offset_seconds(hours)? * if sign == "-" { -1 } else { 1 },
+        Some((sign, hours)) if without_utc_suffix.is_none() => {
+            offset_seconds(hours)? * if sign == "-" { -1 } else { 1 }
+        }
         Some(_) => return None,
     };
     let (clock, fraction) = time.trim_end().split_once('.').unwrap_or((time.trim_end(), "0"));
     let seconds = if clock.len() == 5 { ":00" } else { "" };
     let is_numeric = fraction.bytes().all(|byte| byte.is_ascii_digit());
     let fraction = fraction.get(..6).unwrap_or(fraction);
-    let local = timestamp_number(&format!("{date} {clock}{seconds}.{fraction}")).filter(|_| is_numeric)?;
+    let local =
+        timestamp_number(&format!("{date} {clock}{seconds}.{fraction}")).filter(|_| is_numeric)?;
     u64::try_from(local + EPOCH_MICROS - east * 1_000_000).ok()
 }
 
@@ -97,25 +114,32 @@ fn offset_seconds(text: &str) -> Option<i64> {
     (hours < 16 && minutes < 60).then_some(hours * 3600 + minutes * 60)
 }
 
-/// Converts a fraction such as `.5` to microseconds (500,000). Returns `None` for more than six digits, which the server has to round.
+/// Converts a fraction such as `.5` to microseconds (500,000). Returns `None` for more than six
+/// digits, which the server has to round.
 fn micros(fraction: &[u8]) -> Option<i64> {
     let Some((point, digits)) = fraction.split_first() else { return Some(0) };
     let missing = 6_usize.checked_sub(digits.len())?;
-    (*point == b'.').then(|| parse_digits(digits))?.map(|number| number * 10_i64.pow(missing as u32))
+    (*point == b'.')
+        .then(|| parse_digits(digits))?
+        .map(|number| number * 10_i64.pow(missing as u32))
 }
 
 /// Returns the days since `2000-01-01`, if the date is valid.
 fn days_from_2000(date: &[u8; 10]) -> Option<i64> {
     let [y, e, a, r, b'-', m, n, b'-', d, f] = *date else { return None };
-    let (year, month, day) = (parse_digits(&[y, e, a, r])?, parse_digits(&[m, n])?, parse_digits(&[d, f])?);
+    let (year, month, day) =
+        (parse_digits(&[y, e, a, r])?, parse_digits(&[m, n])?, parse_digits(&[d, f])?);
     let days = days(year, month, day);
-    let is_valid = (1..=28).contains(&day) && (1..=12).contains(&month) || civil_from_days(days) == (year, month, day);
+    let is_valid = (1..=28).contains(&day) && (1..=12).contains(&month)
+        || civil_from_days(days) == (year, month, day);
     (year > 0 && is_valid).then_some(days - DAYS_TO_2000)
 }
 
 /// Parses up to 18 decimal digits.
 fn parse_digits(digits: &[u8]) -> Option<i64> {
-    digits.iter().try_fold(0, |sum, digit| digit.is_ascii_digit().then(|| sum * 10 + i64::from(digit - b'0')))
+    digits.iter().try_fold(0, |sum, digit| {
+        digit.is_ascii_digit().then(|| sum * 10 + i64::from(digit - b'0'))
+    })
 }
 
 /// [`days`] of 2000-01-01.
@@ -159,7 +183,8 @@ fn iso_year(year: i64) -> String {
     if (0..=9999).contains(&year) { format!("{year:04}") } else { format!("{year:+05}") }
 }
 
-/// Days since 0000-03-01 in the proleptic Gregorian calendar. Years begin in March, so that a leap day is the last.
+/// Days since 0000-03-01 in the proleptic Gregorian calendar. Years begin in March, so that a leap
+/// day is the last.
 pub(crate) fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
@@ -198,7 +223,8 @@ mod tests {
         for (text, expected) in table {
             assert_eq!(iso_utc(text).as_deref(), Some(expected), "{text}");
         }
-        for text in ["infinity", "-infinity", "", "2024-01-01", "2024-01-01 00:00:00", "a-b-c d+e"] {
+        for text in ["infinity", "-infinity", "", "2024-01-01", "2024-01-01 00:00:00", "a-b-c d+e"]
+        {
             assert_eq!(iso_utc(text), None, "{text}");
         }
         assert_eq!(iso("-infinity"), None);
@@ -253,7 +279,10 @@ mod tests {
             assert_eq!(from_text(text), Some(half_past), "{text}");
         }
         assert_eq!(utc(half_past), "2026-12-23 07:40:11.5 UTC");
-        assert_eq!((from_text("1970-01-01"), from_text("1970-01-01 00:01")), (Some(0), Some(60_000_000)));
+        assert_eq!(
+            (from_text("1970-01-01"), from_text("1970-01-01 00:01")),
+            (Some(0), Some(60_000_000))
+        );
         assert_eq!(utc(0), "1970-01-01 00:00:00 UTC");
         let invalid = [
             "",

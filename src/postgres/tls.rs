@@ -42,7 +42,9 @@ impl Tls {
             "prefer" => &[Transport::TlsIfOffered, Transport::Plain],
             _ => &[Transport::Encrypted],
         };
-        let client = (transports != [Transport::Plain]).then(|| client(parameters).map(Arc::new)).transpose()?;
+        let client = (transports != [Transport::Plain])
+            .then(|| client(parameters).map(Arc::new))
+            .transpose()?;
         Ok(Self { transports, client, direct: parameters.text("sslnegotiation") == Some("direct") })
     }
 }
@@ -56,21 +58,29 @@ fn client(parameters: &Parameters) -> Result<ClientConfig, String> {
         .with_custom_certificate_verifier(Arc::new(verifier(parameters, provider)?))
         .with_no_client_auth();
     let sends_certificate = parameters.text("sslcertmode") != Some("disable");
-    if let Some((cert, key)) = sends_certificate.then(|| client_certificate(parameters)).transpose()?.flatten() {
-        let file_error = |parameter: &str, file: &Path, e: &dyn std::fmt::Display| format!("{parameter} {}: {e}", file.display());
-        let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    if let Some((cert, key)) =
+        sends_certificate.then(|| client_certificate(parameters)).transpose()?.flatten()
+    {
+        let file_error = |parameter: &str, file: &Path, e: &dyn std::fmt::Display| {
+            format!("{parameter} {}: {e}", file.display())
+        };
+        let chain =
+            CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let chain = chain.map_err(|e| file_error("sslcert", cert, &e))?;
-        let private = PrivateKeyDer::from_pem_file(key).map_err(|e| file_error("sslkey", key, &e))?;
+        let private =
+            PrivateKeyDer::from_pem_file(key).map_err(|e| file_error("sslkey", key, &e))?;
         let signer = config.crypto_provider().key_provider.load_private_key(private);
         let signer = signer.map_err(|e| file_error("sslkey", key, &e))?;
         let certified = rustls::sign::CertifiedKey::new(chain, signer);
-        // Only a definite mismatch is an error: for a version 1 certificate, only the server can check that the key matches.
+        // Only a definite mismatch is an error: for a version 1 certificate, only the server can
+        // check that the key matches.
         if let Err(error @ rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) =
             certified.keys_match()
         {
             return Err(file_error("sslcert", cert, &error));
         }
-        config.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(certified));
+        config.client_auth_cert_resolver =
+            Arc::new(rustls::sign::SingleCertAndKey::from(certified));
     }
     config.enable_sni = parameters.text("sslsni") != Some("0");
     if parameters.text("sslnegotiation") == Some("direct") {
@@ -94,14 +104,23 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
 fn client_certificate(parameters: &Parameters) -> Result<Option<(&Path, &Path)>, String> {
     match (parameters.file("sslcert"), parameters.file("sslkey")) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
-        (None, _) if parameters.text("sslcertmode") == Some("require") => Err("sslcertmode=require needs sslcert".into()),
+        (None, _) if parameters.text("sslcertmode") == Some("require") => {
+            Err("sslcertmode=require needs sslcert".into())
+        }
         (None, None) => Ok(None),
-        _ => Err("only one of sslcert and sslkey is named; a certificate is shown with its key".into()),
+        _ => {
+            Err("only one of sslcert and sslkey is named; a certificate is shown with its key"
+                .into())
+        }
     }
 }
 
-/// Builds the verifier that `sslmode` requires: no verification, the CA only, or the CA and the host name.
-fn verifier(parameters: &Parameters, provider: Arc<CryptoProvider>) -> Result<CertificateVerifier, String> {
+/// Builds the verifier that `sslmode` requires: no verification, the CA only, or the CA and the
+/// host name.
+fn verifier(
+    parameters: &Parameters,
+    provider: Arc<CryptoProvider>,
+) -> Result<CertificateVerifier, String> {
     let root = parameters.file("sslrootcert");
     let verifies = match parameters.ssl_mode() {
         "verify-ca" | "verify-full" => true,
@@ -118,12 +137,17 @@ fn verifier(parameters: &Parameters, provider: Arc<CryptoProvider>) -> Result<Ce
         let found = rustls_native_certs::load_native_certs();
         if found.certs.is_empty() {
             let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
-            return Err(format!("the system trusts no authorities; name a file in sslrootcert {}", errors.join("; ")));
+            return Err(format!(
+                "the system trusts no authorities; name a file in sslrootcert {}",
+                errors.join("; ")
+            ));
         }
         return CertificateVerifier::new(found.certs, check_hostname, provider)
             .map_err(|e| format!("the system's authorities: {e}"));
     };
     let file_error = |e: &dyn std::fmt::Display| format!("sslrootcert {}: {e}", root.display());
-    let roots = CertificateDer::pem_file_iter(root).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    CertificateVerifier::new(roots.map_err(|e| file_error(&e))?, check_hostname, provider).map_err(|e| file_error(&e))
+    let roots =
+        CertificateDer::pem_file_iter(root).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    CertificateVerifier::new(roots.map_err(|e| file_error(&e))?, check_hostname, provider)
+        .map_err(|e| file_error(&e))
 }

@@ -5,11 +5,33 @@ use crate::problem::{Details, Kind, Problem, Server};
 
 impl From<Problem> for pb::Problem {
     fn from(problem: Problem) -> Self {
-        let Details { kind, server, table, transaction, message, remedy, sql, sql_server, commands, offline } =
-            problem.into_details();
+        let Details {
+            kind,
+            server,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        } = problem.into_details();
         let (server, label) = server.map(|Server { name, label }| (name, label)).unzip();
         let (kind, server_label) = (kind.name().to_owned(), label.unwrap_or_default());
-        Self { kind, server, server_label, table, transaction, message, remedy, sql, sql_server, commands, offline }
+        Self {
+            kind,
+            server,
+            server_label,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        }
     }
 }
 
@@ -28,12 +50,26 @@ impl From<pb::Problem> for Problem {
             commands,
             offline,
         } = problem;
-        let (kind, server) = (Kind::named(&kind), server.map(|name| Server { name, label: server_label }));
-        Details { kind, server, table, transaction, message, remedy, sql, sql_server, commands, offline }.into()
+        let (kind, server) =
+            (Kind::named(&kind), server.map(|name| Server { name, label: server_label }));
+        Details {
+            kind,
+            server,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        }
+        .into()
     }
 }
 
-/// Returns the received problem, or builds one from the text, which is all that an older version sends.
+/// Returns the received problem, or builds one from the text, which is all that an older version
+/// sends.
 #[must_use]
 pub fn received(problem: Option<pb::Problem>, text: String) -> Problem {
     problem.map_or_else(|| text.into(), Problem::from)

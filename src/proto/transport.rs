@@ -1,6 +1,8 @@
 //! The settings of untorn's gRPC servers, and error messages for gRPC statuses.
 
-use crate::limits::{GRPC_CALL_MS_MAX, GRPC_HEADER_BYTES_MAX, GRPC_KEEPALIVE_MS, GRPC_STREAMS_MAX, GRPC_WINDOW_BYTES};
+use crate::limits::{
+    GRPC_CALL_MS_MAX, GRPC_HEADER_BYTES_MAX, GRPC_KEEPALIVE_MS, GRPC_STREAMS_MAX, GRPC_WINDOW_BYTES,
+};
 use std::error::Error;
 use std::time::Duration;
 use tonic::Status;
@@ -20,13 +22,17 @@ pub fn server() -> Server {
         .timeout(Duration::from_millis(GRPC_CALL_MS_MAX))
 }
 
-/// Waits for a call's complete response, with a timeout. tonic's own deadline ends when the response starts, so a response that never finishes would block forever.
-pub async fn complete_response<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+/// Waits for a call's complete response, with a timeout. tonic's own deadline ends when the
+/// response starts, so a response that never finishes would block forever.
+pub async fn complete_response<T>(
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let result = tokio::time::timeout(Duration::from_millis(GRPC_CALL_MS_MAX), call).await;
     result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the answer began, and does not end")))
 }
 
-/// Describes a status including its underlying causes, since "tcp connect error" alone is not helpful.
+/// Describes a status including its underlying causes, since "tcp connect error" alone is not
+/// helpful.
 #[must_use]
 pub fn describe(status: &Status) -> String {
     let text = format!("{:?}: {}", status.code(), status.message());

@@ -1,4 +1,5 @@
-//! Conversions between the core record types and the messages that several services share. Received messages are validated: a missing or invalid field yields [`Malformed`], which names the field.
+//! Conversions between the core record types and the messages that several services share. Received
+//! messages are validated: a missing or invalid field yields [`Malformed`], which names the field.
 
 use super::cdc as pb;
 use crate::record::{Cell, Column, OpId, Row, SourceTransactionId};
@@ -102,9 +103,21 @@ impl TryFrom<pb::Row> for Row {
         for (field, columns, value) in named {
             for column in columns {
                 match cells.get_mut(column as usize) {
-                    Some(cell @ Cell::Text(_)) if *cell == Cell::Text(Bytes::new()) => *cell = value.clone(),
-                    Some(_) => return Err(Malformed::new(field, format!("names column {column}, which has a value"))),
-                    None => return Err(Malformed::new(field, format!("names column {column}, which the row has not"))),
+                    Some(cell @ Cell::Text(_)) if *cell == Cell::Text(Bytes::new()) => {
+                        *cell = value.clone()
+                    }
+                    Some(_) => {
+                        return Err(Malformed::new(
+                            field,
+                            format!("names column {column}, which has a value"),
+                        ));
+                    }
+                    None => {
+                        return Err(Malformed::new(
+                            field,
+                            format!("names column {column}, which the row has not"),
+                        ));
+                    }
                 }
             }
         }

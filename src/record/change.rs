@@ -1,12 +1,18 @@
 //! The records that a stream carries.
 
-use super::{BranchId, HybridTime, Key, Marker, OpId, Row, SourceTransactionId, TableId, TableSchema};
+use super::{
+    BranchId, HybridTime, Key, Marker, OpId, Row, SourceTransactionId, TableId, TableSchema,
+};
 use serde::{Deserialize, Serialize};
 
 /// What a write does to its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WriteOp {
-    /// Sets the row. `fill_from` is set when an update changed the key, and unchanged cells must be filled from the old key. The old key's delete is a separate write that follows this one, so the old key's newest earlier write is the row to fill from. At the start of a chunk, the row is filled before it is stored, from whichever replica tablet has the old key; elsewhere it is filled when its transaction is applied, and both keys must be on the same tablet.
+    /// Sets the row. `fill_from` is set when an update changed the key, and unchanged cells must be
+    /// filled from the old key. The old key's delete is a separate write that follows this one, so
+    /// the old key's newest earlier write is the row to fill from. At the start of a chunk, the row
+    /// is filled before it is stored, from whichever replica tablet has the old key; elsewhere it
+    /// is filled when its transaction is applied, and both keys must be on the same tablet.
     Put {
         row: Row,
         /// The key that unchanged cells are filled from, if it differs from the write's key.
@@ -14,11 +20,15 @@ pub enum WriteOp {
         /// Whether the key did not exist at the source before. Also `false` if that is unknown.
         is_insert: bool,
     },
-    /// Deletes the row. If the key identifies only a row's content ([`Key::of_content`]), exactly one of the identical rows is deleted, and the replica tablet chooses which when it applies the transaction.
+    /// Deletes the row. If the key identifies only a row's content ([`Key::of_content`]), exactly
+    /// one of the identical rows is deleted, and the replica tablet chooses which when it applies
+    /// the transaction.
     Delete,
-    /// Deletes all rows of the table that this stream wrote; the key is empty. Sent to every replica tablet.
+    /// Deletes all rows of the table that this stream wrote; the key is empty. Sent to every
+    /// replica tablet.
     Truncate,
-    /// Like a delete by content key, but includes the content, so that a replica without such keys can search for the row.
+    /// Like a delete by content key, but includes the content, so that a replica without such keys
+    /// can search for the row.
     Remove(Row),
 }
 
@@ -68,17 +78,23 @@ pub enum Record {
         transaction: SourceTransactionId,
         /// The number of Write records, if the source counts them.
         records: Option<u64>,
-        /// When the branch was prepared, for sources where the use of the ID that it belongs to is determined later.
+        /// When the branch was prepared, for sources where the use of the ID that it belongs to is
+        /// determined later.
         prepared_at: Option<HybridTime>,
-        /// The name under which the source will end this branch, if it differs from the transaction's ID: the full gid, when `gid_pattern` matches only part of it. Stored with the open branch, because a stream that resumes after this record has no other way to find the branch.
+        /// The name under which the source will end this branch, if it differs from the
+        /// transaction's ID: the full gid, when `gid_pattern` matches only part of it. Stored with
+        /// the open branch, because a stream that resumes after this record has no other way to
+        /// find the branch.
         label: Option<String>,
     },
-    /// An ordinary transaction is a part of a marked one. Appears between its Applying and Commit records.
+    /// An ordinary transaction is a part of a marked one. Appears between its Applying and Commit
+    /// records.
     Marked { transaction: SourceTransactionId, marker: Marker },
     /// The source committed the transaction.
     Commit {
         transaction: SourceTransactionId,
-        /// The branch of this stream that the record ends, for sources whose branches end individually (PostgreSQL).
+        /// The branch of this stream that the record ends, for sources whose branches end
+        /// individually (PostgreSQL).
         branch: Option<BranchId>,
         /// The source's commit time.
         time: HybridTime,
@@ -90,7 +106,8 @@ pub enum Record {
         /// The branch that was rolled back, for sources whose branches end individually.
         branch: Option<BranchId>,
     },
-    /// This stream has carried all of its Write, Applying and Commit records for transactions that committed at or before this time.
+    /// This stream has carried all of its Write, Applying and Commit records for transactions that
+    /// committed at or before this time.
     SafeTime { time: HybridTime },
     /// A table's schema, sent before the first write that uses it.
     Schema(TableSchema),

@@ -1,6 +1,9 @@
-//! The envelope for everything that untorn persists: a version byte, a checksum, then the postcard encoding.
+//! The envelope for everything that untorn persists: a version byte, a checksum, then the postcard
+//! encoding.
 //!
-//! Layout: `version: u8`, `crc32: u32` little-endian over version and payload, payload. A reader rejects any version other than its own with an explicit error, and reports a checksum mismatch as corruption. Enums in payloads may gain variants only at the end.
+//! Layout: `version: u8`, `crc32: u32` little-endian over version and payload, payload. A reader
+//! rejects any version other than its own with an explicit error, and reports a checksum mismatch
+//! as corruption. Enums in payloads may gain variants only at the end.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +14,10 @@ const HEADER: usize = 5;
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
 pub enum CodecError {
     /// Written by a newer untorn.
-    #[error("format version {found} is newer than {known}, the newest this untorn reads; run the newer one")]
+    #[error(
+        "format version {found} is newer than {known}, the newest this untorn reads; run the \
+         newer one"
+    )]
     Newer {
         /// The version in the bytes.
         found: u8,
@@ -20,8 +26,8 @@ pub enum CodecError {
     },
     /// Written by an older untorn, in a format that this one cannot read.
     #[error(
-        "format version {found} is older than {oldest}, the oldest this untorn reads; run the untorn that wrote it, or \
-         begin with an empty data_dir and a new copy"
+        "format version {found} is older than {oldest}, the oldest this untorn reads; run the \
+         untorn that wrote it, or begin with an empty data_dir and a new copy"
     )]
     Older {
         /// The version in the bytes.
@@ -46,7 +52,11 @@ pub fn encode<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, CodecErro
 }
 
 /// Like [`encode`], but appends to `out`.
-pub fn encode_into<T: Serialize>(version: u8, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
+pub fn encode_into<T: Serialize>(
+    version: u8,
+    value: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), CodecError> {
     let start = out.len();
     out.extend_from_slice(&[version, 0, 0, 0, 0]);
     encode_payload_into(value, out)?;
@@ -57,7 +67,8 @@ pub fn encode_into<T: Serialize>(version: u8, value: &T, out: &mut Vec<u8>) -> R
 
 /// Appends a value's encoding to `out`, without the envelope.
 pub fn encode_payload_into<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
-    postcard::serialize_with_flavor(value, Appender(out)).map_err(|e| CodecError::Damaged(e.to_string()))
+    postcard::serialize_with_flavor(value, Appender(out))
+        .map_err(|e| CodecError::Damaged(e.to_string()))
 }
 
 /// A postcard output that appends to a vector.
@@ -84,9 +95,12 @@ impl postcard::ser_flavors::Flavor for Appender<'_> {
 /// Decodes what [`encode`] wrote under `version`. `T` may borrow from `bytes`.
 ///
 /// # Errors
-/// [`CodecError::Newer`] or [`CodecError::Older`] for a different version; [`CodecError::Damaged`] for everything else.
+/// [`CodecError::Newer`] or [`CodecError::Older`] for a different version; [`CodecError::Damaged`]
+/// for everything else.
 pub fn decode<'a, T: Deserialize<'a>>(version: u8, bytes: &'a [u8]) -> Result<T, CodecError> {
-    let (Some(&found), Some(sum), Some(payload)) = (bytes.first(), bytes.get(1..HEADER), bytes.get(HEADER..)) else {
+    let (Some(&found), Some(sum), Some(payload)) =
+        (bytes.first(), bytes.get(1..HEADER), bytes.get(HEADER..))
+    else {
         return Err(CodecError::Damaged(format!("only {} bytes", bytes.len())));
     };
     if found > version {
@@ -116,7 +130,11 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let bytes = encode(1, &(OpId::new(3, 300), HybridTime::from_u64(7))).unwrap();
-        assert_eq!(bytes, [1, 102, 34, 199, 149, 3, 172, 2, 7], "the envelope's format changed: {bytes:?}");
+        assert_eq!(
+            bytes,
+            [1, 102, 34, 199, 149, 3, 172, 2, 7],
+            "the envelope's format changed: {bytes:?}"
+        );
     }
 
     #[test]
@@ -128,7 +146,13 @@ mod tests {
             assert!(decode::<String>(1, &damaged).is_err(), "bit {bit}");
         }
         assert_eq!(decode::<String>(1, &bytes).unwrap(), "a value of some length");
-        assert!(matches!(decode::<String>(0, &bytes), Err(CodecError::Newer { found: 1, known: 0 })));
-        assert!(matches!(decode::<String>(2, &bytes), Err(CodecError::Older { found: 1, oldest: 2 })));
+        assert!(matches!(
+            decode::<String>(0, &bytes),
+            Err(CodecError::Newer { found: 1, known: 0 })
+        ));
+        assert!(matches!(
+            decode::<String>(2, &bytes),
+            Err(CodecError::Older { found: 1, oldest: 2 })
+        ));
     }
 }

@@ -1,18 +1,29 @@
 //! Synthetic keys for rows of tables without a key.
 //!
-//! A table with REPLICA IDENTITY FULL and no primary key may contain identical rows, and an update or delete carries the whole old row: it affects exactly one of the identical rows, and any of them will do. So a row's key consists of its **content** and its **origin**:
+//! A table with REPLICA IDENTITY FULL and no primary key may contain identical rows, and an update
+//! or delete carries the whole old row: it affects exactly one of the identical rows, and any of
+//! them will do. So a row's key consists of its **content** and its **origin**:
 //!
-//! * the content part is a hash of the stream's name and of every non-NULL value with its column's name. Identical rows share it, so they are on one replica tablet and sort next to each other; an added column that is NULL changes nothing; rows from two servers never share it, so a key has one writer;
-//! * the origin is the row's position in the stream's WAL, or its ordinal in a copy: it is unique, and the same when the row is resent.
+//! * the content part is a hash of the stream's name and of every non-NULL value with its column's
+//!   name. Identical rows share it, so they are on one replica tablet and sort next to each other;
+//!   an added column that is NULL changes nothing; rows from two servers never share it, so a key
+//!   has one writer;
+//! * the origin is the row's position in the stream's WAL, or its ordinal in a copy: it is unique,
+//!   and the same when the row is resent.
 //!
-//! A **delete of the content part alone** deletes one of these rows. The replica tablet chooses which when it applies the transaction, in commit order; from then on it is an ordinary delete of that row's key. Reads, checksums, garbage collection and read points are unaware of all this: `n` identical rows are `n` keys.
+//! A **delete of the content part alone** deletes one of these rows. The replica tablet chooses
+//! which when it applies the transaction, in commit order; from then on it is an ordinary delete of
+//! that row's key. Reads, checksums, garbage collection and read points are unaware of all this:
+//! `n` identical rows are `n` keys.
 
 use super::{Cell, Column, Key};
 use sha2::{Digest, Sha256};
 
-/// The prefix of a content part. No column's text starts like this in a key, where 0x00 is always followed by 0xFF or 0x01.
+/// The prefix of a content part. No column's text starts like this in a key, where 0x00 is always
+/// followed by 0xFF or 0x01.
 const CONTENT_PREFIX: [u8; 2] = [0, 2];
-/// The number of hash bytes used. Half of SHA-256 is enough to keep an attacker from finding two rows that collide.
+/// The number of hash bytes used. Half of SHA-256 is enough to keep an attacker from finding two
+/// rows that collide.
 const HASH_BYTES: usize = 16;
 /// The length of a content part: the prefix, the hash in hex, and the column terminator.
 const CONTENT_BYTES: usize = CONTENT_PREFIX.len() + 2 * HASH_BYTES + 2;
@@ -38,18 +49,24 @@ impl Key {
             hash.update((part.len() as u64).to_le_bytes());
             hash.update(part);
         }
-        let hash = hash.finalize().iter().take(HASH_BYTES).fold(0, |hash, &byte| hash << 8 | u128::from(byte));
+        let hash = hash
+            .finalize()
+            .iter()
+            .take(HASH_BYTES)
+            .fold(0, |hash, &byte| hash << 8 | u128::from(byte));
         let text = format!("{hash:0width$x}", width = 2 * HASH_BYTES);
         Self([&CONTENT_PREFIX[..], text.as_bytes(), &[0, 1]].concat().into())
     }
 
-    /// Returns the key of the `nth` row with this content from WAL position `lsn`. Copied rows use position 0, and so come first. Keys with the same content sort by position.
+    /// Returns the key of the `nth` row with this content from WAL position `lsn`. Copied rows use
+    /// position 0, and so come first. Keys with the same content sort by position.
     #[must_use]
     pub fn with_origin(&self, lsn: u64, nth: u64) -> Self {
         Self([&self.0[..], format!("{lsn:016x}/{nth:016x}").as_bytes(), &[0, 1]].concat().into())
     }
 
-    /// Returns the part of a key that determines routing and conflicts: the content part if there is one, otherwise the whole key.
+    /// Returns the part of a key that determines routing and conflicts: the content part if there
+    /// is one, otherwise the whole key.
     #[must_use]
     pub fn routing_part(key: &[u8]) -> &[u8] {
         if key.starts_with(&CONTENT_PREFIX) { key.get(..CONTENT_BYTES).unwrap_or(key) } else { key }
@@ -67,7 +84,8 @@ impl Key {
         key.len() == CONTENT_BYTES && key.starts_with(&CONTENT_PREFIX)
     }
 
-    /// Returns this key with the content prefix prepended, which restores a content key that was rebuilt from its [`Key::columns`].
+    /// Returns this key with the content prefix prepended, which restores a content key that was
+    /// rebuilt from its [`Key::columns`].
     #[must_use]
     pub fn with_content_prefix(&self) -> Self {
         Self([&CONTENT_PREFIX[..], &self.0].concat().into())
@@ -87,7 +105,10 @@ mod tests {
     use proptest::prelude::*;
 
     fn columns(names: &[&str]) -> Vec<Column> {
-        names.iter().map(|name| Column { name: (*name).into(), type_name: "text".into(), key: false }).collect()
+        names
+            .iter()
+            .map(|name| Column { name: (*name).into(), type_name: "text".into(), key: false })
+            .collect()
     }
 
     fn text(text: &str) -> Cell {
@@ -100,15 +121,30 @@ mod tests {
         let row = of(&["x", "y"], &[text("1"), text("2")]);
         assert_eq!(row, of(&["y", "new", "x"], &[text("2"), Cell::Null, text("1")]));
         assert_ne!(row, of(&["y", "x"], &[text("1"), text("2")]), "values that changed places");
-        assert_ne!(row, of(&["x", "y", "new"], &[text("1"), text("2"), text("")]), "NULL is not the empty text");
-        assert_ne!(row, Key::of_content("b", &columns(&["x", "y"]), &[text("1"), text("2")]), "another server's");
+        assert_ne!(
+            row,
+            of(&["x", "y", "new"], &[text("1"), text("2"), text("")]),
+            "NULL is not the empty text"
+        );
+        assert_ne!(
+            row,
+            Key::of_content("b", &columns(&["x", "y"]), &[text("1"), text("2")]),
+            "another server's"
+        );
     }
 
     #[test]
     fn where_rows_live_never_changes() {
         let content = Key::of_content("shard-a", &columns(&["x", "y"]), &[text("1"), Cell::Null]);
-        assert_eq!(&content.0[..], b"\0\x02c3397b68b83e37a44fe95407fa25242c\0\x01", "part of the persisted format");
-        assert_eq!(&content.with_origin(0x2a, 1).0[36..], b"000000000000002a/0000000000000001\0\x01");
+        assert_eq!(
+            &content.0[..],
+            b"\0\x02c3397b68b83e37a44fe95407fa25242c\0\x01",
+            "part of the persisted format"
+        );
+        assert_eq!(
+            &content.with_origin(0x2a, 1).0[36..],
+            b"000000000000002a/0000000000000001\0\x01"
+        );
     }
 
     proptest! {

@@ -7,8 +7,8 @@ use std::str::FromStr;
 /// The number of low bits used for the logical counter (as in YugabyteDB, the closest precedent).
 const LOGICAL_BITS: u32 = 12;
 
-/// Microseconds since the epoch in the high 52 bits, a logical counter in the low 12. Printed as a decimal string in
-/// JSON, because it does not fit in a double.
+/// Microseconds since the epoch in the high 52 bits, a logical counter in the low 12. Printed as a
+/// decimal string in JSON, because it does not fit in a double.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct HybridTime(u64);
 

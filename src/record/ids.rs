@@ -26,7 +26,9 @@ macro_rules! number {
 }
 
 number! {
-    /// A source tablet, and the stream that it sends. The log assigns the ID when the stream joins; its name is in the configuration. Unrelated to [`ReplicaTabletId`]: the source and the replica need not be sharded the same way.
+    /// A source tablet, and the stream that it sends. The log assigns the ID when the stream joins;
+    /// its name is in the configuration. Unrelated to [`ReplicaTabletId`]: the source and the
+    /// replica need not be sharded the same way.
     SourceTabletId(u32), "s"
 }
 number! {
@@ -34,11 +36,13 @@ number! {
     ReplicaTabletId(u32), "r"
 }
 number! {
-    /// A replicated table. The log assigns the ID when it first sees the table's name; tables of the same name from several source tablets are one table.
+    /// A replicated table. The log assigns the ID when it first sees the table's name; tables of
+    /// the same name from several source tablets are one table.
     TableId(u32), "t"
 }
 number! {
-    /// untorn's own ID for a transaction, assigned in the order in which transactions appear in the log.
+    /// untorn's own ID for a transaction, assigned in the order in which transactions appear in the
+    /// log.
     TransactionId(u64), "x"
 }
 number! {
@@ -46,7 +50,8 @@ number! {
     LogPosition(u64), "p"
 }
 number! {
-    /// The epoch of a log's current owner, or of a stream's puller. A higher epoch fences out lower ones.
+    /// The epoch of a log's current owner, or of a stream's puller. A higher epoch fences out lower
+    /// ones.
     Epoch(u64), "e"
 }
 
@@ -58,10 +63,14 @@ impl LogPosition {
     }
 }
 
-/// The source's identifier for a transaction: its ID and its incarnation. A source may reuse an ID; the incarnation then differs, and it is a different transaction. For PostgreSQL the ID is the gid's `txn` group (or [`SourceTransactionId::ordinary`]), streams always report incarnation 0, and the coordinator distinguishes the uses.
+/// The source's identifier for a transaction: its ID and its incarnation. A source may reuse an ID;
+/// the incarnation then differs, and it is a different transaction. For PostgreSQL the ID is the
+/// gid's `txn` group (or [`SourceTransactionId::ordinary`]), streams always report incarnation 0,
+/// and the coordinator distinguishes the uses.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SourceTransactionId {
-    /// The source's bytes, such as a UUID or a gid. They are compared and looked up many times per transaction, and nearly always short enough to be stored inline.
+    /// The source's bytes, such as a UUID or a gid. They are compared and looked up many times per
+    /// transaction, and nearly always short enough to be stored inline.
     pub id: ByteView,
     /// Which use of the ID this is.
     pub incarnation: u32,
@@ -74,7 +83,9 @@ impl SourceTransactionId {
         Self { id: id.into(), incarnation: 0 }
     }
 
-    /// Returns the ID of a single-tablet transaction that has only an xid. Its bytes are the tablet's name, NUL, and the xid. No gid contains a NUL, so none can collide with it, not even one that reads `tablet:xid`, which is how this ID is displayed and looked up.
+    /// Returns the ID of a single-tablet transaction that has only an xid. Its bytes are the
+    /// tablet's name, NUL, and the xid. No gid contains a NUL, so none can collide with it, not
+    /// even one that reads `tablet:xid`, which is how this ID is displayed and looked up.
     #[must_use]
     pub fn ordinary(tablet: &str, xid: u32) -> Self {
         Self::first(format!("{tablet}\0{xid}").as_bytes())
@@ -82,10 +93,14 @@ impl SourceTransactionId {
 
     /// Returns the IDs of a CDC service that are displayed as this text.
     pub fn named(name: &str) -> impl Iterator<Item = Self> {
-        let later = name.rsplit_once('#').and_then(|(id, incarnation)| Some((id, incarnation.parse().ok()?)));
+        let later = name
+            .rsplit_once('#')
+            .and_then(|(id, incarnation)| Some((id, incarnation.parse().ok()?)));
         let candidates = later.into_iter().chain([(name, 0)]).flat_map(|(id, incarnation)| {
-            let bytes = (0..id.len()).step_by(2).map(|at| u8::from_str_radix(id.get(at..at + 2)?, 16).ok());
-            let ids = bytes.collect::<Option<Vec<u8>>>().into_iter().chain([id.as_bytes().to_vec()]);
+            let bytes =
+                (0..id.len()).step_by(2).map(|at| u8::from_str_radix(id.get(at..at + 2)?, 16).ok());
+            let ids =
+                bytes.collect::<Option<Vec<u8>>>().into_iter().chain([id.as_bytes().to_vec()]);
             ids.map(move |id| Self { id: id[..].into(), incarnation })
         });
         candidates.filter(move |candidate| candidate.to_string() == name)
@@ -122,7 +137,12 @@ impl fmt::Debug for SourceTransactionId {
     }
 }
 
-/// One source tablet's part of a transaction. Replica tablets key provisional records by it, because the transaction that a branch belongs to may be determined only later (when a gid is reused). `opened` is the position of the branch's first record in its stream; for PostgreSQL it is the end position of the message that ends the branch, with index 1, even if its writes were staged in chunks. A position is never reused in a stream, so a branch always identifies exactly one use of an ID.
+/// One source tablet's part of a transaction. Replica tablets key provisional records by it,
+/// because the transaction that a branch belongs to may be determined only later (when a gid is
+/// reused). `opened` is the position of the branch's first record in its stream; for PostgreSQL it
+/// is the end position of the message that ends the branch, with index 1, even if its writes were
+/// staged in chunks. A position is never reused in a stream, so a branch always identifies exactly
+/// one use of an ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BranchId {
     /// The stream that carries it.
@@ -132,7 +152,9 @@ pub struct BranchId {
 }
 
 impl BranchId {
-    /// Returns a wildcard for every undecided branch of a stream that opened before the waiting one. Used when a branch's keys were stored before a crash and are not compared again (`release = "atomic"`).
+    /// Returns a wildcard for every undecided branch of a stream that opened before the waiting
+    /// one. Used when a branch's keys were stored before a crash and are not compared again
+    /// (`release = "atomic"`).
     #[must_use]
     pub const fn every_earlier(stream: SourceTabletId) -> Self {
         Self { stream, opened: OpId::ZERO }
@@ -160,7 +182,10 @@ mod tests {
         let ordinary = SourceTransactionId::ordinary("shard-a", 755);
         let gid = SourceTransactionId::first(b"shard-a:755");
         assert_ne!(ordinary, gid);
-        assert_eq!((ordinary.to_string(), gid.to_string()), ("shard-a:755".into(), "shard-a:755".into()));
+        assert_eq!(
+            (ordinary.to_string(), gid.to_string()),
+            ("shard-a:755".into(), "shard-a:755".into())
+        );
         assert_eq!(&ordinary.id[..], b"shard-a\x00755", "these bytes stand in logs");
         assert_eq!(SourceTransactionId::first(b"gid\0").to_string(), "67696400");
     }

@@ -6,9 +6,12 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
-/// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream carries them; a router hashes or compares these bytes and nothing else.
+/// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream
+/// carries them; a router hashes or compares these bytes and nothing else.
 ///
-/// Layout: for each key column, its text with every 0x00 escaped as 0x00 0xFF, followed by 0x00 0x01. So keys sort column by column, and no key is a prefix of another. The synthetic key of a row in a table without a key starts with 0x00 0x02 (see [`Key::of_content`]).
+/// Layout: for each key column, its text with every 0x00 escaped as 0x00 0xFF, followed by 0x00
+/// 0x01. So keys sort column by column, and no key is a prefix of another. The synthetic key of a
+/// row in a table without a key starts with 0x00 0x02 (see [`Key::of_content`]).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Key(pub Bytes);
 

@@ -3,7 +3,9 @@
 use super::HybridTime;
 use serde::{Deserialize, Serialize};
 
-/// The last COMMIT, PREPARE, COMMIT PREPARED or ROLLBACK PREPARED that a stream has carried. A restored server reaches the same positions again, but not with the same transaction in the same microsecond.
+/// The last COMMIT, PREPARE, COMMIT PREPARED or ROLLBACK PREPARED that a stream has carried. A
+/// restored server reaches the same positions again, but not with the same transaction in the same
+/// microsecond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct LastCommit {
     /// Where its record ends in the WAL.

@@ -5,7 +5,8 @@ use byteview::ByteView;
 use serde::{Deserialize, Serialize};
 
 impl TableId {
-    /// The first ID of local tables. Their versions therefore sort after those of all replicated tables.
+    /// The first ID of local tables. Their versions therefore sort after those of all replicated
+    /// tables.
     pub const FIRST_LOCAL: Self = Self(1 << 31);
 
     #[must_use]
@@ -20,7 +21,9 @@ impl SourceTabletId {
 }
 
 /// The ID of a local transaction. IDs increase with their time, even across owners of the log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
+)]
 pub struct LocalTransactionId {
     pub time: HybridTime,
     /// The epoch of the log owner that assigned the ID. No other owner commits the transaction.
@@ -31,7 +34,10 @@ impl LocalTransactionId {
     /// Returns the branch under which tablets store the transaction's provisional records.
     #[must_use]
     pub const fn branch(self) -> BranchId {
-        BranchId { stream: SourceTabletId::LOCAL, opened: OpId::new(self.node.0, self.time.to_u64()) }
+        BranchId {
+            stream: SourceTabletId::LOCAL,
+            opened: OpId::new(self.node.0, self.time.to_u64()),
+        }
     }
 }
 
@@ -56,7 +62,8 @@ pub struct LocalColumn {
 }
 
 impl LocalTable {
-    /// Returns the schema version of the table's rows. A downstream replica uses it to distinguish two tables of the same name.
+    /// Returns the schema version of the table's rows. A downstream replica uses it to distinguish
+    /// two tables of the same name.
     #[must_use]
     pub const fn version(&self) -> u32 {
         (self.id.0 - TableId::FIRST_LOCAL.0).saturating_add(1)
@@ -78,13 +85,15 @@ impl LocalTable {
 /// The leader's summary of all local transactions at one log position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct LocalHorizon {
-    /// IDs before this time may be assigned until the log raises the limit. The next owner starts here.
+    /// IDs before this time may be assigned until the log raises the limit. The next owner starts
+    /// here.
     pub ids_below: HybridTime,
     /// The decision to abort every uncommitted transaction with a lower ID than this.
     pub ended_below: LocalTransactionId,
     /// The oldest snapshot that is open, or may still be taken.
     pub pinned: HybridTime,
-    /// Twice the maximum transaction duration ago. Outcomes and replaced versions before this time may be garbage-collected.
+    /// Twice the maximum transaction duration ago. Outcomes and replaced versions before this time
+    /// may be garbage-collected.
     pub aged: HybridTime,
     pub max_versions: u32,
 }
@@ -94,7 +103,8 @@ pub struct LocalWrite {
     pub table: TableId,
     /// A [`super::Key`] of bytes that sort as the columns' types do.
     pub key: ByteView,
-    /// See [`super::pack_row`]. For a delete it contains only the key columns, whose texts a downstream replica needs.
+    /// See [`super::pack_row`]. For a delete it contains only the key columns, whose texts a
+    /// downstream replica needs.
     pub row: ByteView,
     pub is_delete: bool,
 }
@@ -103,9 +113,11 @@ pub struct LocalWrite {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalBatch {
     pub transaction: LocalTransactionId,
-    /// How many records were sent to the tablet before this one, so that a repeat is harmless and a loss is detected.
+    /// How many records were sent to the tablet before this one, so that a repeat is harmless and a
+    /// loss is detected.
     pub follows: u32,
-    /// Whether this is the last record. All records are durable once the tablet has responded to it.
+    /// Whether this is the last record. All records are durable once the tablet has responded to
+    /// it.
     pub last: bool,
     pub writes: Vec<LocalWrite>,
 }

@@ -1,4 +1,5 @@
-//! Markers, with which an application without two-phase commit declares which single-server transactions belong together.
+//! Markers, with which an application without two-phase commit declares which single-server
+//! transactions belong together.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub enum Marker {
     /// The transaction is part `number` of `of` of the marked transaction `id`.
     Part { id: String, number: u32, of: u32 },
-    /// The transaction is a part of an unknown marked transaction. The text says what is wrong with the marker.
+    /// The transaction is a part of an unknown marked transaction. The text says what is wrong with
+    /// the marker.
     Unreadable(String),
 }

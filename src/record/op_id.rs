@@ -6,7 +6,9 @@ use std::str::FromStr;
 
 /// A position in one stream, ordered first by `term`, then by `index`.
 ///
-/// For PostgreSQL, `term` is the *end* position, in stream order, of the message that ends the transaction (commit or PREPARE), and `index` is the record's ordinal in that transaction. The LSN of a change cannot serve as a position, because a transaction is sent when it commits.
+/// For PostgreSQL, `term` is the *end* position, in stream order, of the message that ends the
+/// transaction (commit or PREPARE), and `index` is the record's ordinal in that transaction. The
+/// LSN of a change cannot serve as a position, because a transaction is sent when it commits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct OpId {
     /// The leader's term; for PostgreSQL the end position of the ending message.
@@ -27,7 +29,8 @@ impl OpId {
         Self { term, index }
     }
 
-    /// Returns the last position of a term. All records of the PostgreSQL transaction that ends at `term` are at or before it.
+    /// Returns the last position of a term. All records of the PostgreSQL transaction that ends at
+    /// `term` are at or before it.
     #[must_use]
     pub const fn end_of_term(term: u64) -> Self {
         Self { term, index: u64::MAX }

@@ -1,4 +1,5 @@
-//! Rows in their storage format, many in one buffer. A reader pays only for the cells that it reads, and allocates nothing per row.
+//! Rows in their storage format, many in one buffer. A reader pays only for the cells that it
+//! reads, and allocates nothing per row.
 
 use super::{Cell, HybridTime, Row};
 use bytes::Bytes;
@@ -8,7 +9,8 @@ use std::sync::Arc;
 const NULL: u8 = 0;
 const TEXT: u8 = 1;
 
-/// Writes a varint as postcard does. Varints are handled by hand, because a scan reads several per row.
+/// Writes a varint as postcard does. Varints are handled by hand, because a scan reads several per
+/// row.
 fn put_varint(mut number: usize, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -31,7 +33,11 @@ fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
 }
 
 /// Appends the encoding of a [`Row`] with these cells to `out`.
-pub fn pack_row<'a>(schema_version: u32, cells: impl ExactSizeIterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>) {
+pub fn pack_row<'a>(
+    schema_version: u32,
+    cells: impl ExactSizeIterator<Item = Option<&'a [u8]>>,
+    out: &mut Vec<u8>,
+) {
     put_varint(schema_version as usize, out);
     put_varint(cells.len(), out);
     for cell in cells {
@@ -43,7 +49,8 @@ pub fn pack_row<'a>(schema_version: u32, cells: impl ExactSizeIterator<Item = Op
     }
 }
 
-/// An iterator over the cells of a packed row, with `None` for NULL. Yields nothing if the bytes are not a valid row.
+/// An iterator over the cells of a packed row, with `None` for NULL. Yields nothing if the bytes
+/// are not a valid row.
 #[derive(Clone, Debug, Default)]
 pub struct PackedCells<'a> {
     pub schema_version: u32,
@@ -56,12 +63,15 @@ impl<'a> PackedCells<'a> {
     #[must_use]
     pub fn of(mut rest: &'a [u8]) -> Self {
         let head = take_varint(&mut rest).zip(take_varint(&mut rest));
-        head.map(|(version, left)| Self { schema_version: version as u32, remaining: left, rest }).unwrap_or_default()
+        head.map(|(version, left)| Self { schema_version: version as u32, remaining: left, rest })
+            .unwrap_or_default()
     }
 
     #[must_use]
     pub fn into_row(self) -> Row {
-        let cell = |cell: Option<&[u8]>| cell.map_or(Cell::Null, |text| Cell::Text(Bytes::copy_from_slice(text)));
+        let cell = |cell: Option<&[u8]>| {
+            cell.map_or(Cell::Null, |text| Cell::Text(Bytes::copy_from_slice(text)))
+        };
         Row { schema_version: self.schema_version, cells: self.map(cell).collect() }
     }
 }
@@ -131,7 +141,8 @@ impl PackedRows {
         Self { bytes: Vec::with_capacity(bytes), ends: Vec::with_capacity(rows), more: false }
     }
 
-    /// Returns the rows with keys greater than `after`, until they reach `max_bytes`. `rows` must be in key order.
+    /// Returns the rows with keys greater than `after`, until they reach `max_bytes`. `rows` must
+    /// be in key order.
     #[must_use]
     pub fn following(rows: Arc<Self>, after: &[u8], max_bytes: usize) -> Self {
         let before_last = rows.len().checked_sub(2).map_or(0, |index| rows.ends[index].1);

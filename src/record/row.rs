@@ -4,13 +4,16 @@ use super::TableId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// One column's value in a row. Values are transferred in PostgreSQL's text form, whatever the source, so that they are stored exactly as they arrive; only the interfaces that print JSON consider the type.
+/// One column's value in a row. Values are transferred in PostgreSQL's text form, whatever the
+/// source, so that they are stored exactly as they arrive; only the interfaces that print JSON
+/// consider the type.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Cell {
     Null,
     /// The value's text form.
     Text(Bytes),
-    /// The source did not send the value because it did not change (TOAST). It is filled in when the transaction is applied, from the newest earlier write of the old key in the same stream.
+    /// The source did not send the value because it did not change (TOAST). It is filled in when
+    /// the transaction is applied, from the newest earlier write of the old key in the same stream.
     Unchanged,
 }
 
@@ -32,7 +35,8 @@ pub struct Column {
     pub key: bool,
 }
 
-/// One version of a table's schema. The log assigns table IDs and versions; equal schemas get equal versions.
+/// One version of a table's schema. The log assigns table IDs and versions; equal schemas get equal
+/// versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableSchema {
     /// The table's ID in the log.

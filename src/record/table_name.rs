@@ -1,4 +1,5 @@
-//! Table names: `schema.table`, with both parts as their server stores them. A schema is quoted as in SQL only if its name contains a dot or starts with a quote: `"my.app".orders`.
+//! Table names: `schema.table`, with both parts as their server stores them. A schema is quoted as
+//! in SQL only if its name contains a dot or starts with a quote: `"my.app".orders`.
 
 use std::borrow::Cow;
 
@@ -17,7 +18,10 @@ pub fn table_name(schema: &str, table: &str) -> String {
 pub fn split_table_name(name: &str) -> Option<(Cow<'_, str>, &str)> {
     if let Some(quoted) = name.strip_prefix('"') {
         // A quote within the name is doubled, so the first single quote character ends it.
-        let mut quotes = quoted.char_indices().filter(|(_, character)| *character == '"').map(|(index, _)| index);
+        let mut quotes = quoted
+            .char_indices()
+            .filter(|(_, character)| *character == '"')
+            .map(|(index, _)| index);
         while let Some(end) = quotes.next() {
             let rest = &quoted[end + 1..];
             if rest.starts_with('"') {
@@ -36,7 +40,10 @@ pub fn split_table_name(name: &str) -> Option<(Cow<'_, str>, &str)> {
 #[must_use]
 pub fn matches_table(requested: &str, name: &str) -> bool {
     let is_split = |(schema, table): (Cow<'_, str>, &str)| {
-        requested.strip_prefix(&*schema).and_then(|rest| rest.strip_prefix('.')).is_some_and(|rest| rest == table)
+        requested
+            .strip_prefix(&*schema)
+            .and_then(|rest| rest.strip_prefix('.'))
+            .is_some_and(|rest| rest == table)
     };
     requested == name || name.starts_with('"') && split_table_name(name).is_some_and(is_split)
 }
@@ -58,10 +65,19 @@ mod tests {
         for (schema, table, name) in names {
             assert_eq!(table_name(schema, table), name);
             assert_eq!(split_table_name(name), Some((schema.into(), table)), "{name}");
-            assert!(matches_table(name, name) && matches_table(&format!("{schema}.{table}"), name), "{name}");
+            assert!(
+                matches_table(name, name) && matches_table(&format!("{schema}.{table}"), name),
+                "{name}"
+            );
         }
-        assert!(!matches_table("my.app.u", "\"my.app\".t") && !matches_table("public.t", "public.u"));
+        assert!(
+            !matches_table("my.app.u", "\"my.app\".t") && !matches_table("public.t", "public.u")
+        );
         assert_eq!(split_table_name("t"), None);
-        assert_eq!(split_table_name("\"odd.t"), Some(("\"odd".into(), "t")), "from before schemas were quoted");
+        assert_eq!(
+            split_table_name("\"odd.t"),
+            Some(("\"odd".into(), "t")),
+            "from before schemas were quoted"
+        );
     }
 }

@@ -4,12 +4,14 @@ use serde::{Deserialize, Serialize};
 
 /// The transactions that a copy's snapshot sees, by xid. The default sees none.
 ///
-/// Xids wrap around, so an xid is assumed to be less than half the range away from those of the snapshot.
+/// Xids wrap around, so an xid is assumed to be less than half the range away from those of the
+/// snapshot.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct XidSnapshot {
     /// Every transaction before this xid had ended.
     pub xmin: u32,
-    /// No transaction at or after this xid had started. Zero, which is not a valid xid, if the snapshot sees nothing.
+    /// No transaction at or after this xid had started. Zero, which is not a valid xid, if the
+    /// snapshot sees nothing.
     pub xmax: u32,
     /// The transactions in between that had not ended, in ascending order.
     pub running: Vec<u32>,
@@ -34,10 +36,11 @@ mod tests {
     #[test]
     fn xids_are_compared_across_wraparound() {
         let snapshot = XidSnapshot { xmin: u32::MAX - 1, xmax: 8, running: vec![5, u32::MAX] };
-        let visible: Vec<u32> = [0, 3, 4, 5, 7, 8, 9, 1 << 30, 3 << 30, u32::MAX - 2, u32::MAX - 1, u32::MAX]
-            .into_iter()
-            .filter(|xid| snapshot.contains(*xid))
-            .collect();
+        let visible: Vec<u32> =
+            [0, 3, 4, 5, 7, 8, 9, 1 << 30, 3 << 30, u32::MAX - 2, u32::MAX - 1, u32::MAX]
+                .into_iter()
+                .filter(|xid| snapshot.contains(*xid))
+                .collect();
         assert_eq!(visible, [3, 4, 7, 3 << 30, u32::MAX - 2, u32::MAX - 1]);
         assert!(!XidSnapshot::default().contains(3 << 30));
     }

@@ -24,7 +24,8 @@ impl Router {
     ///
     /// Rows without a key are routed by their content ([`Key::routing_part`]).
     ///
-    /// By hash: tablet `i` of `n` stores the `i`th of `n` equal ranges of the 64-bit hash space. By range: the last tablet whose first key is less than or equal to the key.
+    /// By hash: tablet `i` of `n` stores the `i`th of `n` equal ranges of the 64-bit hash space. By
+    /// range: the last tablet whose first key is less than or equal to the key.
     #[must_use]
     pub fn route(&self, table: TableId, key: &Key) -> Option<ReplicaTabletId> {
         self.tablet_index(table, &key.0).map(|index| self.map.tablets[index].id)
@@ -35,7 +36,10 @@ impl Router {
     pub fn tablet_index(&self, table: TableId, key: &[u8]) -> Option<usize> {
         let tablets = &self.map.tablets;
         let index = if self.by_range {
-            tablets.iter().rposition(|t| t.from_key.as_deref().unwrap_or_default() <= Key::routing_part(key)).unwrap_or(0)
+            tablets
+                .iter()
+                .rposition(|t| t.from_key.as_deref().unwrap_or_default() <= Key::routing_part(key))
+                .unwrap_or(0)
         } else {
             ((u128::from(hash(table, key)) * tablets.len() as u128) >> 64) as usize
         };
@@ -53,7 +57,8 @@ impl Router {
     }
 }
 
-/// FNV-1a over the table's ID and the key, followed by a bit-mixing step. It determines where rows are stored, so it is part of the persisted format and must never change.
+/// FNV-1a over the table's ID and the key, followed by a bit-mixing step. It determines where rows
+/// are stored, so it is part of the persisted format and must never change.
 fn hash(table: TableId, key: &[u8]) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     for &byte in table.0.to_le_bytes().iter().chain(Key::routing_part(key)) {
@@ -71,7 +76,11 @@ mod tests {
     use crate::coordinator::MappedTablet;
 
     fn map(n: u32) -> TabletMap {
-        let tablets = (0..n).map(|i| MappedTablet { id: ReplicaTabletId(i), name: format!("r{i}"), from_key: None });
+        let tablets = (0..n).map(|i| MappedTablet {
+            id: ReplicaTabletId(i),
+            name: format!("r{i}"),
+            from_key: None,
+        });
         TabletMap { version: 1, tablets: tablets.collect() }
     }
 
@@ -79,7 +88,8 @@ mod tests {
     fn where_rows_live_never_changes() {
         let key = |n: u32| Key::from_columns([n.to_string().as_bytes()]);
         let router = Router::new(map(3));
-        let routed: Vec<_> = (0..12).map(|n| router.route(TableId(1), &key(n)).unwrap().0).collect();
+        let routed: Vec<_> =
+            (0..12).map(|n| router.route(TableId(1), &key(n)).unwrap().0).collect();
         assert_eq!(routed, GOLDEN, "the hash is part of the persisted format");
         assert_eq!(Router::new(map(0)).route(TableId(1), &key(1)), None);
     }
@@ -91,7 +101,10 @@ mod tests {
         let router = Router::new(map(16));
         let mut counts = [0_u32; 16];
         for n in 0..16_000_u32 {
-            counts[router.route(TableId(7), &Key::from_columns([n.to_string().as_bytes()])).unwrap().0 as usize] += 1;
+            counts[router
+                .route(TableId(7), &Key::from_columns([n.to_string().as_bytes()]))
+                .unwrap()
+                .0 as usize] += 1;
         }
         assert!(counts.iter().all(|&c| (800..1200).contains(&c)), "{counts:?}");
     }

@@ -1,6 +1,9 @@
 //! Sources of change streams.
 //!
-//! A [`Source`] opens streams and answers queries about its server. A [`Stream`] yields what its source tablet sent, in order. It keeps its connection alive even while it is not polled, because a stalled applier must not look like a dead client. For this, `open` returns a future that the applier spawns.
+//! A [`Source`] opens streams and answers queries about its server. A [`Stream`] yields what its
+//! source tablet sent, in order. It keeps its connection alive even while it is not polled, because
+//! a stalled applier must not look like a dead client. For this, `open` returns a future that the
+//! applier spawns.
 
 pub mod cdc;
 pub mod postgres;
@@ -11,8 +14,8 @@ use crate::coordinator::{Notice, PublishedTable, RelationInfo, StreamTerms};
 use crate::flow::Retention;
 use crate::problem::{Kind, Problem};
 use crate::record::{
-    Column, DroppedChunks, HybridTime, Key, OpId, Row, XidSnapshot, SourceBatch, SourceTabletId, SourceTransactionId,
-    StagedChunk, TableSchema,
+    Column, DroppedChunks, HybridTime, Key, OpId, Row, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk, TableSchema, XidSnapshot,
 };
 use async_trait::async_trait;
 use std::any::Any;
@@ -25,15 +28,20 @@ use std::sync::Arc;
 pub struct Resume {
     /// The stream's ID in the transaction log, which is part of its branch IDs.
     pub stream: SourceTabletId,
-    /// [`NewSlot::identity`] as of the slot's creation, or empty if unknown. A different server at the same address is rejected. For a CDC service, it consists of the names of the reader and the history.
+    /// [`NewSlot::identity`] as of the slot's creation, or empty if unknown. A different server at
+    /// the same address is rejected. For a CDC service, it consists of the names of the reader and
+    /// the history.
     pub identity: String,
     /// The stream resumes strictly after this position.
     pub after: OpId,
-    /// The branches that are open at that position. The source must be able to identify them when they end.
+    /// The branches that are open at that position. The source must be able to identify them when
+    /// they end.
     pub open_branches: Vec<OpenBranch>,
-    /// The highest position that a replica tablet has stored. Greater than `after` if a report was interrupted.
+    /// The highest position that a replica tablet has stored. Greater than `after` if a report was
+    /// interrupted.
     pub stored: OpId,
-    /// The highest position of this server that the transaction log relies on. A server that takes over must have reached it.
+    /// The highest position of this server that the transaction log relies on. A server that takes
+    /// over must have reached it.
     pub relied_on: OpId,
     /// The last commit at or before `after`, if the transaction log has recorded one.
     pub last_commit: Option<crate::record::LastCommit>,
@@ -47,7 +55,8 @@ pub struct Resume {
 pub struct OpenBranch {
     /// The transaction's ID in the stream.
     pub transaction: SourceTransactionId,
-    /// The name under which the source ends the branch, if that is not the transaction's ID. See [`crate::record::Record::Applying`].
+    /// The name under which the source ends the branch, if that is not the transaction's ID. See
+    /// [`crate::record::Record::Applying`].
     pub label: Option<String>,
     pub opened: OpId,
     /// How many of its Write records have been processed.
@@ -72,10 +81,12 @@ pub enum StreamEvent {
 /// Why a stream cannot continue.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum SourceError {
-    /// A transient error: the server is down, the slot is in use, or a password is being changed. The problem says what failed, where, and how to fix it.
+    /// A transient error: the server is down, the slot is in use, or a password is being changed.
+    /// The problem says what failed, where, and how to fix it.
     #[error("{0}")]
     Retry(Problem),
-    /// An error that an operator must fix: corrupt data, a lost checkpoint, a missing publication. The stream stops, and the problem says what failed, where, and how to fix it.
+    /// An error that an operator must fix: corrupt data, a lost checkpoint, a missing publication.
+    /// The stream stops, and the problem says what failed, where, and how to fix it.
     #[error("{0}")]
     Stop(Problem),
 }
@@ -90,14 +101,24 @@ impl SourceError {
     }
 }
 
-/// The table catalog in the transaction log. A stream consults it before it yields the first write under a new schema.
+/// The table catalog in the transaction log. A stream consults it before it yields the first write
+/// under a new schema.
 #[async_trait]
 pub trait Catalog: Send + Sync {
-    /// Returns the ID and version of a table with these columns, which the transaction log assigns if they are new. `relation_info` is the stream's description of the table if it is about to send changes, and `None` for a copy.
-    async fn table(&self, name: &str, columns: Vec<Column>, relation_info: Option<RelationInfo>)
-    -> Result<TableSchema, SourceError>;
+    /// Returns the ID and version of a table with these columns, which the transaction log assigns
+    /// if they are new. `relation_info` is the stream's description of the table if it is about to
+    /// send changes, and `None` for a copy.
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        relation_info: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError>;
 
-    /// Requests permission to omit unreplicable changes of a table. Their transaction ends at `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has been requested, or is requested by this call (`requests_copy`). The table is then hidden until that copy completes.
+    /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
+    /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
+    /// been requested, or is requested by this call (`requests_copy`). The table is then hidden
+    /// until that copy completes.
     async fn leave_out(
         &self,
         _table: &str,
@@ -108,7 +129,8 @@ pub trait Catalog: Send + Sync {
     }
 }
 
-/// The future that drives a stream's connection. The applier spawns it, and it ends when the stream is dropped.
+/// The future that drives a stream's connection. The applier spawns it, and it ends when the stream
+/// is dropped.
 pub type ConnectionTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 #[async_trait]
@@ -116,18 +138,23 @@ pub trait Stream: Send {
     /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Result<StreamEvent, SourceError>;
 
-    /// Reports that everything up to this position is durable on the replica and in the transaction log, so the source may discard it.
+    /// Reports that everything up to this position is durable on the replica and in the transaction
+    /// log, so the source may discard it.
     fn acknowledge(&mut self, upto: OpId);
 
-    /// Returns the position that has actually been acknowledged to the source. Never greater than the last `acknowledge`.
+    /// Returns the position that has actually been acknowledged to the source. Never greater than
+    /// the last `acknowledge`.
     fn acknowledged(&self) -> OpId;
 
-    /// Returns the [`NewSlot::identity`] of the connected server. It may differ from [`Resume::identity`] even though the stream continues, because a standby took over.
+    /// Returns the [`NewSlot::identity`] of the connected server. It may differ from
+    /// [`Resume::identity`] even though the stream continues, because a standby took over.
     fn identity(&self) -> Option<&str> {
         None
     }
 
-    /// Returns where the stream starts, if that is after [`Resume::after`] with nothing in between: the server was upgraded and its positions jumped. The transaction log must record this before any record is processed.
+    /// Returns where the stream starts, if that is after [`Resume::after`] with nothing in between:
+    /// the server was upgraded and its positions jumped. The transaction log must record this
+    /// before any record is processed.
     fn start(&self) -> Option<OpId> {
         None
     }
@@ -147,7 +174,8 @@ pub struct SnapshotTable {
     pub estimate: Option<u64>,
 }
 
-/// A server's data as of one position of its stream. The snapshot exists until this value is dropped.
+/// A server's data as of one position of its stream. The snapshot exists until this value is
+/// dropped.
 #[async_trait]
 pub trait SourceSnapshot: Send + Sync {
     /// The snapshot contains exactly the transactions that committed at or before this position.
@@ -160,7 +188,11 @@ pub trait SourceSnapshot: Send + Sync {
     fn tables(&self) -> &[SnapshotTable];
 
     /// Starts reading a table over a dedicated connection.
-    async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError>;
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError>;
 }
 
 /// A table of a snapshot that is being read.
@@ -182,13 +214,17 @@ pub trait CopyReader: Send {
 
 /// A newly created slot, with the snapshot for copying the data that precedes it.
 pub struct NewSlot {
-    /// The stream carries every transaction that commits after this position. All others are in the copy.
+    /// The stream carries every transaction that commits after this position. All others are in the
+    /// copy.
     pub start: OpId,
-    /// Distinguishes this server from a replacement, or (`cdc`) this replica from the server's other readers.
+    /// Distinguishes this server from a replacement, or (`cdc`) this replica from the server's
+    /// other readers.
     pub identity: String,
     /// The server's data as of `start`. `None` if the stream carries everything.
     pub snapshot: Option<Box<dyn SourceSnapshot>>,
-    /// Prevents other processes from recreating the slot, which looks like the leftover of an interrupted copy until it is read. A deposed process may also have been asked to create it, and not yet know of the takeover.
+    /// Prevents other processes from recreating the slot, which looks like the leftover of an
+    /// interrupted copy until it is read. A deposed process may also have been asked to create it,
+    /// and not yet know of the takeover.
     pub creation_guard: SlotCreationGuard,
 }
 
@@ -222,17 +258,21 @@ pub trait Probe: Send + Sync {
         self.flushed().await.map(drop)
     }
 
-    /// Returns a position that the server has flushed, for discovery rounds and fences. Returns `None` for sources with a common clock, which need neither.
+    /// Returns a position that the server has flushed, for discovery rounds and fences. Returns
+    /// `None` for sources with a common clock, which need neither.
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
         Ok(None)
     }
 
-    /// Returns the transactions that are currently prepared in this stream's database. Always empty with a common clock.
+    /// Returns the transactions that are currently prepared in this stream's database. Always empty
+    /// with a common clock.
     async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
         Ok(Vec::new())
     }
 
-    /// Returns which of these transactions are no longer running at the source, and the stream's position at that time. Once the stream has passed that position, their Commit records can no longer arrive (rule "aborts are facts").
+    /// Returns which of these transactions are no longer running at the source, and the stream's
+    /// position at that time. Once the stream has passed that position, their Commit records can no
+    /// longer arrive (rule "aborts are facts").
     async fn not_running(
         &self,
         transactions: Vec<SourceTransactionId>,
@@ -268,22 +308,31 @@ pub trait Probe: Send + Sync {
         None
     }
 
-    /// Returns the names of the published tables, or `None` for sources whose rows can only be read as a stream.
+    /// Returns the names of the published tables, or `None` for sources whose rows can only be read
+    /// as a stream.
     async fn published_tables(&self) -> Result<Option<Vec<String>>, SourceError> {
         Ok(None)
     }
 
-    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only those rows. Returns `None` if the server does not publish the table.
-    async fn rows(&self, _table: &str, _keys: Option<&[Key]>) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
+    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
+    /// those rows. Returns `None` if the server does not publish the table.
+    async fn rows(
+        &self,
+        _table: &str,
+        _keys: Option<&[Key]>,
+    ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         Ok(None)
     }
 
-    /// Returns the XID of the oldest open transaction, including prepared ones, and the next XID. Once the oldest XID reaches an earlier call's next XID, every transaction that was open at that call has ended.
+    /// Returns the XID of the oldest open transaction, including prepared ones, and the next XID.
+    /// Once the oldest XID reaches an earlier call's next XID, every transaction that was open at
+    /// that call has ended.
     async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {
         Ok((0, 0))
     }
 
-    /// Advances a stream that does not reach a requested position even though the server has flushed it. For PostgreSQL, writes an empty transactional message.
+    /// Advances a stream that does not reach a requested position even though the server has
+    /// flushed it. For PostgreSQL, writes an empty transactional message.
     async fn nudge(&self) -> Result<(), SourceError> {
         Ok(())
     }
@@ -295,12 +344,14 @@ pub trait Source: Probe {
     /// The source tablet's name in the configuration.
     fn name(&self) -> &str;
 
-    /// Returns a description of the stream's slot, if it exists. A slot that the transaction log never requested belongs to someone else.
+    /// Returns a description of the stream's slot, if it exists. A slot that the transaction log
+    /// never requested belongs to someone else.
     async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
         Ok(None)
     }
 
-    /// Returns untorn's sessions that lock others out of the stream's slot. [`Source::create_slot`] never drops a slot that was created after this call.
+    /// Returns untorn's sessions that lock others out of the stream's slot. [`Source::create_slot`]
+    /// never drops a slot that was created after this call.
     async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
         Ok(Vec::new())
     }
@@ -310,10 +361,14 @@ pub trait Source: Probe {
         Ok(())
     }
 
-    /// Ensures that the stream can be read from its start, and takes the snapshot for the initial copy. An existing slot that the transaction log has not recorded is dropped and recreated, because its creation was interrupted.
+    /// Ensures that the stream can be read from its start, and takes the snapshot for the initial
+    /// copy. An existing slot that the transaction log has not recorded is dropped and recreated,
+    /// because its creation was interrupted.
     async fn create_slot(&self) -> Result<NewSlot, SourceError>;
 
-    /// With a common clock, the equivalent of creating a slot: asks the source to retain its log for the reader named in `identity`. Returns `None` if the source does not implement the call.
+    /// With a common clock, the equivalent of creating a slot: asks the source to retain its log
+    /// for the reader named in `identity`. Returns `None` if the source does not implement the
+    /// call.
     async fn subscribe(&self, _identity: &str) -> Result<Option<Notice>, SourceError> {
         Ok(None)
     }
@@ -323,36 +378,51 @@ pub trait Source: Probe {
         self.snapshot().await
     }
 
-    /// Returns the source of a stream that is not configured, but was announced by this source's service.
+    /// Returns the source of a stream that is not configured, but was announced by this source's
+    /// service.
     fn adopted_source(&self, _name: &str) -> Option<Arc<dyn Source>> {
         None
     }
 
-    /// Takes a snapshot now. Its position is after the end of every transaction that was prepared at the time of the call.
+    /// Takes a snapshot now. Its position is after the end of every transaction that was prepared
+    /// at the time of the call.
     async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
-        Err(SourceError::Stop(format!("{} has nothing to copy: its stream carries everything", self.name()).into()))
+        Err(SourceError::Stop(
+            format!("{} has nothing to copy: its stream carries everything", self.name()).into(),
+        ))
     }
 
-    /// Returns the publication's current tables, and a position that the server flushed after they were read. Returns `None` for sources whose streams carry everything from the first record.
+    /// Returns the publication's current tables, and a position that the server flushed after they
+    /// were read. Returns `None` for sources whose streams carry everything from the first record.
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         Ok(None)
     }
 
     /// Opens the stream. The caller must spawn the returned task.
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError>;
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError>;
 
-    /// Sets the server that the transaction log follows, as given by [`NewSlot::identity`] or [`Stream::identity`]. Responses from any other server are rejected from then on: after a failover the old primary may still respond, and a transaction that is unknown to it may still be open.
+    /// Sets the server that the transaction log follows, as given by [`NewSlot::identity`] or
+    /// [`Stream::identity`]. Responses from any other server are rejected from then on: after a
+    /// failover the old primary may still respond, and a transaction that is unknown to it may
+    /// still be open.
     fn set_expected_identity(&self, _identity: &str) {}
 
-    /// Returns an updated identity for the transaction log to store, as in [`Stream::identity`], or `None` if there is no update.
+    /// Returns an updated identity for the transaction log to store, as in [`Stream::identity`], or
+    /// `None` if there is no update.
     fn identity_update(&self) -> Option<String> {
         None
     }
 
-    /// Called when an operator retries the stopped stream, thereby confirming that the reported problem is fixed.
+    /// Called when an operator retries the stopped stream, thereby confirming that the reported
+    /// problem is fixed.
     fn on_operator_retry(&self) {}
 
-    /// Called just before the slot from [`Source::create_slot`] is recorded in the transaction log. It must no longer be abandoned.
+    /// Called just before the slot from [`Source::create_slot`] is recorded in the transaction log.
+    /// It must no longer be abandoned.
     fn keep_slot(&self) {}
 
     /// Drops the slot from [`Source::create_slot`] after its copy failed. Best effort.

@@ -28,5 +28,9 @@ pub trait Wal: Send + Sync {
     async fn check_archiving(&self) -> Result<(), SourceError>;
 
     /// Waits until the WAL is archived up to `point`.
-    async fn wait_for_archive(&self, point: &WalPoint, deadline: Instant) -> Result<(), SourceError>;
+    async fn wait_for_archive(
+        &self,
+        point: &WalPoint,
+        deadline: Instant,
+    ) -> Result<(), SourceError>;
 }

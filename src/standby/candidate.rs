@@ -9,7 +9,8 @@ use super::rounds;
 use crate::applier::leader::TransactionLeader;
 use crate::applier::leader::grpc::CurrentLeader;
 use crate::applier::{
-    Applier, Components, ExitReason, Host, Inspector, Leadership, RecoveryError, StartError, Succession, Tablets,
+    Applier, Components, ExitReason, Host, Inspector, Leadership, RecoveryError, StartError,
+    Succession, Tablets,
 };
 use crate::coordinator::Settings;
 use crate::limits::{FOLLOW_EVERY, LOG_LOST_AFTER, TAKEOVER_TABLET_TIMEOUT};
@@ -91,7 +92,8 @@ impl Candidate {
     /// Reads the log and joins its daemons as a standby. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The log is unreachable, unreadable, or belongs to another replica. Nothing has been changed in that case.
+    /// The log is unreachable, unreadable, or belongs to another replica. Nothing has been changed
+    /// in that case.
     pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
         let mut follower = Follower::new(config.log.clone(), config.settings.clone());
         follower.compare(&config.tablets, LOG_LOST_AFTER).await?;
@@ -114,8 +116,9 @@ impl Candidate {
             rounds,
             source_checks,
         };
-        let first =
-            |election: &Election| (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned));
+        let first = |election: &Election| {
+            (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned))
+        };
         match until(&candidate.election, first).await {
             Some(cause) => Err(StartError::Heartbeat(cause)),
             None => Ok(candidate),
@@ -131,13 +134,15 @@ impl Candidate {
         }
     }
 
-    /// Returns the transaction leader while this daemon leads, so that it can be served to other processes.
+    /// Returns the transaction leader while this daemon leads, so that it can be served to other
+    /// processes.
     #[must_use]
     pub fn leader(&self) -> CurrentLeader {
         self.leader.subscribe()
     }
 
-    /// Alternates between standby and leader until the applier fails. A caller that cancels this must call [`Candidate::drain`] next.
+    /// Alternates between standby and leader until the applier fails. A caller that cancels this
+    /// must call [`Candidate::drain`] next.
     ///
     /// # Errors
     /// This daemon cannot use the log, and waiting would not help.
@@ -156,7 +161,8 @@ impl Candidate {
         }
     }
 
-    /// Drains the applier if this daemon leads, and notifies the other daemons that they need not wait for it.
+    /// Drains the applier if this daemon leads, and notifies the other daemons that they need not
+    /// wait for it.
     pub async fn drain(mut self) -> ExitReason {
         let exit = match self.applier.take() {
             Some(applier) => applier.drain().await,
@@ -167,11 +173,14 @@ impl Candidate {
         exit
     }
 
-    /// Waits as a standby until elected, then leads for one term. Returns an exit reason if the daemon must exit.
+    /// Waits as a standby until elected, then leads for one term. Returns an exit reason if the
+    /// daemon must exit.
     async fn run_term(&mut self) -> Result<Option<ExitReason>, StartError> {
         let after = self.stand_by().await.map_err(retry_on_outage)?;
         let election = self.election.clone();
-        election.send_modify(|election| election.handle_claimed(after, Host::default().clock.now().micros()));
+        election.send_modify(|election| {
+            election.handle_claimed(after, Host::default().clock.now().micros())
+        });
         let result = tokio::select! {
             biased;
             why = until(&election, |election| election.term_end().map(str::to_owned)) => Ok(why),
@@ -186,9 +195,12 @@ impl Candidate {
         let has_led = self.applier.take().is_some();
         election.send_modify(Election::handle_resigned);
         match result {
-            Ok(why) if has_led => warn!(why, "this daemon leads no more: it gives its slots back, and stands by"),
+            Ok(why) if has_led => {
+                warn!(why, "this daemon leads no more: it gives its slots back, and stands by")
+            }
             Ok(why) => info!(why, "this daemon does not take over"),
-            // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as misconfigured.
+            // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as
+            // misconfigured.
             Err(other) if self.known_leader.is_none() => return other.map(Some),
             Err(other) => return other.map(Some).map_err(retry_on_outage),
         }
@@ -214,7 +226,8 @@ impl Candidate {
         }
     }
 
-    /// Replays new entries. With `compare_tablets`, as before a takeover or after an error, also compares the log with the tablets. Returns early if the rounds detect an outage.
+    /// Replays new entries. With `compare_tablets`, as before a takeover or after an error, also
+    /// compares the log with the tablets. Returns early if the rounds detect an outage.
     async fn follow(&mut self, compare_tablets: bool) -> Result<(), StartError> {
         let Self { follower, election, config: CandidateConfig { tablets, .. }, .. } = self;
         let read = async {
@@ -234,13 +247,19 @@ impl Candidate {
         self.check_sources()
     }
 
-    /// Checks that the configuration has all of the log's source servers, because a leader removes those that it lacks. After another daemon has led, this configuration may be outdated.
+    /// Checks that the configuration has all of the log's source servers, because a leader removes
+    /// those that it lacks. After another daemon has led, this configuration may be outdated.
     fn check_sources(&self) -> Result<(), StartError> {
         let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
-        let replayed = self.follower.replayed.as_ref().filter(|_| self.known_leader.is_some() && !names.is_empty());
+        let replayed = self
+            .follower
+            .replayed
+            .as_ref()
+            .filter(|_| self.known_leader.is_some() && !names.is_empty());
         match replayed.and_then(|fold| fold.coordinator.unconfigured(&names).pop()) {
             Some((_, name)) => Err(StartError::NotYet(format!(
-                "its configuration lacks source server {name}; add it and restart, or stop all daemons to remove that server"
+                "its configuration lacks source server {name}; add it and restart, or stop all \
+                 daemons to remove that server"
             ))),
             None => Ok(()),
         }
@@ -251,10 +270,16 @@ impl Candidate {
         let CandidateConfig { profile, log, settings, components, .. } = &self.config;
         let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
         let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
-        let components = components(Leadership::Elected { log, settings: settings.clone(), succession });
-        let components = Components { owner: profile.name.clone(), ..components.map_err(StartError::Sources)? };
+        let components =
+            components(Leadership::Elected { log, settings: settings.clone(), succession });
+        let components =
+            Components { owner: profile.name.clone(), ..components.map_err(StartError::Sources)? };
         let applier = self.applier.insert(Applier::start(components).await?);
-        info!(name = profile.name, epoch = applier.inspector().epoch().unwrap_or_default().0, "this daemon leads");
+        info!(
+            name = profile.name,
+            epoch = applier.inspector().epoch().unwrap_or_default().0,
+            "this daemon leads"
+        );
         counter!(TAKEOVERS).increment(u64::from(after.is_some()));
         self.known_leader = Some(profile.name.clone());
         self.inspector.send_replace(Some(applier.inspector()));
@@ -269,7 +294,11 @@ impl Candidate {
             return Err(FollowError::from(Mismatch::second_daemon(&leader.name)).into());
         }
         if self.known_leader.as_ref() != Some(&leader.name) {
-            info!(leader = leader.name, admin = leader.admin, "another daemon leads; this one stands by");
+            info!(
+                leader = leader.name,
+                admin = leader.admin,
+                "another daemon leads; this one stands by"
+            );
             self.known_leader = Some(leader.name);
         }
         Ok(())
@@ -305,22 +334,28 @@ impl From<FollowError> for StartError {
 
 /// Rejects a configuration that does not match the log now, rather than when the leader has died.
 fn check_map(follower: &Follower, tablets: &Tablets) -> Result<(), StartError> {
-    let mut mismatches = follower.replayed.iter().flat_map(|replayed| replayed.coordinator.config_mismatches(&tablets.partitioning()));
+    let mut mismatches = follower
+        .replayed
+        .iter()
+        .flat_map(|replayed| replayed.coordinator.config_mismatches(&tablets.partitioning()));
     mismatches.next().map_or(Ok(()), |mismatch| Err(StartError::Configuration(mismatch)))
 }
 
 /// Turns an outage of a log that has responded before into a retryable error.
 fn retry_on_outage(error: StartError) -> StartError {
     match &error {
-        StartError::Recovery(RecoveryError::Log(LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_))) => {
-            error
+        StartError::Recovery(RecoveryError::Log(
+            LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_),
+        )) => error,
+        StartError::Recovery(RecoveryError::Log(_)) | StartError::Heartbeat(_) => {
+            StartError::NotYet(error.to_string())
         }
-        StartError::Recovery(RecoveryError::Log(_)) | StartError::Heartbeat(_) => StartError::NotYet(error.to_string()),
         _ => error,
     }
 }
 
-/// Starts the rounds on their own thread, because all the runtime's threads may be busy for seconds.
+/// Starts the rounds on their own thread, because all the runtime's threads may be busy for
+/// seconds.
 fn start_rounds(
     log: &EngineConfig,
     election: watch::Sender<Election>,

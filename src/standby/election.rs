@@ -1,10 +1,14 @@
-//! Leader election: the rules of [`super`] as one daemon applies them. The inputs are the `handle_*` methods. Time is passed as an argument, measured from the daemon's start.
+//! Leader election: the rules of [`super`] as one daemon applies them. The inputs are the
+//! `handle_*` methods. Time is passed as an argument, measured from the daemon's start.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::heartbeat::{Heartbeat, Profile};
 use super::roster::{Member, Roster};
-use crate::limits::{HEARTBEAT_EXPIRES_AFTER, HAND_OVER_AFTER, LOG_LOST_AFTER, ROUND_GAP_MAX, ROUND_TIMEOUT, TAKE_OVER_AFTER};
+use crate::limits::{
+    HAND_OVER_AFTER, HEARTBEAT_EXPIRES_AFTER, LOG_LOST_AFTER, ROUND_GAP_MAX, ROUND_TIMEOUT,
+    TAKE_OVER_AFTER,
+};
 use crate::record::Epoch;
 use crate::txn_log::WatchState;
 use bytes::Bytes;
@@ -49,7 +53,8 @@ pub(super) struct Election {
     succeeded_at: Option<Duration>,
     /// Why the last round failed.
     round_error: Option<String>,
-    /// No round has succeeded since this daemon's last term, so it does not know the log's current owner.
+    /// No round has succeeded since this daemon's last term, so it does not know the log's current
+    /// owner.
     is_stale: bool,
     term: Option<Term>,
 }
@@ -57,7 +62,15 @@ pub(super) struct Election {
 impl Election {
     pub(super) fn new(profile: Profile) -> Self {
         let own = Heartbeat { profile, ..Heartbeat::default() };
-        Self { own, peers: BTreeMap::new(), owner: None, succeeded_at: None, round_error: None, is_stale: true, term: None }
+        Self {
+            own,
+            peers: BTreeMap::new(),
+            owner: None,
+            succeeded_at: None,
+            round_error: None,
+            is_stale: true,
+            term: None,
+        }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -69,10 +82,13 @@ impl Election {
         &self.own
     }
 
-    /// Returns the timeout of a round that starts now. A leader that was paused gets one short attempt.
+    /// Returns the timeout of a round that starts now. A leader that was paused gets one short
+    /// attempt.
     pub(super) fn round_timeout(&self, now: Duration) -> Duration {
         match self.term {
-            Some(_) => LOG_LOST_AFTER.saturating_sub(self.since_last_success(now)).max(ROUND_GAP_MAX),
+            Some(_) => {
+                LOG_LOST_AFTER.saturating_sub(self.since_last_success(now)).max(ROUND_GAP_MAX)
+            }
             None => ROUND_TIMEOUT,
         }
     }
@@ -87,14 +103,19 @@ impl Election {
         let gap = self.since_last_success(now);
         match result {
             Ok(watched) => {
-                let counted = if self.round_error.take().is_some() { Duration::ZERO } else { gap.min(ROUND_GAP_MAX) };
+                let counted = if self.round_error.take().is_some() {
+                    Duration::ZERO
+                } else {
+                    gap.min(ROUND_GAP_MAX)
+                };
                 (self.succeeded_at, self.is_stale) = (Some(now), false);
                 self.observe(watched, counted);
                 self.review_term(counted);
             }
             Err(cause) => {
                 if let Some(term) = self.term.as_mut().filter(|_| gap >= LOG_LOST_AFTER) {
-                    term.end.get_or_insert(format!("the log has not answered for {gap:.1?}: {cause}"));
+                    term.end
+                        .get_or_insert(format!("the log has not answered for {gap:.1?}: {cause}"));
                 }
                 self.round_error = Some(cause);
             }
@@ -109,11 +130,16 @@ impl Election {
             let known = self.peers.get(&name);
             if name != self.name() && known.is_none_or(|known| known.bytes != bytes) {
                 let (heartbeat, has_changed) = (Heartbeat::decode(&name, &bytes), known.is_some());
-                self.peers.insert(name, PeerDaemon { bytes, heartbeat, silence: Duration::ZERO, has_changed });
+                self.peers.insert(
+                    name,
+                    PeerDaemon { bytes, heartbeat, silence: Duration::ZERO, has_changed },
+                );
             }
         }
         // Opening the log is a sign of life, even from a daemon that has no heartbeat.
-        if let Some((_, name)) = owner.as_ref().filter(|(_, name)| owner != self.owner && name != self.name()) {
+        if let Some((_, name)) =
+            owner.as_ref().filter(|(_, name)| owner != self.owner && name != self.name())
+        {
             self.peers.entry(name.clone()).or_default().silence = Duration::ZERO;
         }
         self.owner = owner;
@@ -123,7 +149,8 @@ impl Election {
     fn review_term(&mut self, counted: Duration) {
         let (epoch, owns) = (self.epoch(), self.is_owner(&self.own));
         let better = self.successor().filter(|next| {
-            next.unreachable_count() < self.own.unreachable_count() && next.profile.version_numbers() <= self.own.profile.version_numbers()
+            next.unreachable_count() < self.own.unreachable_count()
+                && next.profile.version_numbers() <= self.own.profile.version_numbers()
         });
         let better = better.map(|next| next.profile.name.clone());
         let Some(term) = &mut self.term else {
@@ -131,7 +158,8 @@ impl Election {
             self.own.resigned = epoch.filter(|_| owns).unwrap_or_default();
             return;
         };
-        term.successor_better_for = if better.is_some() { term.successor_better_for + counted } else { Duration::ZERO };
+        term.successor_better_for =
+            if better.is_some() { term.successor_better_for + counted } else { Duration::ZERO };
         let end = match &self.owner {
             _ if epoch == term.after && !term.is_confirmed => None,
             _ if epoch > term.after && owns => {
@@ -139,9 +167,10 @@ impl Election {
                 let better = better.filter(|_| term.successor_better_for >= HAND_OVER_AFTER);
                 better.map(|name| format!("{name} reaches more source servers"))
             }
-            Some((owner_epoch, name)) if epoch > term.after => {
-                Some(format!("another process has taken over: {name} owns the log under epoch {}", owner_epoch.0))
-            }
+            Some((owner_epoch, name)) if epoch > term.after => Some(format!(
+                "another process has taken over: {name} owns the log under epoch {}",
+                owner_epoch.0
+            )),
             _ => Some("the log has gone back to an earlier epoch".into()),
         };
         term.end = term.end.take().or(end);
@@ -157,10 +186,16 @@ impl Election {
         self.own.fault = error;
     }
 
-    /// Records that this daemon starts to take over the log after this epoch. `since` is the wall-clock time, for display.
+    /// Records that this daemon starts to take over the log after this epoch. `since` is the
+    /// wall-clock time, for display.
     pub(super) fn handle_claimed(&mut self, after: Option<Epoch>, since: u64) {
         self.own.leads_since = Some(since);
-        self.term = Some(Term { after, is_confirmed: false, successor_better_for: Duration::ZERO, end: None });
+        self.term = Some(Term {
+            after,
+            is_confirmed: false,
+            successor_better_for: Duration::ZERO,
+            end: None,
+        });
     }
 
     /// Records that this daemon's applier has stopped or never started.
@@ -179,7 +214,8 @@ impl Election {
         is_next && self.term.is_none() && !self.is_stale && self.leader().is_none()
     }
 
-    /// Whether a recent round has shown who owns the log. If not, a successor may already be serving newer data.
+    /// Whether a recent round has shown who owns the log. If not, a successor may already be
+    /// serving newer data.
     pub(super) fn is_up_to_date(&self, now: Duration) -> bool {
         self.since_last_success(now) < TAKE_OVER_AFTER && self.term_end().is_none()
     }
@@ -201,13 +237,17 @@ impl Election {
 
     /// Returns the leader if it is another daemon that was seen to be alive.
     pub(super) fn live_leader(&self) -> Option<&Profile> {
-        let leader = &self.leader().filter(|_| self.round_error.is_none() && !self.is_stale)?.profile;
+        let leader =
+            &self.leader().filter(|_| self.round_error.is_none() && !self.is_stale)?.profile;
         self.peers.get(&leader.name)?.has_changed.then_some(leader)
     }
 
     /// Returns a daemon whose heartbeat has expired and should be removed by the leader.
     pub(super) fn expired_peer(&self) -> Option<String> {
-        let mut expired = self.peers.iter().filter(|(_, peer)| self.term.is_some() && peer.silence >= HEARTBEAT_EXPIRES_AFTER);
+        let mut expired = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| self.term.is_some() && peer.silence >= HEARTBEAT_EXPIRES_AFTER);
         expired.next().map(|(name, _)| name.clone())
     }
 
@@ -236,17 +276,27 @@ impl Election {
             Some(owner) => (owner.silence < HEARTBEAT_EXPIRES_AFTER).then_some(&owner.heartbeat)?,
             None => &self.own,
         };
-        (standby.unreachable_count() > owner.unreachable_count() && standby.profile.home != owner.profile.home)
+        (standby.unreachable_count() > owner.unreachable_count()
+            && standby.profile.home != owner.profile.home)
             .then(|| format!("it does not reach {}", unreached.join(", ")))
     }
 
     /// Returns all daemons except the leader in order of succession, with the ineligible ones last.
     fn standbys(&self) -> Vec<&Heartbeat> {
-        let alive = self.peers.values().filter(|peer| peer.may_be_alive()).map(|rival| &rival.heartbeat);
-        let mut standbys: Vec<_> = alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
+        let alive =
+            self.peers.values().filter(|peer| peer.may_be_alive()).map(|rival| &rival.heartbeat);
+        let mut standbys: Vec<_> =
+            alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
         standbys.sort_by_cached_key(|&daemon| {
-            let (is_ineligible, version) = (self.ineligibility(daemon).is_some(), daemon.profile.version_numbers());
-            (is_ineligible, version, daemon.unreachable_count(), self.is_owner(daemon), &daemon.profile.name)
+            let (is_ineligible, version) =
+                (self.ineligibility(daemon).is_some(), daemon.profile.version_numbers());
+            (
+                is_ineligible,
+                version,
+                daemon.unreachable_count(),
+                self.is_owner(daemon),
+                &daemon.profile.name,
+            )
         });
         standbys
     }
@@ -258,19 +308,23 @@ impl Election {
     /// Returns the roster for display. It includes only daemons that are known to be alive.
     pub(super) fn roster(&self) -> Roster {
         let is_known = |daemon: &&Heartbeat| {
-            let is_alive = self.peers.get(&daemon.profile.name).is_some_and(|peer| peer.has_changed);
+            let is_alive =
+                self.peers.get(&daemon.profile.name).is_some_and(|peer| peer.has_changed);
             daemon.profile.name == self.name() || is_alive && self.round_error.is_none()
         };
         let member = |daemon: &Heartbeat, obstacle| {
             let Profile { name, admin, version, .. } = daemon.profile.clone();
             Member { name, admin, version, obstacle }
         };
-        let (leader, standbys) = (self.leader().filter(is_known), self.standbys().into_iter().filter(is_known));
+        let (leader, standbys) =
+            (self.leader().filter(is_known), self.standbys().into_iter().filter(is_known));
         Roster {
             name: self.name().to_owned(),
             leader: leader.map(|leader| member(leader, None)),
             since_micros: leader.and_then(|leader| leader.leads_since),
-            standbys: standbys.map(|standby| member(standby, self.ineligibility(standby))).collect(),
+            standbys: standbys
+                .map(|standby| member(standby, self.ineligibility(standby)))
+                .collect(),
         }
     }
 }

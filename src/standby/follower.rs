@@ -1,7 +1,9 @@
-//! Follows a transaction log without opening it. A standby keeps its replayed state up to date, so a takeover reads only the last entries, and an unusable log is detected before anything is changed.
+//! Follows a transaction log without opening it. A standby keeps its replayed state up to date, so
+//! a takeover reads only the last entries, and an unusable log is detected before anything is
+//! changed.
 
 use super::mismatch::Mismatch;
-use crate::applier::{ReplayedLog, RecoveryError, Tablets};
+use crate::applier::{RecoveryError, ReplayedLog, Tablets};
 use crate::coordinator::Settings;
 use crate::txn_log::{self, EngineConfig, LogError, TransactionLog};
 use futures::future::join_all;
@@ -31,11 +33,13 @@ impl Follower {
         Self { config, settings, log: None, replayed: None }
     }
 
-    /// Replays new entries. The leader may trim entries while they are being read, so only a second failure counts.
+    /// Replays new entries. The leader may trim entries while they are being read, so only a second
+    /// failure counts.
     pub(crate) async fn catch_up(&mut self) -> Result<(), RecoveryError> {
         match self.read().await {
             Err(
-                RecoveryError::Missing { .. } | RecoveryError::Log(LogError::Conflict { .. } | LogError::Damaged(_)),
+                RecoveryError::Missing { .. }
+                | RecoveryError::Log(LogError::Conflict { .. } | LogError::Damaged(_)),
             ) => self.read().await,
             read => read,
         }
@@ -45,19 +49,25 @@ impl Follower {
         let mut log = self.log.take().map_or_else(|| txn_log::engine(self.config.clone()), Ok)?;
         let (opened, earlier) = (log.inspect().await?, self.replayed.take());
         if let Some(opened) = opened {
-            self.replayed = Some(Box::pin(ReplayedLog::replay(log.as_mut(), opened, &self.settings, earlier)).await?.check_not_moved()?);
+            self.replayed = Some(
+                Box::pin(ReplayedLog::replay(log.as_mut(), opened, &self.settings, earlier))
+                    .await?
+                    .check_not_moved()?,
+            );
         }
         self.log = Some(log);
         Ok(())
     }
 
-    /// Replays new entries, and compares the log with the tablets that respond in time, since a dead tablet must not delay a takeover. If no tablet responds, returns the reason.
+    /// Replays new entries, and compares the log with the tablets that respond in time, since a
+    /// dead tablet must not delay a takeover. If no tablet responds, returns the reason.
     pub(crate) async fn compare(
         &mut self,
         tablets: &Tablets,
         tablet_timeout: Duration,
     ) -> Result<Option<String>, FollowError> {
-        // A leader may be writing concurrently. In each comparison, the side that must be ahead is read last.
+        // A leader may be writing concurrently. In each comparison, the side that must be ahead is
+        // read last.
         if self.replayed.is_none() {
             self.catch_up().await?;
         }
@@ -69,7 +79,9 @@ impl Follower {
         }))
         .await;
         let are_empty = results.iter().all(|result| matches!(result, Ok(None)));
-        if let Some(replayed) = self.replayed.as_ref().filter(|fold| are_empty && fold.has_replica()) {
+        if let Some(replayed) =
+            self.replayed.as_ref().filter(|fold| are_empty && fold.has_replica())
+        {
             return Err(FollowError::Mismatch(match tablets.are_in_process() {
                 true => Mismatch::second_daemon("the first"),
                 false => Mismatch::of_empty_tablets(replayed),

@@ -1,4 +1,5 @@
-//! The heartbeat that a daemon publishes to the others. It is JSON, because different versions read it during an upgrade.
+//! The heartbeat that a daemon publishes to the others. It is JSON, because different versions read
+//! it during an upgrade.
 
 use crate::record::Epoch;
 use bytes::Bytes;
@@ -26,7 +27,8 @@ impl Profile {
     /// Creates the profile of this process.
     #[must_use]
     pub fn new(data_dir: &Path, admin: SocketAddr) -> Self {
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "untorn".into());
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+            .unwrap_or_else(|_| "untorn".into());
         let admin = match admin.ip() {
             ip if ip.is_unspecified() => format!("{}:{}", host.trim(), admin.port()),
             ip if ip.is_loopback() => format!("{admin} on {}", host.trim()),
@@ -35,7 +37,11 @@ impl Profile {
         // The name is used as a key on the log's server.
         let host = host.trim().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
         // Add a random suffix, because in a container every start has the same process ID.
-        let name = format!("{host}-{}-{:04x}", std::process::id(), SmallRng::from_os_rng().random::<u16>());
+        let name = format!(
+            "{host}-{}-{:04x}",
+            std::process::id(),
+            SmallRng::from_os_rng().random::<u16>()
+        );
         let home = format!("{host}:{}", data_dir.display());
         Self { name, home, admin, version: env!("CARGO_PKG_VERSION").into() }
     }
@@ -72,7 +78,8 @@ impl Heartbeat {
 
     /// Decodes a heartbeat. An unreadable one still shows that its daemon is alive.
     pub(super) fn decode(name: &str, bytes: &[u8]) -> Self {
-        let unreadable = |_| Self { fault: Some("its heartbeat cannot be read".into()), ..Self::default() };
+        let unreadable =
+            |_| Self { fault: Some("its heartbeat cannot be read".into()), ..Self::default() };
         let mut heartbeat: Self = serde_json::from_slice(bytes).unwrap_or_else(unreadable);
         name.clone_into(&mut heartbeat.profile.name);
         heartbeat

@@ -2,18 +2,32 @@
 //!
 //! # Safety does not depend on this module
 //!
-//! Opening the log raises its epoch, and the log and the tablets reject lower epochs (rule "fencing"). This module decides only *when* a daemon opens the log. A wrong decision only causes a pause. No daemon compares its clock with another's.
+//! Opening the log raises its epoch, and the log and the tablets reject lower epochs
+//! (rule "fencing"). This module decides only *when* a daemon opens the log. A wrong decision only
+//! causes a pause. No daemon compares its clock with another's.
 //!
 //! # Leader election
 //!
-//! Every daemon runs several **rounds** per second: it stores its heartbeat alongside the log, then reads the log's owner and all heartbeats. Rounds have their own thread and connection, so a long snapshot does not delay them.
+//! Every daemon runs several **rounds** per second: it stores its heartbeat alongside the log, then
+//! reads the log's owner and all heartbeats. Rounds have their own thread and connection, so a long
+//! snapshot does not delay them.
 //!
-//! 1. A daemon is **silent** once its heartbeat has not changed for [`TAKE_OVER_AFTER`]. Only the time between two successful rounds of the observer counts, and a long gap is capped. So neither a log outage nor a pause of the observer is mistaken for a dead daemon.
+//! 1. A daemon is **silent** once its heartbeat has not changed for [`TAKE_OVER_AFTER`]. Only the
+//!    time between two successful rounds of the observer counts, and a long gap is capped. So
+//!    neither a log outage nor a pause of the observer is mistaken for a dead daemon.
 //! 2. The log is **vacant** if it has no owner, or its owner is silent or has resigned.
-//! 3. A standby is **eligible** if it can read the log, and has no more unreachable source servers than the owner last had. The second condition expires [`HEARTBEAT_EXPIRES_AFTER`] after the owner's last heartbeat, because a server may have died together with the owner. It does not apply to the restarted owner itself.
-//! 4. The **successor** is the first eligible standby in this order: the oldest version, so that all daemons can read what it writes; then the fewest unreachable servers; then one that has not just resigned; then by name.
-//! 5. The successor takes over a vacant log if the epoch is still the one that it saw. If two daemons both consider themselves the successor, only one succeeds.
-//! 6. A leader **resigns** when it sees another owner, when the log has not responded for [`LOG_LOST_AFTER`], or when its successor has reached more servers for [`HAND_OVER_AFTER`]. It drops its applier, which releases its slots, and becomes a standby.
+//! 3. A standby is **eligible** if it can read the log, and has no more unreachable source servers
+//!    than the owner last had. The second condition expires [`HEARTBEAT_EXPIRES_AFTER`] after the
+//!    owner's last heartbeat, because a server may have died together with the owner. It does not
+//!    apply to the restarted owner itself.
+//! 4. The **successor** is the first eligible standby in this order: the oldest version, so that
+//!    all daemons can read what it writes; then the fewest unreachable servers; then one that has
+//!    not just resigned; then by name.
+//! 5. The successor takes over a vacant log if the epoch is still the one that it saw. If two
+//!    daemons both consider themselves the successor, only one succeeds.
+//! 6. A leader **resigns** when it sees another owner, when the log has not responded for
+//!    [`LOG_LOST_AFTER`], or when its successor has reached more servers for [`HAND_OVER_AFTER`].
+//!    It drops its applier, which releases its slots, and becomes a standby.
 //!
 //! # Files
 //!
@@ -38,7 +52,7 @@ mod mismatch;
 mod roster;
 mod rounds;
 
-pub use candidate::{CandidateConfig, Candidate, CandidateView};
+pub use candidate::{Candidate, CandidateConfig, CandidateView};
 #[cfg(feature = "surfaces")]
 pub(crate) use follower::{FollowError, Follower};
 pub use heartbeat::Profile;

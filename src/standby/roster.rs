@@ -61,7 +61,8 @@ impl Roster {
 impl fmt::Display for Roster {
     /// Prints one line per daemon.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let leader = self.leader.as_ref().map_or_else(|| "none".into(), |leader| self.describe(leader));
+        let leader =
+            self.leader.as_ref().map_or_else(|| "none".into(), |leader| self.describe(leader));
         let since = self.since_micros.map(|since| format!(" since {}", timestamp::utc(since)));
         writeln!(f, "leader:  {leader}{}", since.unwrap_or_default())?;
         if self.standbys.is_empty() {

@@ -1,4 +1,5 @@
-//! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source servers.
+//! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source
+//! servers.
 
 use super::election::Election;
 use super::heartbeat::{Heartbeat, Profile};
@@ -16,12 +17,20 @@ pub(super) fn connect(log: &EngineConfig) -> Result<Box<dyn LogWatch>, LogError>
 }
 
 /// Runs rounds until one has published that this daemon has left.
-pub(super) async fn run_rounds(mut log: Box<dyn LogWatch>, election: watch::Sender<Election>, started: Instant) {
+pub(super) async fn run_rounds(
+    mut log: Box<dyn LogWatch>,
+    election: watch::Sender<Election>,
+    started: Instant,
+) {
     loop {
         let round_start = Instant::now();
         let (heartbeat, round_timeout, expired) = {
             let election = election.borrow();
-            (election.heartbeat().clone(), election.round_timeout(started.elapsed()), election.expired_peer())
+            (
+                election.heartbeat().clone(),
+                election.round_timeout(started.elapsed()),
+                election.expired_peer(),
+            )
         };
         let round = async {
             log.put_heartbeat(&heartbeat.profile.name, heartbeat.encode()).await?;
@@ -32,7 +41,10 @@ pub(super) async fn run_rounds(mut log: Box<dyn LogWatch>, election: watch::Send
             log.poll().await
         };
         let timed_out = |_| Err(LogError::Unavailable("it does not answer".into()));
-        let result = timeout(round_timeout, round).await.unwrap_or_else(timed_out).map_err(|error| error.to_string());
+        let result = timeout(round_timeout, round)
+            .await
+            .unwrap_or_else(timed_out)
+            .map_err(|error| error.to_string());
         if heartbeat.has_left {
             return;
         }
@@ -42,9 +54,14 @@ pub(super) async fn run_rounds(mut log: Box<dyn LogWatch>, election: watch::Send
 }
 
 /// Periodically checks which source servers respond.
-pub(super) async fn check_sources(sources: Vec<Arc<dyn Source>>, election: watch::Sender<Election>) {
+pub(super) async fn check_sources(
+    sources: Vec<Arc<dyn Source>>,
+    election: watch::Sender<Election>,
+) {
     loop {
-        let pings = sources.iter().map(|source| timeout(Duration::from_millis(PROBE_DEADLINE_MS), source.ping()));
+        let pings = sources
+            .iter()
+            .map(|source| timeout(Duration::from_millis(PROBE_DEADLINE_MS), source.ping()));
         let results = sources.iter().zip(join_all(pings).await);
         let unreachable = results.filter(|(_, result)| !matches!(result, Ok(Ok(()))));
         let unreachable = unreachable.map(|(source, _)| source.name().to_owned()).collect();
@@ -53,7 +70,8 @@ pub(super) async fn check_sources(sources: Vec<Arc<dyn Source>>, election: watch
     }
 }
 
-/// Returns the daemons that are running on a log, for a caller that is not one of them. Changes nothing.
+/// Returns the daemons that are running on a log, for a caller that is not one of them. Changes
+/// nothing.
 pub(crate) async fn running_daemons(log: &EngineConfig) -> Result<Vec<Profile>, LogError> {
     let mut log = connect(log)?;
     let before = log.poll().await?.heartbeats;
@@ -61,7 +79,15 @@ pub(crate) async fn running_daemons(log: &EngineConfig) -> Result<Vec<Profile>, 
         return Ok(Vec::new());
     }
     sleep(TAKE_OVER_AFTER).await;
-    let changed = log.poll().await?.heartbeats.into_iter().filter(|(name, bytes)| before.get(name) != Some(bytes));
+    let changed = log
+        .poll()
+        .await?
+        .heartbeats
+        .into_iter()
+        .filter(|(name, bytes)| before.get(name) != Some(bytes));
     let heartbeats = changed.map(|(name, bytes)| Heartbeat::decode(&name, &bytes));
-    Ok(heartbeats.filter(|heartbeat| !heartbeat.has_left).map(|heartbeat| heartbeat.profile).collect())
+    Ok(heartbeats
+        .filter(|heartbeat| !heartbeat.has_left)
+        .map(|heartbeat| heartbeat.profile)
+        .collect())
 }

@@ -2,7 +2,8 @@
 
 use super::change_log::{ChangeLog, ChangeLogError, ReadChanges};
 use crate::limits::{
-    BATCH_BYTES, CDC_POLLS_MAX, CDC_READER_BYTES_MAX, CHECK_TRANSACTIONS_MAX, GRPC_MESSAGE_BYTES_MAX, LONG_POLL_MS_MAX,
+    BATCH_BYTES, CDC_POLLS_MAX, CDC_READER_BYTES_MAX, CHECK_TRANSACTIONS_MAX,
+    GRPC_MESSAGE_BYTES_MAX, LONG_POLL_MS_MAX,
 };
 use crate::proto::cdc as pb;
 use crate::proto::cdc::cdc_service_server::{CdcService, CdcServiceServer};
@@ -15,7 +16,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status};
 
-/// Creates a service for the change log's tablets. Only a reader's newest poll of a tablet stays in progress: it ends the previous one with ABORTED, so that a poll left behind by a lost connection ties up no resources.
+/// Creates a service for the change log's tablets. Only a reader's newest poll of a tablet stays in
+/// progress: it ends the previous one with ABORTED, so that a poll left behind by a lost connection
+/// ties up no resources.
 #[must_use]
 pub fn cdc_service(log: Arc<dyn ChangeLog>) -> CdcServiceServer<impl CdcService> {
     CdcServiceServer::new(CdcHandler { log, polls: Polls::default() })
@@ -45,10 +48,12 @@ impl CdcService for CdcHandler {
     ) -> Result<Response<pb::GetCdcRecordsResponse>, Status> {
         let request = request.into_inner();
         check_reader(&request.reader)?;
-        let (history, shared_end) = self.log.history(&request.tablet, &request.history).map_err(status)?;
+        let (history, shared_end) =
+            self.log.history(&request.tablet, &request.history).map_err(status)?;
         let after = request.after.map(OpId::from).unwrap_or_default();
-        let is_same_history =
-            request.history.is_empty() || request.history == history || shared_end.is_some_and(|end| after <= end);
+        let is_same_history = request.history.is_empty()
+            || request.history == history
+            || shared_end.is_some_and(|end| after <= end);
         let (shared_upto, sent_at_micros) = (shared_end.map(Into::into), micros_now());
         let empty = pb::GetCdcRecordsResponse {
             history,
@@ -58,7 +63,8 @@ impl CdcService for CdcHandler {
             ..Default::default()
         };
         if !is_same_history {
-            // The reader's positions belong to another history, so they are meaningless here, including the acknowledged one.
+            // The reader's positions belong to another history, so they are meaningless here,
+            // including the acknowledged one.
             return Ok(Response::new(empty));
         }
         let (_poll, superseded) = self.polls.begin(&request.tablet, &request.reader)?;
@@ -69,7 +75,9 @@ impl CdcService for CdcHandler {
             peek: request.peek,
             has_subscribed: !request.history.is_empty(),
             acknowledged: request.acknowledged.map(OpId::from),
-            max_bytes: usize::try_from(request.max_bytes).unwrap_or(BATCH_BYTES).clamp(1, GRPC_MESSAGE_BYTES_MAX / 4),
+            max_bytes: usize::try_from(request.max_bytes)
+                .unwrap_or(BATCH_BYTES)
+                .clamp(1, GRPC_MESSAGE_BYTES_MAX / 4),
             wait: Duration::from_millis(request.wait_ms.min(LONG_POLL_MS_MAX)),
             need_schemas: request.need_schemas,
         });
@@ -86,9 +94,15 @@ impl CdcService for CdcHandler {
         };
         let bytes = response.encoded_len();
         if bytes > GRPC_MESSAGE_BYTES_MAX {
-            let from = response.records.first().and_then(|record| record.at).map(OpId::from).unwrap_or_default();
+            let from = response
+                .records
+                .first()
+                .and_then(|record| record.at)
+                .map(OpId::from)
+                .unwrap_or_default();
             return Err(Status::data_loss(format!(
-                "the records from {from} take {bytes} bytes, above the {GRPC_MESSAGE_BYTES_MAX} of a message"
+                "the records from {from} take {bytes} bytes, above the {GRPC_MESSAGE_BYTES_MAX} \
+                 of a message"
             )));
         }
         Ok(Response::new(response))
@@ -106,7 +120,8 @@ impl CdcService for CdcHandler {
             )));
         }
         let transactions = request.transactions.into_iter().map(Into::into).collect();
-        let result = self.log.check_transactions(&request.tablet, transactions).await.map_err(status)?;
+        let result =
+            self.log.check_transactions(&request.tablet, transactions).await.map_err(status)?;
         Ok(Response::new(pb::CheckTransactionsResponse {
             not_running: result.transactions.iter().map(Into::into).collect(),
             as_of: Some(result.as_of.into()),
@@ -120,10 +135,17 @@ impl CdcService for CdcHandler {
     ) -> Result<Response<pb::SubscribeResponse>, Status> {
         let pb::SubscribeRequest { tablet, reader, peek } = request.into_inner();
         check_reader(&reader)?;
-        self.log.subscribe(&tablet, (!peek).then_some(reader)).await.map(Response::new).map_err(status)
+        self.log
+            .subscribe(&tablet, (!peek).then_some(reader))
+            .await
+            .map(Response::new)
+            .map_err(status)
     }
 
-    async fn get_rows(&self, request: Request<pb::GetRowsRequest>) -> Result<Response<pb::GetRowsResponse>, Status> {
+    async fn get_rows(
+        &self,
+        request: Request<pb::GetRowsRequest>,
+    ) -> Result<Response<pb::GetRowsResponse>, Status> {
         let mut request = request.into_inner();
         request.max_bytes = request.max_bytes.clamp(1, BATCH_BYTES as u64);
         self.log.rows(request).await.map(Response::new).map_err(status)
@@ -132,7 +154,9 @@ impl CdcService for CdcHandler {
 
 fn check_reader(reader: &str) -> Result<(), Status> {
     if reader.is_empty() || reader.len() > CDC_READER_BYTES_MAX {
-        return Err(Status::invalid_argument(format!("`reader` must have 1 to {CDC_READER_BYTES_MAX} bytes")));
+        return Err(Status::invalid_argument(format!(
+            "`reader` must have 1 to {CDC_READER_BYTES_MAX} bytes"
+        )));
     }
     Ok(())
 }
@@ -181,13 +205,16 @@ impl Polls {
         self.0.lock()
     }
 
-    /// Registers a poll and cancels the one that it supersedes. The receiver completes when this poll is superseded in turn.
+    /// Registers a poll and cancels the one that it supersedes. The receiver completes when this
+    /// poll is superseded in turn.
     fn begin(&self, tablet: &str, reader: &str) -> Result<(Poll, oneshot::Receiver<()>), Status> {
         let key = (tablet.to_owned(), reader.to_owned());
         let (cancel, superseded) = oneshot::channel();
         let mut table = self.lock();
         if table.newest.len() >= CDC_POLLS_MAX && !table.newest.contains_key(&key) {
-            return Err(Status::resource_exhausted(format!("{CDC_POLLS_MAX} polls are in work here; try again later")));
+            return Err(Status::resource_exhausted(format!(
+                "{CDC_POLLS_MAX} polls are in work here; try again later"
+            )));
         }
         table.started += 1;
         let id = table.started;
@@ -221,7 +248,8 @@ mod tests {
     use tokio::sync::watch;
     use tonic::transport::Channel;
 
-    /// A change log with one tablet, "t1", whose records are numbered up to `written`. Records up to 3 have been trimmed.
+    /// A change log with one tablet, "t1", whose records are numbered up to `written`. Records up
+    /// to 3 have been trimmed.
     struct Numbers {
         written: watch::Sender<u64>,
         acknowledged: Mutex<Option<OpId>>,
@@ -229,7 +257,10 @@ mod tests {
 
     fn record(index: u64) -> pb::CdcRecord {
         let safe_time = pb::SafeTime { hybrid_time: index };
-        pb::CdcRecord { at: Some(pb::OpId { term: 1, index }), record: Some(Record::SafeTime(safe_time)) }
+        pb::CdcRecord {
+            at: Some(pb::OpId { term: 1, index }),
+            record: Some(Record::SafeTime(safe_time)),
+        }
     }
 
     #[async_trait]
@@ -243,7 +274,10 @@ mod tests {
                 return Err(ChangeLogError::NotFound(request.tablet));
             }
             if request.after < OpId::new(1, 3) {
-                return Err(ChangeLogError::Trimmed { after: request.after, oldest: OpId::new(1, 3) });
+                return Err(ChangeLogError::Trimmed {
+                    after: request.after,
+                    oldest: OpId::new(1, 3),
+                });
             }
             if request.acknowledged.is_some() {
                 *self.acknowledged.lock() = request.acknowledged;
@@ -253,7 +287,8 @@ mod tests {
             let written = tokio::time::timeout(request.wait, more).await;
             let last = written.map_or(request.after.index, |written| *written.unwrap());
             let records = (request.after.index + 1..=last).map(record).collect();
-            let schemas = if request.need_schemas { vec![pb::Schema::default()] } else { Vec::new() };
+            let schemas =
+                if request.need_schemas { vec![pb::Schema::default()] } else { Vec::new() };
             Ok(ChangePage { records, upto: OpId::new(1, last), schemas })
         }
 
@@ -267,13 +302,21 @@ mod tests {
         }
     }
 
-    /// Returns a change log with `written` records, and a client of its service. Dropping the sender shuts the server down.
-    async fn start_server(written: u64) -> (Arc<Numbers>, CdcServiceClient<Channel>, oneshot::Sender<()>) {
-        let log = Arc::new(Numbers { written: watch::Sender::new(written), acknowledged: Mutex::default() });
+    /// Returns a change log with `written` records, and a client of its service. Dropping the
+    /// sender shuts the server down.
+    async fn start_server(
+        written: u64,
+    ) -> (Arc<Numbers>, CdcServiceClient<Channel>, oneshot::Sender<()>) {
+        let log = Arc::new(Numbers {
+            written: watch::Sender::new(written),
+            acknowledged: Mutex::default(),
+        });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (shut_down, shutdown_signal) = oneshot::channel();
-        tokio::spawn(serve(listener, ServedTablets::new(), Some(log.clone()), async { drop(shutdown_signal.await) }));
+        tokio::spawn(serve(listener, ServedTablets::new(), Some(log.clone()), async {
+            drop(shutdown_signal.await)
+        }));
         (log, CdcServiceClient::new(Address::from(&url).channel().unwrap()), shut_down)
     }
 
@@ -300,7 +343,8 @@ mod tests {
         assert_eq!((page.upto, page.schemas.len()), (Some(pb::OpId { term: 1, index: 5 }), 1));
         assert!(page.sent_at_micros > 0);
         assert_eq!(*log.acknowledged.lock(), Some(OpId::new(1, 2)));
-        let tablets = client.list_tablets(pb::ListTabletsRequest {}).await.unwrap().into_inner().tablets;
+        let tablets =
+            client.list_tablets(pb::ListTabletsRequest {}).await.unwrap().into_inner().tablets;
         assert_eq!(tablets, ["t1"]);
     }
 
@@ -348,7 +392,11 @@ mod tests {
             newest
         );
         assert_eq!(first.unwrap_err().code(), Code::Aborted);
-        assert_eq!(another.unwrap().into_inner().records, [record(6)], "another reader's poll goes on");
+        assert_eq!(
+            another.unwrap().into_inner().records,
+            [record(6)],
+            "another reader's poll goes on"
+        );
         assert!(newest.unwrap().into_inner().records.starts_with(&[record(5)]));
     }
 
@@ -357,23 +405,38 @@ mod tests {
         let (_log, mut client, _shutdown) = start_server(5).await;
         let trimmed = client.get_cdc_records(after(2)).await.unwrap_err();
         assert_eq!(trimmed.code(), Code::OutOfRange);
-        assert!(trimmed.message().contains("1.2") && trimmed.message().contains("1.3"), "{trimmed}");
+        assert!(
+            trimmed.message().contains("1.2") && trimmed.message().contains("1.3"),
+            "{trimmed}"
+        );
         let unknown_tablet = pb::GetCdcRecordsRequest { tablet: "t9".to_owned(), ..after(5) };
-        assert_eq!(client.get_cdc_records(unknown_tablet).await.unwrap_err().code(), Code::NotFound);
+        assert_eq!(
+            client.get_cdc_records(unknown_tablet).await.unwrap_err().code(),
+            Code::NotFound
+        );
         for reader in [String::new(), "r".repeat(CDC_READER_BYTES_MAX + 1)] {
             let invalid_reader = pb::GetCdcRecordsRequest { reader, ..after(5) };
-            assert_eq!(client.get_cdc_records(invalid_reader).await.unwrap_err().code(), Code::InvalidArgument);
+            assert_eq!(
+                client.get_cdc_records(invalid_reader).await.unwrap_err().code(),
+                Code::InvalidArgument
+            );
         }
         let transactions = vec![pb::SourceTransactionId::default(); CHECK_TRANSACTIONS_MAX + 1];
         let many = pb::CheckTransactionsRequest { tablet: "t1".to_owned(), transactions };
-        assert_eq!(client.check_transactions(many).await.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(
+            client.check_transactions(many).await.unwrap_err().code(),
+            Code::InvalidArgument
+        );
     }
 
     #[tokio::test]
     async fn transactions_are_checked_at_a_position() {
         let (_log, mut client, _shutdown) = start_server(5).await;
         let transaction = pb::SourceTransactionId { id: "x1".into(), incarnation: 2 };
-        let request = pb::CheckTransactionsRequest { tablet: "t1".to_owned(), transactions: vec![transaction.clone()] };
+        let request = pb::CheckTransactionsRequest {
+            tablet: "t1".to_owned(),
+            transactions: vec![transaction.clone()],
+        };
         let response = client.check_transactions(request).await.unwrap().into_inner();
         assert_eq!(response.not_running, [transaction]);
         assert_eq!(response.as_of, Some(pb::OpId { term: 1, index: 5 }));
@@ -401,7 +464,9 @@ mod tests {
         let polls = Polls::default();
         let (first, mut first_ends) = polls.begin("t1", "replica-1").unwrap();
         let (second, _second_ends) = polls.begin("t1", "replica-1").unwrap();
-        assert!(first_ends.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
+        assert!(
+            first_ends.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed)
+        );
         drop(first);
         assert_eq!(polls.lock().newest.len(), 1, "the older one does not remove the newer");
         drop(second);

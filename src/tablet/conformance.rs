@@ -1,6 +1,7 @@
 //! The test suite that every tablet must pass, regardless of its engine and transport.
 //!
-//! An engine's tests invoke `tablet_conformance!(open)`, where `open` creates a [`Rig`]. Each rule becomes a separate test.
+//! An engine's tests invoke `tablet_conformance!(open)`, where `open` creates a [`Rig`]. Each rule
+//! becomes a separate test.
 
 mod copying;
 mod deciding;
@@ -17,13 +18,14 @@ pub use staging::*;
 pub use storing::*;
 
 use super::{
-    Adopt, ApplyBatch, BranchWrites, ChunkBatch, CopyBatch, Decided, DropChunks, FillRequest, ProvisionalBatch,
-    ReadPoint, ReadRequest, Stored, TableSwitch, TabletError, TabletLeader, Work,
+    Adopt, ApplyBatch, BranchWrites, ChunkBatch, CopyBatch, Decided, DropChunks, FillRequest,
+    ProvisionalBatch, ReadPoint, ReadRequest, Stored, TableSwitch, TabletError, TabletLeader, Work,
 };
 use crate::limits::PAGE_BYTES;
 use crate::record::{
-    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot,
-    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
+    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId,
+    ReplicaTabletId, Row, SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
+    XidSnapshot,
 };
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -127,8 +129,17 @@ fn branch(stream: SourceTabletId, opened: u64) -> BranchId {
 }
 
 /// Returns a batch of one stream that starts after `follows` and ends with its last write.
-fn batch(stream: SourceTabletId, follows: u64, branches: Vec<(u64, Vec<Write>)>) -> ProvisionalBatch {
-    let upto = branches.iter().flat_map(|(_, writes)| writes).map(|write| write.at).max().unwrap_or(at(follows));
+fn batch(
+    stream: SourceTabletId,
+    follows: u64,
+    branches: Vec<(u64, Vec<Write>)>,
+) -> ProvisionalBatch {
+    let upto = branches
+        .iter()
+        .flat_map(|(_, writes)| writes)
+        .map(|write| write.at)
+        .max()
+        .unwrap_or(at(follows));
     ProvisionalBatch {
         stream,
         owner: OWNER,
@@ -152,8 +163,12 @@ fn batch(stream: SourceTabletId, follows: u64, branches: Vec<(u64, Vec<Write>)>)
 
 fn commit(position: u64, time: u64, branches: Vec<BranchId>) -> Decided {
     let transaction = TransactionId(position);
-    let work =
-        Work::Commit { transaction, time: HybridTime::from_u64(time), branches, tablets: vec![ReplicaTabletId(1)] };
+    let work = Work::Commit {
+        transaction,
+        time: HybridTime::from_u64(time),
+        branches,
+        tablets: vec![ReplicaTabletId(1)],
+    };
     Decided { position: LogPosition(position), work }
 }
 
@@ -197,7 +212,8 @@ impl Rig {
         self.tablet().apply(decisions(follows, through, work)).await.unwrap();
     }
 
-    /// Commits the branches at a position, with ten times the position as the commit time and one writer per key.
+    /// Commits the branches at a position, with ten times the position as the commit time and one
+    /// writer per key.
     async fn commit(&self, position: u64, branches: Vec<BranchId>) {
         let decided = vec![commit(position, position * 10, branches)];
         let decided = ApplyBatch { one_writer: true, ..decisions(position - 1, position, decided) };
@@ -205,7 +221,14 @@ impl Rig {
     }
 
     /// Stores and commits one transaction of one stream.
-    async fn transaction(&self, stream: SourceTabletId, position: u64, time: u64, follows: u64, writes: Vec<Write>) {
+    async fn transaction(
+        &self,
+        stream: SourceTabletId,
+        position: u64,
+        time: u64,
+        follows: u64,
+        writes: Vec<Write>,
+    ) {
         let opened = writes[0].at.index;
         self.store(batch(stream, follows, vec![(opened, writes)])).await;
         self.decide(position - 1, vec![commit(position, time, vec![branch(stream, opened)])]).await;
@@ -225,7 +248,13 @@ impl Rig {
         page.rows.iter().map(|row| (row.time.to_u64(), value(row.row.as_ref()))).collect()
     }
 
-    async fn chunk(&self, connection: u64, sub_xid: u32, number: u64, writes: Vec<Write>) -> Result<(), TabletError> {
+    async fn chunk(
+        &self,
+        connection: u64,
+        sub_xid: u32,
+        number: u64,
+        writes: Vec<Write>,
+    ) -> Result<(), TabletError> {
         let chunk = ChunkBatch {
             stream: S1,
             owner: OWNER,
@@ -250,8 +279,14 @@ impl Rig {
         self.tablet().drop_chunks(self.drop_request(sub_xid)).await.unwrap();
     }
 
-    /// Returns the value that is filled into a row whose old key was `from`, on connection 1, after position `upto`.
-    async fn filled(&self, from: &str, upto: u64, rolled_back: &[u32]) -> Result<String, TabletError> {
+    /// Returns the value that is filled into a row whose old key was `from`, on connection 1, after
+    /// position `upto`.
+    async fn filled(
+        &self,
+        from: &str,
+        upto: u64,
+        rolled_back: &[u32],
+    ) -> Result<String, TabletError> {
         self.fill(7, from, upto, rolled_back).await
     }
 
@@ -260,7 +295,13 @@ impl Rig {
         self.fill(xid, from, upto, &[]).await
     }
 
-    async fn fill(&self, xid: u32, from: &str, upto: u64, rolled_back: &[u32]) -> Result<String, TabletError> {
+    async fn fill(
+        &self,
+        xid: u32,
+        from: &str,
+        upto: u64,
+        rolled_back: &[u32],
+    ) -> Result<String, TabletError> {
         let request = FillRequest {
             stream: S1,
             owner: OWNER,
@@ -294,7 +335,17 @@ impl Rig {
         let rows = rows.iter().map(|(name, value)| (key(name), row(name, value))).collect();
         let base = HybridTime::from_u64(base);
         let (seen, schema) = (self.seen.clone(), schema());
-        let copy = CopyBatch { stream, owner: OWNER, base, at_source_time: false, last, follows, seen, schema, rows };
+        let copy = CopyBatch {
+            stream,
+            owner: OWNER,
+            base,
+            at_source_time: false,
+            last,
+            follows,
+            seen,
+            schema,
+            rows,
+        };
         self.tablet().copy_rows(copy).await
     }
 
@@ -305,7 +356,13 @@ impl Rig {
     }
 
     /// Starts a copy at `position`, sends all its rows, and makes it visible at the next position.
-    async fn copied(&self, stream: SourceTabletId, position: u64, base: u64, rows: &[(&str, &str)]) {
+    async fn copied(
+        &self,
+        stream: SourceTabletId,
+        position: u64,
+        base: u64,
+        rows: &[(&str, &str)],
+    ) {
         let (base_time, time) = (HybridTime::from_u64(base), HybridTime::from_u64(base + 1));
         self.switch(stream, position, TableSwitch::Started { base: base_time }).await;
         self.copy(stream, base, true, rows).await;
@@ -325,7 +382,13 @@ fn pairs(rows: &[(&str, &str)]) -> Vec<(String, String)> {
     rows.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn adoption_batch(follows: u64, upto: u64, connection: u64, rolled_back: Vec<u32>, last_chunk: u64) -> ProvisionalBatch {
+fn adoption_batch(
+    follows: u64,
+    upto: u64,
+    connection: u64,
+    rolled_back: Vec<u32>,
+    last_chunk: u64,
+) -> ProvisionalBatch {
     let mut batch = batch(S1, follows, vec![(upto, vec![])]);
     batch.upto = at(upto);
     batch.branches[0].adopt = Some(Adopt { connection, xid: 7, rolled_back, last_chunk });

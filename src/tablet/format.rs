@@ -1,13 +1,15 @@
 //! The values that a tablet persists, each wrapped in the envelope of [`crate::record::codec`].
 //!
-//! A row passes through a tablet as bytes: it is encoded once when its provisional record is written, copied into its version when it is applied, and decoded when it is read.
+//! A row passes through a tablet as bytes: it is encoded once when its provisional record is
+//! written, copied into its version when it is applied, and decoded when it is read.
 
 use super::TabletError;
 use crate::limits::VALUE_UNSPLIT_BYTES_MAX;
 use crate::mvcc::VersionMeta;
 use crate::record::codec;
 use crate::record::{
-    Cell, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId, Write, WriteOp,
+    Cell, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
+    Write, WriteOp,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -129,14 +131,16 @@ impl<'a> ProvisionalRecord<'a> {
 
     /// Decodes a record from a run. It has no envelope, because the run's envelope covers it.
     pub fn decode_from_run(bytes: &'a [u8]) -> Result<Self, TabletError> {
-        postcard::from_bytes(bytes).map_err(|e| TabletError::Poisoned(format!("a provisional record: {e}")))
+        postcard::from_bytes(bytes)
+            .map_err(|e| TabletError::Poisoned(format!("a provisional record: {e}")))
     }
 }
 
 /// See [`super::keys::KeyKind::Run`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredRun<'a> {
-    /// For each branch, the position at which it opened and the end offset of its record in `records`. Both are ascending.
+    /// For each branch, the position at which it opened and the end offset of its record in
+    /// `records`. Both are ascending.
     pub branches: Vec<(OpId, u32)>,
     /// The concatenated records, without individual envelopes.
     #[serde(borrow)]
@@ -166,11 +170,18 @@ pub struct StoredVersion<'a> {
 impl StoredVersion<'_> {
     /// Returns the metadata that the visibility rules use.
     pub fn stamp(&self, time: HybridTime, stream: SourceTabletId) -> VersionMeta {
-        VersionMeta { time, position: self.position, stream, deleted: self.row.is_none(), xid: self.xid }
+        VersionMeta {
+            time,
+            position: self.position,
+            stream,
+            deleted: self.row.is_none(),
+            xid: self.xid,
+        }
     }
 }
 
-/// The encoding of a version after its position. Few versions have an XID, and those without one use no space for it.
+/// The encoding of a version after its position. Few versions have an XID, and those without one
+/// use no space for it.
 #[derive(Serialize, Deserialize)]
 enum StoredRow<'a> {
     Deleted,
@@ -220,7 +231,9 @@ pub struct ActiveCopy {
     pub base: HybridTime,
     /// Whether all copied rows have arrived.
     pub complete: bool,
-    /// Whether versions written during the copy record their transaction's XID. This is fixed when the start of the copy is received, because all transactions that the snapshot includes must be treated alike.
+    /// Whether versions written during the copy record their transaction's XID. This is fixed when
+    /// the start of the copy is received, because all transactions that the snapshot includes must
+    /// be treated alike.
     pub tracks_xids: bool,
 }
 
@@ -263,7 +276,8 @@ pub struct StoredWal<'a> {
 /// # Errors
 /// [`TabletError::Refused`] if serialization fails, which cannot happen for these types.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TabletError> {
-    codec::encode(FORMAT_VERSION, value).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
+    codec::encode(FORMAT_VERSION, value)
+        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
 /// Like [`encode`], but appends to `out`.
@@ -275,7 +289,8 @@ pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), Tab
 /// Decodes a value that the tablet stored.
 ///
 /// # Errors
-/// [`TabletError::Poisoned`] if the value is corrupt or has a newer format. Nothing may be served from it.
+/// [`TabletError::Poisoned`] if the value is corrupt or has a newer format. Nothing may be served
+/// from it.
 pub fn decode<'a, T: Deserialize<'a>>(what: &str, bytes: &'a [u8]) -> Result<T, TabletError> {
     codec::decode(FORMAT_VERSION, bytes).map_err(|e| TabletError::Poisoned(format!("{what}: {e}")))
 }
@@ -293,21 +308,28 @@ pub fn encode_row_into(row: &Row, out: &mut Vec<u8>) -> Result<(), TabletError> 
 }
 
 fn append_payload<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
-    codec::encode_payload_into(value, out).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
+    codec::encode_payload_into(value, out)
+        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
 pub fn decode_row(bytes: &[u8]) -> Result<Row, TabletError> {
     postcard::from_bytes(bytes).map_err(|e| TabletError::Poisoned(format!("a row: {e}")))
 }
 
-/// Encodes the row of each write, with an empty result for a write that has none. The text cells of large rows are freed along the way and become NULL. That includes their small cells, which may keep the whole receive buffer alive.
+/// Encodes the row of each write, with an empty result for a write that has none. The text cells of
+/// large rows are freed along the way and become NULL. That includes their small cells, which may
+/// keep the whole receive buffer alive.
 pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
-    let is_large = |cell: &Cell| matches!(cell, Cell::Text(text) if text.len() > VALUE_UNSPLIT_BYTES_MAX);
+    let is_large =
+        |cell: &Cell| matches!(cell, Cell::Text(text) if text.len() > VALUE_UNSPLIT_BYTES_MAX);
     let row = |write: &mut Write| match &mut write.op {
         WriteOp::Put { row, .. } | WriteOp::Remove(row) => {
             let encoded = encode_row(row)?;
             if row.cells.iter().any(is_large) {
-                row.cells.iter_mut().filter(|cell| matches!(cell, Cell::Text(_))).for_each(|cell| *cell = Cell::Null);
+                row.cells
+                    .iter_mut()
+                    .filter(|cell| matches!(cell, Cell::Text(_)))
+                    .for_each(|cell| *cell = Cell::Null);
             }
             Ok(encoded)
         }
@@ -320,7 +342,9 @@ pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
 pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<StoredWrite<'a>> {
     let stored = |(write, row): (&'a Write, &'a Vec<u8>)| {
         let op = match &write.op {
-            WriteOp::Put { row: cells, fill_from, .. } if cells.cells.contains(&crate::record::Cell::Unchanged) => {
+            WriteOp::Put { row: cells, fill_from, .. }
+                if cells.cells.contains(&crate::record::Cell::Unchanged) =>
+            {
                 StoredOp::Fill { row: Raw(row), from: fill_from.as_ref().map(|key| Raw(&key.0)) }
             }
             WriteOp::Put { is_insert: true, .. } => StoredOp::Insert(Raw(row)),
@@ -349,7 +373,10 @@ mod tests {
         let mut bytes = encode(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }).unwrap();
         bytes[0] = FORMAT_VERSION + 1;
         let error = decode::<Watermark>("the mark of e1", &bytes).unwrap_err().to_string();
-        assert!(error.contains("the mark of e1") && error.contains("version 5 is newer than 4"), "{error}");
+        assert!(
+            error.contains("the mark of e1") && error.contains("version 5 is newer than 4"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -357,9 +384,13 @@ mod tests {
         let binding = Binding { log_id: "ab".into(), tablet: ReplicaTabletId(1), owner: Epoch(2) };
         assert_eq!(payload(&binding), [2, b'a', b'b', 1, 2]);
         assert_eq!(payload(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }), [1, 2, 3]);
-        let through = AppliedThrough { position: LogPosition(4), safe_time: HybridTime::from_u64(5) };
+        let through =
+            AppliedThrough { position: LogPosition(4), safe_time: HybridTime::from_u64(5) };
         assert_eq!(payload(&through), [4, 5]);
-        let row = Row { schema_version: 1, cells: vec![Cell::Null, Cell::Text(Bytes::from_static(b"x"))] };
+        let row = Row {
+            schema_version: 1,
+            cells: vec![Cell::Null, Cell::Text(Bytes::from_static(b"x"))],
+        };
         let row = encode_row(&row).unwrap();
         assert_eq!(row, [1, 2, 0, 1, 1, b'x']);
         let write = |op| StoredWrite { table: TableId(3), key: Raw(b"k\0\x01"), op };
@@ -371,14 +402,33 @@ mod tests {
             write(StoredOp::Remove(Raw(b"r"))),
         ];
         let key = [3, 3, b'k', 0, 1];
-        let expected =
-            [&key[..], &[0, 1, b'r'], &key, &[1, 1, b'r', 1, 1, b'o'], &key, &[2], &key, &[3], &key, &[4, 1, b'r']]
-                .concat();
-        assert_eq!(payload(&ProvisionalRecord::Writes(writes.clone())), [&[0, 5][..], &expected].concat());
-        assert_eq!(payload(&ProvisionalRecord::WithXid(8, writes.clone())), [&[2, 8, 5][..], &expected].concat());
+        let expected = [
+            &key[..],
+            &[0, 1, b'r'],
+            &key,
+            &[1, 1, b'r', 1, 1, b'o'],
+            &key,
+            &[2],
+            &key,
+            &[3],
+            &key,
+            &[4, 1, b'r'],
+        ]
+        .concat();
+        assert_eq!(
+            payload(&ProvisionalRecord::Writes(writes.clone())),
+            [&[0, 5][..], &expected].concat()
+        );
+        assert_eq!(
+            payload(&ProvisionalRecord::WithXid(8, writes.clone())),
+            [&[2, 8, 5][..], &expected].concat()
+        );
         let adopted = ProvisionalRecord::Adopted { connection: 5, xid: 6, chunks: vec![1, 2] };
         assert_eq!(payload(&adopted), [1, 5, 6, 2, 1, 2]);
-        let run = StoredRun { branches: vec![(OpId::new(1, 2), 1), (OpId::new(1, 3), 2)], records: Raw(b"rs") };
+        let run = StoredRun {
+            branches: vec![(OpId::new(1, 2), 1), (OpId::new(1, 3), 2)],
+            records: Raw(b"rs"),
+        };
         assert_eq!(payload(&run), [2, 1, 2, 1, 1, 3, 2, 2, b'r', b's']);
         assert_eq!(payload(&vec![5_u8, 1]), [2, 5, 1], "what is left of a run");
         assert_eq!(payload(&Chunk { sub_xid: 9, writes }), [&[9, 5][..], &expected].concat());
@@ -391,14 +441,20 @@ mod tests {
         ];
         for (version, expected) in versions {
             assert_eq!(payload(&version), expected);
-            assert_eq!(decode::<StoredVersion<'_>>("a version", &encode(&version).unwrap()), Ok(version));
+            assert_eq!(
+                decode::<StoredVersion<'_>>("a version", &encode(&version).unwrap()),
+                Ok(version)
+            );
         }
-        let switch = StoredSwitch { time: HybridTime::from_u64(5), base: Some(HybridTime::from_u64(4)) };
+        let switch =
+            StoredSwitch { time: HybridTime::from_u64(5), base: Some(HybridTime::from_u64(4)) };
         assert_eq!(payload(&switch), [5, 1, 4]);
         assert_eq!(payload(&StoredSwitch { base: None, ..switch }), [5, 0]);
-        let copying = ActiveCopy { base: HybridTime::from_u64(4), complete: true, tracks_xids: true };
+        let copying =
+            ActiveCopy { base: HybridTime::from_u64(4), complete: true, tracks_xids: true };
         assert_eq!(payload(&copying), [4, 1, 1]);
-        let unfilled = PendingFill { position: LogPosition(7), row: Raw(b"r"), from: Some(Raw(b"o")), xid: 9 };
+        let unfilled =
+            PendingFill { position: LogPosition(7), row: Raw(b"r"), from: Some(Raw(b"o")), xid: 9 };
         assert_eq!(payload(&unfilled), [7, 1, b'r', 1, 1, b'o', 9]);
         assert_eq!(payload(&PendingRemoval { position: LogPosition(7), xid: 9 }), [7, 9]);
         assert_eq!(payload(&XidSnapshot { xmin: 7, xmax: 9, running: vec![8] }), [7, 9, 1, 8]);
@@ -413,11 +469,17 @@ mod tests {
             fill_from,
             is_insert: false,
         };
-        let mut writes =
-            vec![Write { at: OpId::ZERO, table: TableId(1), key: Key::default(), op: put(Some(Key::default())) }];
+        let mut writes = vec![Write {
+            at: OpId::ZERO,
+            table: TableId(1),
+            key: Key::default(),
+            op: put(Some(Key::default())),
+        }];
         let rows = encoded_rows(&mut writes).unwrap();
         let bytes = encode(&ProvisionalRecord::Writes(stored_writes(&writes, &rows))).unwrap();
-        let ProvisionalRecord::Writes(decoded) = decode("a record", &bytes).unwrap() else { panic!("writes") };
+        let ProvisionalRecord::Writes(decoded) = decode("a record", &bytes).unwrap() else {
+            panic!("writes")
+        };
         assert_eq!(decoded[0].op, StoredOp::Fill { row: Raw(&rows[0]), from: Some(Raw(b"")) });
     }
 }

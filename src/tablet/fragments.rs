@@ -1,6 +1,10 @@
 //! Splitting large values into fragments.
 //!
-//! A store keeps several copies of a value in memory while it writes and compacts it: in the journal buffer, in the memtable, as a table file block, and compressed. A large value is therefore written fragment by fragment. Its **header**, which identifies the fragments, is written last, in the batch that the value belongs to. Fragments are deleted with their header, and those that a crash left without one are deleted at the next startup.
+//! A store keeps several copies of a value in memory while it writes and compacts it: in the
+//! journal buffer, in the memtable, as a table file block, and compressed. A large value is
+//! therefore written fragment by fragment. Its **header**, which identifies the fragments, is
+//! written last, in the batch that the value belongs to. Fragments are deleted with their header,
+//! and those that a crash left without one are deleted at the next startup.
 //!
 //! No other value starts like a header, because all others start with their format version.
 
@@ -32,7 +36,13 @@ struct FragmentHeader {
 
 impl FragmentHeader {
     fn encode(self) -> Vec<u8> {
-        [&[HEADER_TAG][..], &self.id.to_be_bytes(), &self.fragments.to_be_bytes(), &self.bytes.to_be_bytes()].concat()
+        [
+            &[HEADER_TAG][..],
+            &self.id.to_be_bytes(),
+            &self.fragments.to_be_bytes(),
+            &self.bytes.to_be_bytes(),
+        ]
+        .concat()
     }
 
     #[inline]
@@ -90,16 +100,27 @@ impl<V: Read> Read for FragmentedView<V> {
         self.0.get(space, key)?.map(|value| resolve(&self.0, space, value)).transpose()
     }
 
-    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a, V> {
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a, V> {
         scan(&self.0, space, from, below)
     }
 }
 
 #[inline]
-fn resolve<R: Read>(read: &R, space: Space, value: R::Slice) -> Result<Value<R::Slice>, StoreFailed> {
+fn resolve<R: Read>(
+    read: &R,
+    space: Space,
+    value: R::Slice,
+) -> Result<Value<R::Slice>, StoreFailed> {
     match FragmentHeader::decode(value.as_ref()) {
         None => Ok(Value::Stored(value)),
-        Some(header) => header.reassemble(read, space)?.map(Value::Reassembled).ok_or_else(missing_fragment),
+        Some(header) => {
+            header.reassemble(read, space)?.map(Value::Reassembled).ok_or_else(missing_fragment)
+        }
     }
 }
 
@@ -121,7 +142,8 @@ fn scan<'a, R: Read>(
 /// The existing headers, by space and key.
 type Headers = FxHashMap<(Space, Vec<u8>), FragmentHeader>;
 
-/// A store wrapper that splits large values into fragments. There must be only one writer at a time, and a read without a view must not touch keys that are being written.
+/// A store wrapper that splits large values into fragments. There must be only one writer at a
+/// time, and a read without a view must not touch keys that are being written.
 #[derive(Clone)]
 pub struct FragmentedStore<S> {
     store: S,
@@ -133,18 +155,22 @@ pub struct FragmentedStore<S> {
 impl<S: Store> FragmentedStore<S> {
     /// Wraps a store, and deletes fragments that have no header.
     pub fn open(store: S, sizes: FragmentSizes) -> Result<Self, StoreFailed> {
-        let (mut headers, mut next_id, mut orphans) = (FxHashMap::default(), 0, StoreBatch::default());
+        let (mut headers, mut next_id, mut orphans) =
+            (FxHashMap::default(), 0, StoreBatch::default());
         for space in [Space::Undecided, Space::Versions, Space::Wal] {
             let (from, below) = KeyKind::LargeValue.bounds();
             for entry in store.scan(space, &from, &below) {
                 let (_, value) = entry?;
                 let (header, key) = value
                     .as_ref()
-                    .split_at_checked(FragmentHeader { id: 0, fragments: 0, bytes: 0 }.encode().len())
+                    .split_at_checked(
+                        FragmentHeader { id: 0, fragments: 0, bytes: 0 }.encode().len(),
+                    )
                     .ok_or_else(missing_fragment)?;
                 let header = FragmentHeader::decode(header).ok_or_else(missing_fragment)?;
                 next_id = next_id.max(header.id + 1);
-                let stored = store.get(space, key)?.and_then(|value| FragmentHeader::decode(value.as_ref()));
+                let stored =
+                    store.get(space, key)?.and_then(|value| FragmentHeader::decode(value.as_ref()));
                 if stored == Some(header) {
                     headers.insert((space, key.to_vec()), header);
                 } else {
@@ -155,14 +181,27 @@ impl<S: Store> FragmentedStore<S> {
         if !orphans.changes.is_empty() {
             store.write(orphans)?;
         }
-        Ok(Self { store, sizes, headers: Arc::new(Mutex::new(headers)), next_id: Arc::new(AtomicU64::new(next_id)) })
+        Ok(Self {
+            store,
+            sizes,
+            headers: Arc::new(Mutex::new(headers)),
+            next_id: Arc::new(AtomicU64::new(next_id)),
+        })
     }
 
     /// Writes a value's fragments, and returns their header.
-    fn write_fragments(&self, space: Space, key: &[u8], value: &[u8]) -> Result<FragmentHeader, StoreFailed> {
+    fn write_fragments(
+        &self,
+        space: Space,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<FragmentHeader, StoreFailed> {
         let fragments = value.chunks(self.sizes.fragment.max(1));
-        let header =
-            FragmentHeader { id: self.next_id.fetch_add(1, Relaxed), fragments: fragments.len() as u32, bytes: value.len() as u64 };
+        let header = FragmentHeader {
+            id: self.next_id.fetch_add(1, Relaxed),
+            fragments: fragments.len() as u32,
+            bytes: value.len() as u64,
+        };
         // Write the entry that locates the fragments first, in case the header is never written.
         let mut batch = StoreBatch::default();
         batch.put(space, keys::large_value(header.id), [&header.encode(), key].concat());
@@ -185,7 +224,12 @@ impl<S: Store> Read for FragmentedStore<S> {
         self.store.get(space, key)?.map(|value| resolve(&self.store, space, value)).transpose()
     }
 
-    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a, S> {
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a, S> {
         scan(&self.store, space, from, below)
     }
 }
@@ -199,8 +243,9 @@ impl<S: Store> Store for FragmentedStore<S> {
 
     fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed> {
         let mut headers = self.headers.lock();
-        let is_large =
-            |(_, _, value): &(_, _, Option<Vec<u8>>)| value.as_ref().is_some_and(|value| self.is_large(value));
+        let is_large = |(_, _, value): &(_, _, Option<Vec<u8>>)| {
+            value.as_ref().is_some_and(|value| self.is_large(value))
+        };
         if headers.is_empty() && !batch.changes.iter().any(is_large) {
             return self.store.write(batch);
         }
@@ -237,7 +282,9 @@ impl<S: Store> Store for FragmentedStore<S> {
         }
         let mut headers = self.headers.lock();
         let mut replacements = Vec::new();
-        for (index, (key, value)) in entries.iter().enumerate().filter(|(_, (_, value))| self.is_large(value)) {
+        for (index, (key, value)) in
+            entries.iter().enumerate().filter(|(_, (_, value))| self.is_large(value))
+        {
             let header = self.write_fragments(space, key, value)?;
             headers.insert((space, key.to_vec()), header);
             replacements.push((index, header.encode()));
@@ -273,8 +320,10 @@ mod tests {
         let store = MemoryStore::default();
         Rig::new(move || {
             let store = FragmentedStore::open(store.clone(), SIZES).unwrap();
-            let (mut engines, workers) = start(vec![("r1".to_owned(), store)], TabletOptions::default()).unwrap();
-            let threads = workers.into_iter().map(|worker| std::thread::spawn(|| worker.run())).collect();
+            let (mut engines, workers) =
+                start(vec![("r1".to_owned(), store)], TabletOptions::default()).unwrap();
+            let threads =
+                workers.into_iter().map(|worker| std::thread::spawn(|| worker.run())).collect();
             (Arc::new(engines.pop().unwrap()), threads)
         })
     }
@@ -282,7 +331,10 @@ mod tests {
     tablet_conformance!(rig);
 
     fn set(key: &[u8], value: Option<&[u8]>) -> StoreBatch {
-        StoreBatch { changes: vec![(Space::Versions, key.to_vec(), value.map(<[u8]>::to_vec))], bytes: 0 }
+        StoreBatch {
+            changes: vec![(Space::Versions, key.to_vec(), value.map(<[u8]>::to_vec))],
+            bytes: 0,
+        }
     }
 
     fn entries(store: &MemoryStore) -> usize {
@@ -303,9 +355,15 @@ mod tests {
         store.load(Space::Versions, &[(b"a", b"small"), (b"large", &large)]).unwrap();
         store.write(set(b"key", Some(&large[1..]))).unwrap();
         store.write(set(b"large", None)).unwrap();
-        assert_eq!((stored_value(&store), entries(&memory)), (Some(large[1..].to_vec()), 1 + 1 + 1 + 7));
+        assert_eq!(
+            (stored_value(&store), entries(&memory)),
+            (Some(large[1..].to_vec()), 1 + 1 + 1 + 7)
+        );
         assert_eq!(before.get(Space::Versions, b"key").unwrap().unwrap().as_ref(), large);
-        let scanned: Vec<_> = store.scan(Space::Versions, b"a", b"z").map(|e| e.unwrap().1.as_ref().to_vec()).collect();
+        let scanned: Vec<_> = store
+            .scan(Space::Versions, b"a", b"z")
+            .map(|e| e.unwrap().1.as_ref().to_vec())
+            .collect();
         assert_eq!(scanned, [b"small".to_vec(), large[1..].to_vec()]);
         // The same holds after a restart.
         let store = FragmentedStore::open(memory.clone(), SIZES).unwrap();

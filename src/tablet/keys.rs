@@ -1,6 +1,8 @@
-//! The keys that a tablet persists, listed by kind. A kind's discriminant is the first byte of its keys and never changes.
+//! The keys that a tablet persists, listed by kind. A kind's discriminant is the first byte of its
+//! keys and never changes.
 //!
-//! Integers are big-endian, so that they sort. The row key inside a version key is self-delimiting (see [`crate::record::Key`]).
+//! Integers are big-endian, so that they sort. The row key inside a version key is self-delimiting
+//! (see [`crate::record::Key`]).
 
 use super::store::Space;
 use crate::mvcc::Truncation;
@@ -10,7 +12,8 @@ use crate::record::{BranchId, HybridTime, Key, LogPosition, OpId, SourceTabletId
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum KeyKind {
-    /// The transaction log that the tablet is bound to, the tablet's ID, and the highest owner epoch. A single key.
+    /// The transaction log that the tablet is bound to, the tablet's ID, and the highest owner
+    /// epoch. A single key.
     Binding = 1,
     /// A stream's stored position and puller epoch, by stream.
     Watermark = 2,
@@ -38,13 +41,15 @@ pub enum KeyKind {
     Copying = 13,
     /// A write whose unchanged cells are waiting for a copy, by table, stream, time and row key.
     PendingFill = 14,
-    /// A removal of one of several identical rows that has found no row yet, by table, stream, time, content and sequence number.
+    /// A removal of one of several identical rows that has found no row yet, by table, stream,
+    /// time, content and sequence number.
     PendingRemoval = 15,
     /// A provisional record, by branch and number.
     Provisional = 16,
     /// A chunk, by stream, connection, xid and number.
     Chunk = 17,
-    /// A time at which a row that a copy in progress may deliver must be reinserted, because another stream wrote to its key. By table, copied stream, time and row key.
+    /// A time at which a row that a copy in progress may deliver must be reinserted, because
+    /// another stream wrote to its key. By table, copied stream, time and row key.
     PendingReinsert = 18,
     /// A copy whose rows all arrived before its start was received, by table and stream.
     EarlyCopy = 19,
@@ -54,9 +59,11 @@ pub enum KeyKind {
     Run = 21,
     /// The branches that remain in a run, if not all do, by the run's last branch.
     RunRemaining = 22,
-    /// The time up to which garbage collection is complete, and the number of versions that remained then. A single key.
+    /// The time up to which garbage collection is complete, and the number of versions that
+    /// remained then. A single key.
     Swept = 23,
-    /// The transaction log's latest horizon for local transactions, and the oldest time at which local tables can be read. A single key.
+    /// The transaction log's latest horizon for local transactions, and the oldest time at which
+    /// local tables can be read. A single key.
     LocalHorizon = 24,
     /// The time of the last applied local commit. A single key.
     LocalApplied = 25,
@@ -72,7 +79,8 @@ pub enum KeyKind {
     WalEnd = 50,
     /// The names of the WAL's histories, and where each started. A single key.
     WalHistories = 51,
-    /// A fragment of a large value, by value ID and fragment number. Stored in the same space as the value.
+    /// A fragment of a large value, by value ID and fragment number. Stored in the same space as
+    /// the value.
     Fragment = 64,
     /// The header and key of a large value, by value ID. Stored in the same space as the value.
     LargeValue = 65,
@@ -162,7 +170,12 @@ pub fn truncation(table: TableId, stream: SourceTabletId, truncation: Truncation
 }
 
 /// Returns the prefix that all keys of one kind and table part share.
-fn part_prefix(kind: KeyKind, table: TableId, stream: SourceTabletId, extra_capacity: usize) -> Vec<u8> {
+fn part_prefix(
+    kind: KeyKind,
+    table: TableId,
+    stream: SourceTabletId,
+    extra_capacity: usize,
+) -> Vec<u8> {
     let mut out = key(kind, 8 + extra_capacity);
     out.extend(table.0.to_be_bytes());
     out.extend(stream.0.to_be_bytes());
@@ -199,7 +212,12 @@ pub fn early_copy(table: TableId, stream: SourceTabletId) -> Vec<u8> {
 
 /// See [`KeyKind::PendingFill`].
 #[must_use]
-pub fn pending_fill(table: TableId, stream: SourceTabletId, time: HybridTime, row: &[u8]) -> Vec<u8> {
+pub fn pending_fill(
+    table: TableId,
+    stream: SourceTabletId,
+    time: HybridTime,
+    row: &[u8],
+) -> Vec<u8> {
     let mut out = part_prefix(KeyKind::PendingFill, table, stream, 8 + row.len());
     out.extend(time.to_u64().to_be_bytes());
     out.extend(row);
@@ -217,7 +235,12 @@ pub fn pending_fill_bounds(table: TableId, stream: SourceTabletId) -> (Vec<u8>, 
 
 /// See [`KeyKind::PendingReinsert`].
 #[must_use]
-pub fn pending_reinsert(table: TableId, copied: SourceTabletId, time: HybridTime, row: &[u8]) -> Vec<u8> {
+pub fn pending_reinsert(
+    table: TableId,
+    copied: SourceTabletId,
+    time: HybridTime,
+    row: &[u8],
+) -> Vec<u8> {
     let mut out = part_prefix(KeyKind::PendingReinsert, table, copied, 8 + row.len());
     out.extend(time.to_u64().to_be_bytes());
     out.extend(row);
@@ -235,7 +258,12 @@ pub fn pending_reinsert_bounds(table: TableId, copied: SourceTabletId) -> (Vec<u
 
 /// See [`KeyKind::PendingRemoval`].
 #[must_use]
-pub fn pending_removal(table_part: (TableId, SourceTabletId), time: HybridTime, content: &[u8], number: u32) -> Vec<u8> {
+pub fn pending_removal(
+    table_part: (TableId, SourceTabletId),
+    time: HybridTime,
+    content: &[u8],
+    number: u32,
+) -> Vec<u8> {
     let mut out = pending_removals_of(table_part, time, content).0;
     out.extend(number.to_be_bytes());
     out
@@ -243,7 +271,11 @@ pub fn pending_removal(table_part: (TableId, SourceTabletId), time: HybridTime, 
 
 /// Returns the bounds of one transaction's pending removals of rows with this content.
 #[must_use]
-pub fn pending_removals_of((table, stream): (TableId, SourceTabletId), time: HybridTime, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
+pub fn pending_removals_of(
+    (table, stream): (TableId, SourceTabletId),
+    time: HybridTime,
+    content: &[u8],
+) -> (Vec<u8>, Vec<u8>) {
     let mut from = part_prefix(KeyKind::PendingRemoval, table, stream, 12 + content.len());
     from.extend(time.to_u64().to_be_bytes());
     from.extend(content);
@@ -358,7 +390,13 @@ pub fn version(table: TableId, row: &[u8], time: HybridTime, stream: SourceTable
 }
 
 /// Like [`version`], but appends to `out`.
-pub fn append_version(table: TableId, row: &[u8], time: HybridTime, stream: SourceTabletId, out: &mut Vec<u8>) {
+pub fn append_version(
+    table: TableId,
+    row: &[u8],
+    time: HybridTime,
+    stream: SourceTabletId,
+    out: &mut Vec<u8>,
+) {
     out.push(KeyKind::Version as u8);
     out.extend(table.0.to_be_bytes());
     out.extend(row);
@@ -382,7 +420,8 @@ pub fn table_versions(table: TableId) -> (Vec<u8>, Vec<u8>) {
     (from, below)
 }
 
-/// Returns a bound before the versions of every row key that starts with these columns, and after those of all smaller keys.
+/// Returns a bound before the versions of every row key that starts with these columns, and after
+/// those of all smaller keys.
 #[must_use]
 pub fn before_rows(table: TableId, columns: &[u8]) -> Vec<u8> {
     let mut out = key(KeyKind::Version, 4 + columns.len());
@@ -463,7 +502,8 @@ impl<'a> VersionKey<'a> {
     /// Whether two version keys differ in nothing but time and stream.
     #[must_use]
     pub fn is_same_row(one: &[u8], other: &[u8]) -> bool {
-        let prefix_len = one.len().saturating_sub(size_of::<HybridTime>() + size_of::<SourceTabletId>());
+        let prefix_len =
+            one.len().saturating_sub(size_of::<HybridTime>() + size_of::<SourceTabletId>());
         one.len() == other.len() && one[..prefix_len] == other[..prefix_len]
     }
 
@@ -476,11 +516,17 @@ impl<'a> VersionKey<'a> {
         let (kind, table) = (head.byte()?, head.u32()?);
         let mut tail = KeyReader(tail);
         let (time, stream) = (HybridTime::from_u64(!tail.u64()?), SourceTabletId(tail.u32()?));
-        (kind == KeyKind::Version as u8).then_some(Self { table: TableId(table), row: head.0, time, stream })
+        (kind == KeyKind::Version as u8).then_some(Self {
+            table: TableId(table),
+            row: head.0,
+            time,
+            stream,
+        })
     }
 }
 
-/// Whether the bytes are a valid [`crate::record::Key`]: every column is terminated, so no key is a prefix of another.
+/// Whether the bytes are a valid [`crate::record::Key`]: every column is terminated, so no key is a
+/// prefix of another.
 #[must_use]
 pub fn is_well_formed(key: &[u8]) -> bool {
     let key = Key::strip_content_prefix(key);
@@ -513,12 +559,16 @@ mod tests {
         assert_eq!(watermark(SourceTabletId(7)), [2, 0, 0, 0, 7]);
         assert_eq!(KeyKind::Applied.single_key(), [3]);
         assert_eq!(schema(TableId(1), 2), [4, 0, 0, 0, 1, 0, 0, 0, 2]);
-        let truncated_at = Truncation { time: HybridTime::from_u64(5), position: LogPosition(6), xid: 9 };
+        let truncated_at =
+            Truncation { time: HybridTime::from_u64(5), position: LogPosition(6), xid: 9 };
         let expected = [5, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6];
         assert_eq!(truncation(TableId(1), SourceTabletId(2), truncated_at), expected);
         assert_eq!(KeyKind::Horizon.single_key(), [6]);
         let (table, stream) = (TableId(1), SourceTabletId(2));
-        assert_eq!(switch(table, stream, LogPosition(6)), [12, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 6]);
+        assert_eq!(
+            switch(table, stream, LogPosition(6)),
+            [12, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 6]
+        );
         assert_eq!(copying(table, stream), [13, 0, 0, 0, 1, 0, 0, 0, 2]);
         assert_eq!(early_copy(table, stream), [19, 0, 0, 0, 1, 0, 0, 0, 2]);
         let expected = [20, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5];
@@ -528,7 +578,11 @@ mod tests {
         let reinsert_key = pending_reinsert(table, stream, HybridTime::from_u64(5), b"k\0\x01");
         assert_eq!(reinsert_key, [&[18][..], &expected[1..]].concat());
         let (from, below) = pending_reinsert_bounds(table, stream);
-        assert!(from < reinsert_key && reinsert_key < below && below < part_prefix(KeyKind::PendingReinsert, table, SourceTabletId(3), 0));
+        assert!(
+            from < reinsert_key
+                && reinsert_key < below
+                && below < part_prefix(KeyKind::PendingReinsert, table, SourceTabletId(3), 0)
+        );
         let (from, below) = pending_fill_bounds(table, stream);
         assert!(
             from < expected.to_vec()
@@ -543,8 +597,12 @@ mod tests {
         assert_eq!(provisional(id, 9), [&[16][..], &branch_key, &[0, 0, 0, 9]].concat());
         let expected = [17, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1];
         assert_eq!(chunk(SourceTabletId(2), 8, 7, 1), expected);
-        let expected = [32, 0, 0, 0, 1, b'k', 0, 1, 255, 255, 255, 255, 255, 255, 255, 250, 0, 0, 0, 2];
-        assert_eq!(version(TableId(1), b"k\0\x01", HybridTime::from_u64(5), SourceTabletId(2)), expected);
+        let expected =
+            [32, 0, 0, 0, 1, b'k', 0, 1, 255, 255, 255, 255, 255, 255, 255, 250, 0, 0, 0, 2];
+        assert_eq!(
+            version(TableId(1), b"k\0\x01", HybridTime::from_u64(5), SourceTabletId(2)),
+            expected
+        );
         assert_eq!(wal(258), [48, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(wal_reader("a"), [49, b'a']);
         assert_eq!(KeyKind::WalEnd.single_key(), [50]);
@@ -554,12 +612,17 @@ mod tests {
     #[test]
     fn newer_versions_sort_first_within_their_key() {
         let (a, ab) = (Key::from_columns([&b"a"[..]]), Key::from_columns([&b"ab"[..]]));
-        let at = |key: &Key, time| version(TableId(1), &key.0, HybridTime::from_u64(time), SourceTabletId(1));
+        let at = |key: &Key, time| {
+            version(TableId(1), &key.0, HybridTime::from_u64(time), SourceTabletId(1))
+        };
         let keys = [at(&a, 2), at(&a, 1), at(&ab, 9), at(&ab, 3)];
         assert!(keys.is_sorted());
         assert!(past_row(TableId(1), &a.0) > keys[1] && past_row(TableId(1), &a.0) < keys[2]);
         let parsed = VersionKey::parse(&keys[2]).unwrap();
-        assert_eq!((parsed.row, parsed.time, parsed.stream), (&ab.0[..], HybridTime::from_u64(9), SourceTabletId(1)));
+        assert_eq!(
+            (parsed.row, parsed.time, parsed.stream),
+            (&ab.0[..], HybridTime::from_u64(9), SourceTabletId(1))
+        );
     }
 
     #[test]

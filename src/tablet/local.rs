@@ -9,14 +9,16 @@ use serde::Serialize;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalRead {
     pub table: TableId,
-    /// The time determines what is visible. The position is only waited for: no later commit wrote these rows at or before that time.
+    /// The time determines what is visible. The position is only waited for: no later commit wrote
+    /// these rows at or before that time.
     pub at: ReadPoint,
     pub rows: LocalRows,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalRows {
-    /// The visible version of each key, in the given order, including deletes. Row contents are omitted unless `with_rows` is set.
+    /// The visible version of each key, in the given order, including deletes. Row contents are
+    /// omitted unless `with_rows` is set.
     Keys { keys: Vec<Key>, with_rows: bool },
     /// A page of rows, in key order.
     Range { range: KeyRange, max_rows: usize, max_bytes: usize },
@@ -49,7 +51,8 @@ pub struct Trimmed {
     pub recent: u64,
     /// Versions retained only because something still needs them.
     pub pinned: u64,
-    /// Human-readable descriptions of what pins them. A tablet omits the transaction leader's snapshots.
+    /// Human-readable descriptions of what pins them. A tablet omits the transaction leader's
+    /// snapshots.
     pub pinned_by: Vec<String>,
 }
 

@@ -1,4 +1,5 @@
-//! The non-durable engine: the same rules on an in-memory map. Used in tests, and as the reference for the embedded engine.
+//! The non-durable engine: the same rules on an in-memory map. Used in tests, and as the reference
+//! for the embedded engine.
 
 use super::TabletError;
 use super::engine::{Engine, TabletOptions, Worker, start};
@@ -32,9 +33,16 @@ impl Read for MemoryView {
         Ok(self.0.get(&(space, key.to_vec())).cloned())
     }
 
-    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
         let range = (space, from.to_vec())..(space, below.max(from).to_vec());
-        self.0.range(range).map(|((_, key), value)| Ok((Bytes::copy_from_slice(key), value.clone())))
+        self.0
+            .range(range)
+            .map(|((_, key), value)| Ok((Bytes::copy_from_slice(key), value.clone())))
     }
 }
 
@@ -45,7 +53,12 @@ impl Read for MemoryStore {
         MemoryView(self.current()).get(space, key)
     }
 
-    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
         let entries: Vec<_> = MemoryView(self.current()).scan(space, from, below).collect();
         entries.into_iter()
     }
@@ -79,13 +92,21 @@ impl Store for MemoryStore {
     }
 }
 
-/// Opens a tablet on an in-memory store. Also returns the workers, which the caller runs on dedicated threads. A tablet opened on a clone of the store resumes where the previous one stopped, as if its process had restarted.
+/// Opens a tablet on an in-memory store. Also returns the workers, which the caller runs on
+/// dedicated threads. A tablet opened on a clone of the store resumes where the previous one
+/// stopped, as if its process had restarted.
 ///
 /// # Errors
 /// [`TabletError::Poisoned`] if the store contains unreadable data.
-pub fn open(store: MemoryStore, options: TabletOptions) -> Result<(Engine<MemoryStore>, Vec<Worker>), TabletError> {
+pub fn open(
+    store: MemoryStore,
+    options: TabletOptions,
+) -> Result<(Engine<MemoryStore>, Vec<Worker>), TabletError> {
     let (engines, workers) = start(vec![("memory".to_owned(), store)], options)?;
-    let engine = engines.into_iter().next().ok_or_else(|| TabletError::Refused("no tablet was asked for".into()))?;
+    let engine = engines
+        .into_iter()
+        .next()
+        .ok_or_else(|| TabletError::Refused("no tablet was asked for".into()))?;
     Ok((engine, workers))
 }
 
@@ -98,7 +119,10 @@ mod tests {
         let store = MemoryStore::default();
         Rig::new(move || {
             let (engine, workers) = open(store.clone(), TabletOptions::default()).unwrap();
-            (Arc::new(engine), workers.into_iter().map(|worker| std::thread::spawn(|| worker.run())).collect())
+            (
+                Arc::new(engine),
+                workers.into_iter().map(|worker| std::thread::spawn(|| worker.run())).collect(),
+            )
         })
     }
 

@@ -36,10 +36,13 @@ pub trait ReplicaSchema: Send + Sync {
     /// Reads the catalog again if it has changed, and returns whether it has.
     async fn refresh(&self) -> Result<bool, Problem>;
 
-    /// Compares each table with the catalog as of the last [`Self::refresh`]. Adds missing columns if configured to.
-    async fn compare(&self, tables: &[ExpectedTable<'_>]) -> Result<Vec<SchemaComparison>, Problem>;
+    /// Compares each table with the catalog as of the last [`Self::refresh`]. Adds missing columns
+    /// if configured to.
+    async fn compare(&self, tables: &[ExpectedTable<'_>])
+    -> Result<Vec<SchemaComparison>, Problem>;
 
-    /// Stores the layouts that were compared. Call it once every [`SchemaComparison::NeedsCopy`] has been acted on.
+    /// Stores the layouts that were compared. Call it once every [`SchemaComparison::NeedsCopy`]
+    /// has been acted on.
     async fn save_layouts(&self) -> Result<(), Problem>;
 
     /// Returns the problem for a table that no source has any more, if the replica still has it.
@@ -48,6 +51,7 @@ pub trait ReplicaSchema: Send + Sync {
     /// The tables in which two source servers had the same key.
     fn overlaps(&self) -> Arc<TableProblems>;
 
-    /// Returns, by server name, the SQL that resets each server so that a new data directory can copy to it.
+    /// Returns, by server name, the SQL that resets each server so that a new data directory can
+    /// copy to it.
     fn reset_sql(&self) -> Vec<(String, String)>;
 }

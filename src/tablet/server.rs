@@ -12,7 +12,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
 
-/// Serves `TabletService` for the tablets, and `CdcService` for the change log if there is one, until `shutdown` completes. Then stops accepting calls, and returns when those in progress have finished, or after [`DRAIN_MS`] at the latest.
+/// Serves `TabletService` for the tablets, and `CdcService` for the change log if there is one,
+/// until `shutdown` completes. Then stops accepting calls, and returns when those in progress have
+/// finished, or after [`DRAIN_MS`] at the latest.
 ///
 /// # Errors
 /// The listener failed.

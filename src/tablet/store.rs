@@ -1,4 +1,6 @@
-//! The storage interface of a tablet: ordered keys, atomic batches, and one sync. The tablet's rules are implemented once on top of it. [`super::memory`] and [`super::embedded`] are its two implementations.
+//! The storage interface of a tablet: ordered keys, atomic batches, and one sync. The tablet's
+//! rules are implemented once on top of it. [`super::memory`] and [`super::embedded`] are its two
+//! implementations.
 
 use super::TabletError;
 
@@ -82,7 +84,8 @@ pub trait Store: Read + Clone + Send + Sync + 'static {
     /// Returns a snapshot, which later writes do not affect.
     fn view(&self) -> Self::View;
 
-    /// Writes a batch atomically. It is visible to every read that starts later, but durable only after the next [`Store::sync`].
+    /// Writes a batch atomically. It is visible to every read that starts later, but durable only
+    /// after the next [`Store::sync`].
     ///
     /// # Errors
     /// The storage failed. It cannot be relied on until it is reopened.
@@ -98,7 +101,8 @@ pub trait Store: Read + Clone + Send + Sync + 'static {
         1 << 10
     }
 
-    /// Bulk-loads entries whose keys are unique and ascending. Not atomic: a crash may leave only some of them.
+    /// Bulk-loads entries whose keys are unique and ascending. Not atomic: a crash may leave only
+    /// some of them.
     ///
     /// # Errors
     /// As [`Store::write`].
@@ -112,7 +116,8 @@ pub trait Store: Read + Clone + Send + Sync + 'static {
     /// As [`Store::write`].
     fn sync(&self) -> Result<(), StoreFailed>;
 
-    /// Reclaims the disk space of deleted data, if there is much of it. This may take seconds, but does not block reads or writes.
+    /// Reclaims the disk space of deleted data, if there is much of it. This may take seconds, but
+    /// does not block reads or writes.
     ///
     /// # Errors
     /// As [`Store::write`].

@@ -56,7 +56,8 @@ pub struct EtcdConfig {
     pub prefix: String,
     pub tls: Option<ThirdPartyTls>,
     pub credentials: Option<Credentials>,
-    /// Whether untorn compacts the cluster's revision history, which also affects other users of the cluster.
+    /// Whether untorn compacts the cluster's revision history, which also affects other users of
+    /// the cluster.
     pub compact: bool,
 }
 
@@ -69,7 +70,8 @@ pub struct ObjectStoreConfig {
     pub region: Option<String>,
     /// `None` if the endpoint is plain HTTP.
     pub tls: Option<ThirdPartyTls>,
-    /// An S3 access key. Without one, the provider's environment variables and the machine's role are used.
+    /// An S3 access key. Without one, the provider's environment variables and the machine's role
+    /// are used.
     pub credentials: Option<Credentials>,
 }
 
@@ -97,14 +99,17 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the current password from its file. Called for every connection, because the password may be rotated.
+    /// Reads the current password from its file. Called for every connection, because the password
+    /// may be rotated.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn password(&self) -> Result<String, String> {
         match std::fs::read_to_string(&self.password_file) {
             Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
-            Err(error) => Err(format!("log.password_file {}: {error}", self.password_file.display())),
+            Err(error) => {
+                Err(format!("log.password_file {}: {error}", self.password_file.display()))
+            }
         }
     }
 }
@@ -123,13 +128,19 @@ impl fmt::Display for EngineConfig {
 impl fmt::Display for SharedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Postgres(config) => write!(f, "postgres {} (schema {})", config.database, config.schema),
-            Self::Etcd(config) => write!(f, "etcd {} (prefix {}/)", config.members.join(","), config.prefix),
+            Self::Postgres(config) => {
+                write!(f, "postgres {} (schema {})", config.database, config.schema)
+            }
+            Self::Etcd(config) => {
+                write!(f, "etcd {} (prefix {}/)", config.members.join(","), config.prefix)
+            }
             Self::ObjectStore(ObjectStoreConfig { url, endpoint: Some(endpoint), .. }) => {
                 write!(f, "object-store {url} (at {endpoint})")
             }
             Self::ObjectStore(config) => write!(f, "object-store {}", config.url),
-            Self::Kafka(config) => write!(f, "kafka {} (topic {})", config.brokers.join(","), config.topic),
+            Self::Kafka(config) => {
+                write!(f, "kafka {} (topic {})", config.brokers.join(","), config.topic)
+            }
         }
     }
 }

@@ -1,10 +1,16 @@
-//! The conformance suite: the trait's contract as test cases, run against each engine, also with injected network faults.
+//! The conformance suite: the trait's contract as test cases, run against each engine, also with
+//! injected network faults.
 //!
-//! A case gets empty storage and opens it through [`Unreliable`], so the caller chooses the faults. It uses the log as the applier must: it retries when the log is unavailable, and reads back when an outcome is indeterminate. A violation of the contract panics with a message from the case.
+//! A case gets empty storage and opens it through [`Unreliable`], so the caller chooses the faults.
+//! It uses the log as the applier must: it retries when the log is unavailable, and reads back when
+//! an outcome is indeterminate. A violation of the contract panics with a message from the case.
 
 #![expect(clippy::unwrap_used, reason = "a suite of tests: a call that fails is a failed case")]
 
-use super::{AppendOutcome, FaultRates, LogError, LogRecord, Opened, Snapshot, TransactionLog, Unreliable, read_back};
+use super::{
+    AppendOutcome, FaultRates, LogError, LogRecord, Opened, Snapshot, TransactionLog, Unreliable,
+    read_back,
+};
 use crate::record::{Epoch, LogPosition};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -17,7 +23,8 @@ pub trait Storage: Sync {
     /// Returns a new handle to the same storage.
     fn log(&self) -> Box<dyn TransactionLog>;
 
-    /// Whether several handles may be open at once, with the newest fencing the others. Otherwise a handle is dropped before the next one is opened.
+    /// Whether several handles may be open at once, with the newest fencing the others. Otherwise a
+    /// handle is dropped before the next one is opened.
     fn shared(&self) -> bool;
 }
 
@@ -31,12 +38,18 @@ pub const CASES: &[Case] = &[
     ("a_page_holds_at_least_one_entry", |s| Box::pin(a_page_holds_at_least_one_entry(s))),
     ("entries_of_any_size_come_back", |s| Box::pin(entries_of_any_size_come_back(s))),
     ("a_snapshot_replaces_the_one_before", |s| Box::pin(a_snapshot_replaces_the_one_before(s))),
-    ("only_what_a_snapshot_includes_is_trimmed", |s| Box::pin(only_what_a_snapshot_includes_is_trimmed(s))),
+    ("only_what_a_snapshot_includes_is_trimmed", |s| {
+        Box::pin(only_what_a_snapshot_includes_is_trimmed(s))
+    }),
     ("everything_outlives_a_reopen", |s| Box::pin(everything_outlives_a_reopen(s))),
     ("of_two_writers_exactly_one_wins", |s| Box::pin(of_two_writers_exactly_one_wins(s))),
     ("what_is_late_lands_once_or_never", |s| Box::pin(what_is_late_lands_once_or_never(s))),
-    ("what_is_late_never_lands_after_a_takeover", |s| Box::pin(what_is_late_never_lands_after_a_takeover(s))),
-    ("a_restored_log_goes_on_above_its_epoch", |s| Box::pin(a_restored_log_goes_on_above_its_epoch(s))),
+    ("what_is_late_never_lands_after_a_takeover", |s| {
+        Box::pin(what_is_late_never_lands_after_a_takeover(s))
+    }),
+    ("a_restored_log_goes_on_above_its_epoch", |s| {
+        Box::pin(a_restored_log_goes_on_above_its_epoch(s))
+    }),
 ];
 
 /// Runs every case, each on fresh storage.
@@ -61,9 +74,14 @@ impl Suite<'_> {
         Client { log: Unreliable::new(self.storage.log(), self.faults, self.seed) }
     }
 
-    /// Takes the log over as a new owner: with a second handle if the storage is shared, otherwise by reopening the first.
+    /// Takes the log over as a new owner: with a second handle if the storage is shared, otherwise
+    /// by reopening the first.
     async fn take_over(&self, first: &mut Client) -> Epoch {
-        if self.storage.shared() { self.client().open("second").await.epoch } else { first.open("second").await.epoch }
+        if self.storage.shared() {
+            self.client().open("second").await.epoch
+        } else {
+            first.open("second").await.epoch
+        }
     }
 }
 
@@ -87,18 +105,27 @@ impl Client {
         self.resolve(at, epoch, entry, false).await
     }
 
-    /// Retries an append until its outcome is known. `in_doubt` means that an earlier attempt may have taken effect, or still may.
-    async fn resolve(&mut self, at: u64, epoch: Epoch, entry: &[u8], mut in_doubt: bool) -> Result<LogPosition, LogError> {
+    /// Retries an append until its outcome is known. `in_doubt` means that an earlier attempt may
+    /// have taken effect, or still may.
+    async fn resolve(
+        &mut self,
+        at: u64,
+        epoch: Epoch,
+        entry: &[u8],
+        mut in_doubt: bool,
+    ) -> Result<LogPosition, LogError> {
         let position = LogPosition(at);
         for _ in 0..TRIES {
             match self.log.append(position, epoch, Bytes::copy_from_slice(entry)).await {
                 Err(LogError::Unavailable(_)) => {}
                 Err(LogError::Indeterminate(_)) => in_doubt = true,
-                Err(error @ LogError::Conflict { .. }) if in_doubt => match self.outcome(position, epoch, entry).await {
-                    AppendOutcome::Stored => return Ok(position),
-                    // Another entry occupies the position, or the log has not reached it yet.
-                    AppendOutcome::NotStored | AppendOutcome::Pending => return Err(error),
-                },
+                Err(error @ LogError::Conflict { .. }) if in_doubt => {
+                    match self.outcome(position, epoch, entry).await {
+                        AppendOutcome::Stored => return Ok(position),
+                        // Another entry occupies the position, or the log has not reached it yet.
+                        AppendOutcome::NotStored | AppendOutcome::Pending => return Err(error),
+                    }
+                }
                 result => return result,
             }
             if in_doubt && self.outcome(position, epoch, entry).await == AppendOutcome::Stored {
@@ -108,7 +135,12 @@ impl Client {
         panic!("the append never came to an end");
     }
 
-    async fn outcome(&mut self, position: LogPosition, epoch: Epoch, entry: &[u8]) -> AppendOutcome {
+    async fn outcome(
+        &mut self,
+        position: LogPosition,
+        epoch: Epoch,
+        entry: &[u8],
+    ) -> AppendOutcome {
         for _ in 0..TRIES {
             match read_back(&mut self.log, position, epoch, entry).await {
                 Err(LogError::Unavailable(_)) => {}
@@ -135,7 +167,8 @@ impl Client {
     /// Snapshots and trims are idempotent, so an unknown outcome is resolved by retrying.
     async fn snapshot(&mut self, epoch: Epoch, at: u64, state: &[u8]) -> Result<(), LogError> {
         for _ in 0..TRIES {
-            let snapshot = Snapshot { position: LogPosition(at), state: Bytes::copy_from_slice(state) };
+            let snapshot =
+                Snapshot { position: LogPosition(at), state: Bytes::copy_from_slice(state) };
             match self.log.write_snapshot(epoch, snapshot).await {
                 Err(LogError::Unavailable(_) | LogError::Indeterminate(_)) => {}
                 result => return result,
@@ -148,7 +181,9 @@ impl Client {
         for _ in 0..TRIES {
             match self.log.read_snapshot().await {
                 Err(LogError::Unavailable(_)) => {}
-                result => return result.unwrap().map(|snapshot| (snapshot.position.0, snapshot.state)),
+                result => {
+                    return result.unwrap().map(|snapshot| (snapshot.position.0, snapshot.state));
+                }
             }
         }
         panic!("the snapshot cannot be read");
@@ -171,12 +206,18 @@ fn text(number: u64) -> Vec<u8> {
 
 #[track_caller]
 fn assert_next<T: std::fmt::Debug>(result: Result<T, LogError>, next: u64) {
-    assert!(matches!(result, Err(LogError::Conflict { next: reported, .. }) if reported.0 == next), "{result:?}, not {next}");
+    assert!(
+        matches!(result, Err(LogError::Conflict { next: reported, .. }) if reported.0 == next),
+        "{result:?}, not {next}"
+    );
 }
 
 #[track_caller]
 fn assert_fenced<T: std::fmt::Debug>(result: Result<T, LogError>, by: Epoch) {
-    assert!(matches!(result, Err(LogError::Fenced { current }) if current == by), "{result:?}, not fenced by {by}");
+    assert!(
+        matches!(result, Err(LogError::Fenced { current }) if current == by),
+        "{result:?}, not fenced by {by}"
+    );
 }
 
 async fn positions_are_dense(suite: Suite<'_>) {
@@ -189,7 +230,10 @@ async fn positions_are_dense(suite: Suite<'_>) {
         assert_eq!(log.put(at, opened.epoch, &text(at)).await.unwrap(), LogPosition(at));
     }
     let records = log.all(1).await;
-    assert_eq!(records.iter().map(|record| record.position.0).collect::<Vec<_>>(), (1..=20).collect::<Vec<_>>());
+    assert_eq!(
+        records.iter().map(|record| record.position.0).collect::<Vec<_>>(),
+        (1..=20).collect::<Vec<_>>()
+    );
     for record in records {
         assert_eq!((record.entry.to_vec(), record.epoch), (text(record.position.0), opened.epoch));
     }
@@ -247,7 +291,9 @@ async fn a_page_holds_at_least_one_entry(suite: Suite<'_>) {
 
 async fn entries_of_any_size_come_back(suite: Suite<'_>) {
     let sizes = [0, 1, 3_999, 4_000, 4_001, 8_000, 70_000, 2 << 20, 0];
-    let bytes = |at: usize| -> Vec<u8> { (0..sizes[at]).map(|i| (i * 31 + at * 7 + i / 253) as u8).collect() };
+    let bytes = |at: usize| -> Vec<u8> {
+        (0..sizes[at]).map(|i| (i * 31 + at * 7 + i / 253) as u8).collect()
+    };
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 0..sizes.len() {
@@ -260,7 +306,12 @@ async fn entries_of_any_size_come_back(suite: Suite<'_>) {
             assert_eq!(log.open("second").await.last.0, sizes.len() as u64);
         }
         for (at, record) in log.all(1).await.iter().enumerate() {
-            assert!(record.entry == bytes(at), "entry {} of {} bytes is another", at + 1, sizes[at]);
+            assert!(
+                record.entry == bytes(at),
+                "entry {} of {} bytes is another",
+                at + 1,
+                sizes[at]
+            );
         }
     }
 }
@@ -279,7 +330,11 @@ async fn a_snapshot_replaces_the_one_before(suite: Suite<'_>) {
     assert_eq!(log.newest().await, Some((2, Bytes::from(large))));
     assert_next(log.snapshot(epoch, 1, b"going back").await, 4);
     log.snapshot(epoch, 2, b"").await.unwrap();
-    assert_eq!(log.newest().await, Some((2, Bytes::new())), "the same position again, and an empty state");
+    assert_eq!(
+        log.newest().await,
+        Some((2, Bytes::new())),
+        "the same position again, and an empty state"
+    );
     log.snapshot(epoch, 3, b"three").await.unwrap();
     assert_eq!(log.newest().await, Some((3, Bytes::from_static(b"three"))));
     assert_eq!(log.all(1).await.len(), 3, "a snapshot alone forgets nothing");
@@ -299,7 +354,10 @@ async fn only_what_a_snapshot_includes_is_trimmed(suite: Suite<'_>) {
     log.trim(epoch, 1).await.unwrap();
     assert_next(log.page(2, 100).await, 6);
     assert_next(log.page(0, 100).await, 6);
-    assert_eq!(log.all(3).await.iter().map(|record| record.position.0).collect::<Vec<_>>(), [3, 4, 5]);
+    assert_eq!(
+        log.all(3).await.iter().map(|record| record.position.0).collect::<Vec<_>>(),
+        [3, 4, 5]
+    );
     log.snapshot(epoch, 5, b"five").await.unwrap();
     log.trim(epoch, 5).await.unwrap();
     assert!(log.all(6).await.is_empty());
@@ -317,7 +375,11 @@ async fn everything_outlives_a_reopen(suite: Suite<'_>) {
         let mut log = suite.client();
         let opened = log.open("again").await;
         assert!(opened.epoch > before);
-        assert_eq!(id.get_or_insert(opened.log_id.clone()), &opened.log_id, "the id is the log's for ever");
+        assert_eq!(
+            id.get_or_insert(opened.log_id.clone()),
+            &opened.log_id,
+            "the id is the log's for ever"
+        );
         assert_eq!(opened.last.0, round * 10);
         assert_eq!(log.newest().await.map(|(at, _)| at), (round > 0).then(|| round * 10 - 5));
         let first = if round > 0 { round * 10 - 4 } else { 1 };
@@ -333,7 +395,8 @@ async fn everything_outlives_a_reopen(suite: Suite<'_>) {
     }
 }
 
-/// Two handles use the same epoch, as when a paused writer's request arrives concurrently with its successor's.
+/// Two handles use the same epoch, as when a paused writer's request arrives concurrently with its
+/// successor's.
 async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
     if !suite.storage.shared() {
         return; // With such storage, a second handle cannot be opened at all.
@@ -342,7 +405,8 @@ async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
     clients[0].open("left").await;
     let epoch = clients[1].open("right").await.epoch;
     let mut outcomes: Vec<Vec<bool>> = Vec::new();
-    // An engine with connections needs a multi-threaded runtime, because its connections belong to the runtime that opened them.
+    // An engine with connections needs a multi-threaded runtime, because its connections belong to
+    // the runtime that opened them.
     let runtime = &tokio::runtime::Handle::current();
     std::thread::scope(|scope| {
         let writers: Vec<_> = clients
@@ -353,9 +417,14 @@ async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
                     runtime.block_on(async {
                         let mut won = Vec::new();
                         for at in 1..=40 {
-                            match client.put(at, epoch, format!("{writer_index} at {at}").as_bytes()).await {
+                            match client
+                                .put(at, epoch, format!("{writer_index} at {at}").as_bytes())
+                                .await
+                            {
                                 Ok(_) => won.push(true),
-                                Err(LogError::Conflict { next, .. }) if next.0 > at => won.push(false),
+                                Err(LogError::Conflict { next, .. }) if next.0 > at => {
+                                    won.push(false)
+                                }
                                 other => panic!("{other:?}"),
                             }
                         }
@@ -369,7 +438,11 @@ async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
     let records = clients[0].all(1).await;
     assert_eq!(records.len(), 40);
     for (i, record) in records.iter().enumerate() {
-        assert_ne!(outcomes[0][i], outcomes[1][i], "{} was won by both or by none", record.position);
+        assert_ne!(
+            outcomes[0][i], outcomes[1][i],
+            "{} was won by both or by none",
+            record.position
+        );
         let winner = usize::from(outcomes[1][i]);
         assert_eq!(record.entry, format!("{winner} at {}", i + 1).as_bytes());
     }
@@ -412,7 +485,10 @@ async fn a_restored_log_goes_on_above_its_epoch(suite: Suite<'_>) {
     for _ in 0..2 {
         log.log.restore("moved", Epoch(7), snapshot.clone()).await.unwrap();
     }
-    assert!(matches!(log.log.restore("another", Epoch(7), snapshot.clone()).await, Err(LogError::Unusable(_))));
+    assert!(matches!(
+        log.log.restore("another", Epoch(7), snapshot.clone()).await,
+        Err(LogError::Unusable(_))
+    ));
     drop(log);
     let mut log = suite.client();
     let restored = Opened { epoch: Epoch(7), log_id: "moved".into(), last: LogPosition(40) };

@@ -19,11 +19,14 @@ pub fn engine(config: EngineConfig) -> Result<Box<dyn TransactionLog>, LogError>
         #[cfg(feature = "shared-log")]
         EngineConfig::Shared(config) => Box::new(shared::log(&config)?),
         #[cfg(not(all(feature = "sqlite", feature = "shared-log")))]
-        other => return Err(LogError::Unusable(format!("{other}: the engine is not in this build"))),
+        other => {
+            return Err(LogError::Unusable(format!("{other}: the engine is not in this build")));
+        }
     })
 }
 
-/// Creates a separate connection for watching a shared log, or returns `None` for single-machine engines. It does not connect before its first call.
+/// Creates a separate connection for watching a shared log, or returns `None` for single-machine
+/// engines. It does not connect before its first call.
 ///
 /// # Errors
 /// As for [`engine`].

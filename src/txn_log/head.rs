@@ -1,4 +1,6 @@
-//! The validation rules that all engines share, and the little state that they need. An engine loads its [`Head`], checks each call against it, and stores only what it allows, so all engines reject the same calls.
+//! The validation rules that all engines share, and the little state that they need. An engine
+//! loads its [`Head`], checks each call against it, and stores only what it allows, so all engines
+//! reject the same calls.
 
 use super::{LogError, LogRecord, Opened};
 use crate::planted::{Bug, planted};
@@ -42,8 +44,14 @@ impl Head {
         (self.epoch > Epoch(0) || self.snapshot.is_some()).then(|| self.opened())
     }
 
-    /// Returns the head after a restore. A restore is allowed only into an empty location, or as a repetition of the same restore.
-    pub(super) fn restored(&self, log_id: &str, epoch: Epoch, position: LogPosition) -> Result<Self, LogError> {
+    /// Returns the head after a restore. A restore is allowed only into an empty location, or as a
+    /// repetition of the same restore.
+    pub(super) fn restored(
+        &self,
+        log_id: &str,
+        epoch: Epoch,
+        position: LogPosition,
+    ) -> Result<Self, LogError> {
         if self.inspected().is_some() && (self.log_id != log_id || self.last != position) {
             return Err(LogError::Unusable(format!(
                 "log {} is there already, and ends at {}; name an empty place",
@@ -51,7 +59,13 @@ impl Head {
             )));
         }
         let epoch = epoch.max(self.epoch);
-        Ok(Self { log_id: log_id.into(), epoch, last: position, trimmed: position, snapshot: Some(position) })
+        Ok(Self {
+            log_id: log_id.into(),
+            epoch,
+            last: position,
+            trimmed: position,
+            snapshot: Some(position),
+        })
     }
 
     /// Accepts an epoch only if it is the highest one issued (rule "fencing").
@@ -67,17 +81,27 @@ impl Head {
         if expected == self.last.next() { Ok(()) } else { Err(self.conflict(expected)) }
     }
 
-    /// Returns the first position to read. Position 0 precedes the first entry, so it is treated as 1.
+    /// Returns the first position to read. Position 0 precedes the first entry, so it is treated
+    /// as 1.
     pub(super) fn check_read(&self, from: LogPosition) -> Result<LogPosition, LogError> {
         let from = from.max(LogPosition(1));
         if from > self.trimmed { Ok(from) } else { Err(self.conflict(from)) }
     }
 
-    /// A snapshot must not be older than the previous one: the entries before that may have been trimmed, so their state would be lost.
-    pub(super) fn check_snapshot(&self, epoch: Epoch, position: LogPosition) -> Result<(), LogError> {
+    /// A snapshot must not be older than the previous one: the entries before that may have been
+    /// trimmed, so their state would be lost.
+    pub(super) fn check_snapshot(
+        &self,
+        epoch: Epoch,
+        position: LogPosition,
+    ) -> Result<(), LogError> {
         self.check_epoch(epoch)?;
         let previous = self.snapshot.unwrap_or(LogPosition(0));
-        if position >= previous && position <= self.last { Ok(()) } else { Err(self.conflict(position)) }
+        if position >= previous && position <= self.last {
+            Ok(())
+        } else {
+            Err(self.conflict(position))
+        }
     }
 
     /// Validates a trim, and returns whether it has anything to remove.
@@ -86,7 +110,11 @@ impl Head {
         if up_to <= self.trimmed {
             return Ok(false);
         }
-        if self.snapshot.is_some_and(|snapshot_at| up_to <= snapshot_at) { Ok(true) } else { Err(self.conflict(up_to)) }
+        if self.snapshot.is_some_and(|snapshot_at| up_to <= snapshot_at) {
+            Ok(true)
+        } else {
+            Err(self.conflict(up_to))
+        }
     }
 
     fn conflict(&self, expected: LogPosition) -> LogError {

@@ -21,12 +21,17 @@ pub struct MemoryLog(Arc<Mutex<MemoryEntries>>);
 
 impl Default for MemoryLog {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(MemoryEntries { head: Head::create(), entries: BTreeMap::new(), snapshot: None })))
+        Self(Arc::new(Mutex::new(MemoryEntries {
+            head: Head::create(),
+            entries: BTreeMap::new(),
+            snapshot: None,
+        })))
     }
 }
 
 impl MemoryLog {
-    /// Calls validate before they change anything, so the store is consistent even if a thread panicked.
+    /// Calls validate before they change anything, so the store is consistent even if a thread
+    /// panicked.
     fn store(&self) -> MutexGuard<'_, MemoryEntries> {
         self.0.lock()
     }
@@ -44,14 +49,24 @@ impl TransactionLog for MemoryLog {
         Ok(self.store().head.inspected())
     }
 
-    async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
+    async fn restore(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
         let mut store = self.store();
         let head = store.head.restored(log_id, epoch, snapshot.position)?;
         *store = MemoryEntries { head, entries: BTreeMap::new(), snapshot: Some(snapshot) };
         Ok(())
     }
 
-    async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         let mut store = self.store();
         store.head.check_append(expected, epoch)?;
         store.head.last = expected;
@@ -59,7 +74,11 @@ impl TransactionLog for MemoryLog {
         Ok(expected)
     }
 
-    async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn read(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         let store = self.store();
         let from = store.head.check_read(from)?;
         let mut page = Page::new(max_bytes);

@@ -19,7 +19,8 @@ pub(super) fn create_durably(dir: &Path) -> std::io::Result<()> {
 const FILE: &str = "owner";
 const RETRY: Duration = Duration::from_millis(20);
 
-/// Locks a file until it is dropped, waiting briefly for a previous owner to exit. Returns `false` if the file stays locked.
+/// Locks a file until it is dropped, waiting briefly for a previous owner to exit. Returns `false`
+/// if the file stays locked.
 ///
 /// # Errors
 /// Fails if locking causes an I/O error.
@@ -42,12 +43,18 @@ impl DirLock {
     /// Locks the directory, waiting briefly for a previous owner to exit.
     ///
     /// # Errors
-    /// [`LogError::Unavailable`], naming the current owner; [`LogError::Poisoned`] if the file cannot be written.
+    /// [`LogError::Unavailable`], naming the current owner; [`LogError::Poisoned`] if the file
+    /// cannot be written.
     pub(super) fn acquire(dir: &Path, owner: &str) -> Result<Self, LogError> {
         let path = dir.join(FILE);
         let io = |e: std::io::Error| LogError::Poisoned(format!("{}: {e}", path.display()));
-        let mut file =
-            OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path).map_err(io)?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .read(true)
+            .write(true)
+            .open(&path)
+            .map_err(io)?;
         if !lock(&file).map_err(io)? {
             let mut current_owner = String::new();
             file.read_to_string(&mut current_owner).map_err(io)?;

@@ -1,6 +1,10 @@
 //! The sled engine: the embedded default, for one process at a time.
 //!
-//! **Syncing.** sled's `flush` waits for its writes with `sync_file_range`, which syncs neither the file's metadata nor the disk's cache, so a power failure could lose acknowledged entries. Every flush is therefore followed by an `fdatasync` of the `db` file, and every file and directory is synced once at open. sled stores large pages in separate files that it never syncs, so values are limited to [`SLED_VALUE_BYTES`], and longer ones are split into parts.
+//! **Syncing.** sled's `flush` waits for its writes with `sync_file_range`, which syncs neither the
+//! file's metadata nor the disk's cache, so a power failure could lose acknowledged entries. Every
+//! flush is therefore followed by an `fdatasync` of the `db` file, and every file and directory is
+//! synced once at open. sled stores large pages in separate files that it never syncs, so values
+//! are limited to [`SLED_VALUE_BYTES`], and longer ones are split into parts.
 //!
 //! **Key layout.** All values carry a version byte and a checksum ([`codec`]).
 //!
@@ -13,9 +17,13 @@
 //! | `e`, position, part | one part of an entry |
 //! | `s`, number, part | one part of a snapshot |
 //!
-//! sled recovers a prefix of the writes, in order. Parts are therefore written first, and the key that commits them last: part 0 for an entry, `p` for a snapshot. sled's batches are not used, because a batch larger than the segment size deadlocks.
+//! sled recovers a prefix of the writes, in order. Parts are therefore written first, and the key
+//! that commits them last: part 0 for an entry, `p` for a snapshot. sled's batches are not used,
+//! because a batch larger than the segment size deadlocks.
 //!
-//! **Deleting** costs as much as writing, so it is spread over the following appends and shares their syncs: removing everything at once would delay decisions by half a second. Anything left over at shutdown is removed at the next open.
+//! **Deleting** costs as much as writing, so it is spread over the following appends and shares
+//! their syncs: removing everything at once would delay decisions by half a second. Anything left
+//! over at shutdown is removed at the next open.
 
 use super::handle::Handle;
 use super::head::{Head, Page};
@@ -114,7 +122,8 @@ impl SledStore {
     fn open(dir: &Path, owner: &str) -> Result<Self, LogError> {
         create_durably(dir).map_err(|e| poisoned(dir, &e))?;
         let owner = DirLock::acquire(dir, owner)?;
-        // sled mistakes its own unfinished snapshot file for a complete one, and then fails to open.
+        // sled mistakes its own unfinished snapshot file for a complete one, and then fails to
+        // open.
         for entry in fs::read_dir(dir).map_err(|e| poisoned(dir, &e))? {
             let path = entry.map_err(|e| poisoned(dir, &e))?.path();
             if path.extension().is_some_and(|extension| extension == "generating") {
@@ -143,7 +152,8 @@ impl SledStore {
         sync_tree(&self.dir).map_err(|e| poisoned(&self.dir, &e))
     }
 
-    /// Reads and validates all stored data. A torn last entry is removed; anything else that is incomplete is an error.
+    /// Reads and validates all stored data. A torn last entry is removed; anything else that is
+    /// incomplete is an error.
     fn load(&mut self) -> Result<(), LogError> {
         match self.get::<HeadRecord>(HEAD)? {
             Some(stored) => (self.head.log_id, self.head.epoch) = (stored.log_id, stored.epoch),
@@ -156,8 +166,13 @@ impl SledStore {
         self.snapshot = self.get(SNAPSHOT)?;
         self.head.snapshot = self.snapshot.as_ref().map(|stored| stored.position);
         let torn = self.check_entries()?;
-        if let Some(reached) = self.head.snapshot.max(Some(self.head.trimmed)).filter(|held| *held > self.head.last) {
-            return Err(self.damaged(&format!("its last entry is {}, but it has been at {reached}", self.head.last)));
+        if let Some(reached) =
+            self.head.snapshot.max(Some(self.head.trimmed)).filter(|held| *held > self.head.last)
+        {
+            return Err(self.damaged(&format!(
+                "its last entry is {}, but it has been at {reached}",
+                self.head.last
+            )));
         }
         self.read_state()?;
         self.witness.check(&self.head)?;
@@ -171,10 +186,12 @@ impl SledStore {
         self.remove_states(|state| state != number)
     }
 
-    /// Finds the last complete entry. Returns the position of a torn entry after it, if there is one.
+    /// Finds the last complete entry. Returns the position of a torn entry after it, if there is
+    /// one.
     fn check_entries(&mut self) -> Result<Option<LogPosition>, LogError> {
         self.head.last = self.head.trimmed;
-        let Some((last, _)) = self.db.scan_prefix([ENTRIES]).next_back().transpose().map_err(|e| self.failed(&e))?
+        let Some((last, _)) =
+            self.db.scan_prefix([ENTRIES]).next_back().transpose().map_err(|e| self.failed(&e))?
         else {
             return Ok(None);
         };
@@ -184,10 +201,13 @@ impl SledStore {
             if self.get_entry(position)?.is_some() {
                 self.head.last = position;
             } else if position == last {
-                // The process or the machine stopped before all of its parts were written, so it was never acknowledged.
+                // The process or the machine stopped before all of its parts were written, so it
+                // was never acknowledged.
                 return Ok(Some(position));
             } else {
-                return Err(self.damaged(&format!("entry {position} is missing, and there are entries up to {last}")));
+                return Err(self.damaged(&format!(
+                    "entry {position} is missing, and there are entries up to {last}"
+                )));
             }
         }
         Ok(None)
@@ -214,13 +234,19 @@ impl SledStore {
         self.witness.record(&self.head)
     }
 
-    fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: &Bytes) -> Result<LogPosition, LogError> {
+    fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: &Bytes,
+    ) -> Result<LogPosition, LogError> {
         self.head.check_append(expected, epoch)?;
         let parts = part_count(entry);
         for (part, bytes) in split_into_parts(entry).rev() {
             self.put(&key(ENTRIES, expected.0, part), &EntryRecord { epoch, parts, bytes })?;
         }
-        // A snapshot is no larger than the entries before it, and one snapshot becomes obsolete with them. At this rate, both are removed before the next snapshot.
+        // A snapshot is no larger than the entries before it, and one snapshot becomes obsolete
+        // with them. At this rate, both are removed before the next snapshot.
         self.remove_some(2 * parts as usize + 1)?;
         self.sync()?;
         self.head.last = expected;
@@ -233,7 +259,8 @@ impl SledStore {
         let mut page = Page::new(max_bytes);
         while position <= self.head.last {
             let record = self.get_entry(position)?;
-            let record = record.ok_or_else(|| self.damaged(&format!("entry {position} is missing")))?;
+            let record =
+                record.ok_or_else(|| self.damaged(&format!("entry {position} is missing")))?;
             if !page.push(record) {
                 break;
             }
@@ -254,9 +281,14 @@ impl SledStore {
         for (part, bytes) in split_into_parts(&snapshot.state) {
             self.put(&key(STATES, number, part), &bytes)?;
         }
-        // Sync the parts before the record that commits them, and that record before removing the previous snapshot, so that one complete snapshot is always durable.
+        // Sync the parts before the record that commits them, and that record before removing the
+        // previous snapshot, so that one complete snapshot is always durable.
         self.sync()?;
-        let stored = SnapshotRecord { number, position: snapshot.position, parts: part_count(&snapshot.state) };
+        let stored = SnapshotRecord {
+            number,
+            position: snapshot.position,
+            parts: part_count(&snapshot.state),
+        };
         self.put(SNAPSHOT, &stored)?;
         self.sync()?;
         self.snapshot = Some(stored);
@@ -269,7 +301,8 @@ impl SledStore {
             self.put(TRIMMED, &up_to)?;
             self.sync()?;
             let from = std::mem::replace(&mut self.head.trimmed, up_to);
-            self.obsolete.push_back((key(ENTRIES, from.next().0, 0), key(ENTRIES, up_to.0, u32::MAX)));
+            self.obsolete
+                .push_back((key(ENTRIES, from.next().0, 0), key(ENTRIES, up_to.0, u32::MAX)));
         }
         Ok(())
     }
@@ -297,7 +330,8 @@ impl SledStore {
         let mut state = BytesMut::new();
         for part in 0..stored.parts {
             let bytes: Option<Bytes> = self.get(&key(STATES, stored.number, part))?;
-            let bytes = bytes.ok_or_else(|| self.damaged(&format!("part {part} of its snapshot is missing")))?;
+            let bytes = bytes
+                .ok_or_else(|| self.damaged(&format!("part {part} of its snapshot is missing")))?;
             state.extend_from_slice(&bytes);
         }
         Ok(Some(Snapshot { position: stored.position, state: state.freeze() }))
@@ -305,15 +339,21 @@ impl SledStore {
 
     /// Returns one entry, or `None` if any of its parts is missing.
     fn get_entry(&self, position: LogPosition) -> Result<Option<LogRecord>, LogError> {
-        let Some(first) = self.get::<EntryRecord>(&key(ENTRIES, position.0, 0))? else { return Ok(None) };
+        let Some(first) = self.get::<EntryRecord>(&key(ENTRIES, position.0, 0))? else {
+            return Ok(None);
+        };
         if first.parts == 1 {
             return Ok(Some(LogRecord { position, epoch: first.epoch, entry: first.bytes }));
         }
         let mut entry = BytesMut::from(first.bytes);
         for part in 1..first.parts {
-            let Some(next) = self.get::<EntryRecord>(&key(ENTRIES, position.0, part))? else { return Ok(None) };
+            let Some(next) = self.get::<EntryRecord>(&key(ENTRIES, position.0, part))? else {
+                return Ok(None);
+            };
             if (next.epoch, next.parts) != (first.epoch, first.parts) {
-                return Err(self.damaged(&format!("the parts of entry {position} do not belong together")));
+                return Err(
+                    self.damaged(&format!("the parts of entry {position} do not belong together"))
+                );
             }
             entry.extend_from_slice(&next.bytes);
         }
@@ -321,7 +361,10 @@ impl SledStore {
     }
 
     fn remove_all(&mut self) -> Result<(), LogError> {
-        self.db.iter().keys().try_for_each(|stored_key| self.remove(&stored_key.map_err(|e| self.failed(&e))?))
+        self.db
+            .iter()
+            .keys()
+            .try_for_each(|stored_key| self.remove(&stored_key.map_err(|e| self.failed(&e))?))
     }
 
     fn remove_entries(&mut self, from: LogPosition, up_to: LogPosition) -> Result<(), LogError> {
@@ -336,7 +379,8 @@ impl SledStore {
     fn remove_states(&mut self, is_obsolete: impl Fn(u64) -> bool) -> Result<(), LogError> {
         for stored_key in self.db.scan_prefix([STATES]).keys() {
             let stored_key = stored_key.map_err(|e| self.failed(&e))?;
-            let state = entry_position(&stored_key).ok_or_else(|| self.damaged("a key is not a snapshot's"))?;
+            let state = entry_position(&stored_key)
+                .ok_or_else(|| self.damaged("a key is not a snapshot's"))?;
             if is_obsolete(state.0) {
                 self.remove(&stored_key)?;
             }
@@ -353,7 +397,8 @@ impl SledStore {
     }
 
     fn put<T: Serialize>(&mut self, key: &[u8], value: &T) -> Result<(), LogError> {
-        let value = codec::encode(FORMAT_VERSION, value).map_err(|e: CodecError| self.damaged(&e.to_string()))?;
+        let value = codec::encode(FORMAT_VERSION, value)
+            .map_err(|e: CodecError| self.damaged(&e.to_string()))?;
         self.count_unsynced(value.len())?;
         self.db.insert(key, value).map(drop).map_err(|e| self.failed(&e))
     }
@@ -425,7 +470,11 @@ fn open_sled(dir: &Path) -> Result<Db, LogError> {
 fn sync_tree(dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() { sync_tree(&entry.path())? } else { File::open(entry.path())?.sync_all()? }
+        if entry.file_type()?.is_dir() {
+            sync_tree(&entry.path())?
+        } else {
+            File::open(entry.path())?.sync_all()?
+        }
     }
     File::open(dir)?.sync_all()
 }
@@ -441,7 +490,8 @@ fn entry_position(key: &[u8]) -> Option<LogPosition> {
     Some(LogPosition(u64::from_be_bytes(key.get(1..9)?.try_into().ok()?)))
 }
 
-/// Returns the number of parts. An empty entry also has one, because part 0 marks the entry as present.
+/// Returns the number of parts. An empty entry also has one, because part 0 marks the entry as
+/// present.
 fn part_count(bytes: &Bytes) -> u32 {
     u32::try_from(bytes.len().div_ceil(SLED_VALUE_BYTES).max(1)).unwrap_or(u32::MAX)
 }
@@ -453,10 +503,12 @@ fn split_into_parts(bytes: &Bytes) -> impl DoubleEndedIterator<Item = (u32, Byte
     })
 }
 
-/// Runs a call on sled and converts a panic to an error. sled panics when it cannot parse its own pages.
+/// Runs a call on sled and converts a panic to an error. sled panics when it cannot parse its own
+/// pages.
 fn catch_panic<T>(dir: &Path, call: impl FnOnce() -> Result<T, LogError>) -> Result<T, LogError> {
-    catch_unwind(AssertUnwindSafe(call))
-        .unwrap_or_else(|_| Err(LogError::Damaged(format!("{}: sled cannot read its own data", dir.display()))))
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
+        Err(LogError::Damaged(format!("{}: sled cannot read its own data", dir.display())))
+    })
 }
 
 #[async_trait]
@@ -472,15 +524,29 @@ impl TransactionLog for SledLog {
         self.with_recovered("a reader", |store| Ok(store.head.inspected()))
     }
 
-    async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
+    async fn restore(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
         self.with_recovered("a restore", |store| store.restore(log_id, epoch, &snapshot))
     }
 
-    async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         self.handle.call(|store| store.append(expected, epoch, &entry))
     }
 
-    async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn read(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         self.handle.call(|store| store.read(from, max_bytes))
     }
 

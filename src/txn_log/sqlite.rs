@@ -1,6 +1,10 @@
-//! The SQLite engine: one file that several processes on one machine may open; the newest fences the others.
+//! The SQLite engine: one file that several processes on one machine may open; the newest fences
+//! the others.
 //!
-//! It uses WAL mode with `synchronous=FULL`: a commit returns once its frames are synced, and readers see only synced data. Every writing call first acquires the write lock (`BEGIN IMMEDIATE`) and reads the epoch under it. All values carry a version byte and a checksum ([`codec`]), because SQLite's pages have none.
+//! It uses WAL mode with `synchronous=FULL`: a commit returns once its frames are synced, and
+//! readers see only synced data. Every writing call first acquires the write lock
+//! (`BEGIN IMMEDIATE`) and reads the epoch under it. All values carry a version byte and a checksum
+//! ([`codec`]), because SQLite's pages have none.
 
 use super::handle::Handle;
 use super::head::{Head, Page};
@@ -12,7 +16,9 @@ use crate::record::codec;
 use crate::record::{Epoch, LogPosition};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use rusqlite::{Connection, ErrorCode, OptionalExtension, Transaction, TransactionBehavior, params};
+use rusqlite::{
+    Connection, ErrorCode, OptionalExtension, Transaction, TransactionBehavior, params,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -64,7 +70,10 @@ impl SqliteLog {
         Self { file: file.into(), handle: Handle::Closed }
     }
 
-    fn with_recovered<T>(&mut self, call: impl FnOnce(&mut SqliteStore) -> Result<T, LogError>) -> Result<T, LogError> {
+    fn with_recovered<T>(
+        &mut self,
+        call: impl FnOnce(&mut SqliteStore) -> Result<T, LogError>,
+    ) -> Result<T, LogError> {
         self.handle.open_with(|| SqliteStore::open(&self.file), SqliteStore::recover, call)
     }
 }
@@ -78,7 +87,8 @@ struct SqliteStore {
 impl SqliteStore {
     fn open(file: &Path) -> Result<Self, LogError> {
         if let Some(dir) = file.parent() {
-            create_durably(dir).map_err(|e| LogError::Poisoned(format!("{}: {e}", dir.display())))?;
+            create_durably(dir)
+                .map_err(|e| LogError::Poisoned(format!("{}: {e}", dir.display())))?;
         }
         let open = || -> rusqlite::Result<Connection> {
             let connection = Connection::open(file)?;
@@ -86,7 +96,11 @@ impl SqliteStore {
             Ok(connection)
         };
         let witness = WitnessFile::open(file.with_added_extension("witness"))?;
-        Ok(Self { file: file.into(), witness, connection: open().map_err(|e| sqlite_error(file, &e))? })
+        Ok(Self {
+            file: file.into(),
+            witness,
+            connection: open().map_err(|e| sqlite_error(file, &e))?,
+        })
     }
 
     fn recover(&mut self) -> Result<(), LogError> {
@@ -94,7 +108,8 @@ impl SqliteStore {
         self.check()
     }
 
-    /// Initializes an empty file as a log, or verifies that the file is one before changing anything in it.
+    /// Initializes an empty file as a log, or verifies that the file is one before changing
+    /// anything in it.
     fn prepare(&mut self) -> Result<(), LogError> {
         let file = self.file.clone();
         let failed = |e: rusqlite::Error| sqlite_error(&file, &e);
@@ -121,7 +136,8 @@ impl SqliteStore {
             (APPLICATION_ID, version, _) if version == i32::from(FORMAT_VERSION) => {}
             (APPLICATION_ID, version, _) => {
                 return Err(LogError::Damaged(format!(
-                    "{}: format version {version} is not {FORMAT_VERSION}, which this untorn reads; run the other one",
+                    "{}: format version {version} is not {FORMAT_VERSION}, which this untorn \
+                     reads; run the other one",
                     file.display()
                 )));
             }
@@ -138,7 +154,8 @@ impl SqliteStore {
         c.pragma_update(None, "journal_size_limit", SQLITE_WAL_BYTES).map_err(failed)
     }
 
-    /// Runs one call under the write lock. If it succeeds, commits its changes and records the resulting head in the witness file.
+    /// Runs one call under the write lock. If it succeeds, commits its changes and records the
+    /// resulting head in the witness file.
     fn write<T>(
         &mut self,
         call: impl FnOnce(&Transaction<'_>, &mut Head) -> Result<T, Failure>,
@@ -157,7 +174,10 @@ impl SqliteStore {
     }
 
     /// Runs one call in a read transaction, on a consistent view of the log.
-    fn read<T>(&mut self, call: impl FnOnce(&Transaction<'_>, Head) -> Result<T, Failure>) -> Result<T, LogError> {
+    fn read<T>(
+        &mut self,
+        call: impl FnOnce(&Transaction<'_>, Head) -> Result<T, Failure>,
+    ) -> Result<T, LogError> {
         let file = self.file.clone();
         let run = || -> Result<T, Failure> {
             let t = self.connection.transaction()?;
@@ -167,7 +187,8 @@ impl SqliteStore {
         run().map_err(|e| e.at(&file))
     }
 
-    /// Verifies every position and checksum, and that nothing is missing. Runs once each time the log is opened.
+    /// Verifies every position and checksum, and that nothing is missing. Runs once each time the
+    /// log is opened.
     fn check(&mut self) -> Result<(), LogError> {
         let head = self.read(|t, head| {
             let mut next = head.trimmed.next();
@@ -176,13 +197,18 @@ impl SqliteStore {
             while let Some(row) = rows.next()? {
                 let position = position_of(row.get(0)?)?;
                 if position != next {
-                    return Err(Failure::Damaged(format!("entry {next} is missing, and there is entry {position}")));
+                    return Err(Failure::Damaged(format!(
+                        "entry {next} is missing, and there is entry {position}"
+                    )));
                 }
                 decode::<EntryRecord>(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
                 next = position.next();
             }
             if head.snapshot.is_some_and(|snapshot_at| snapshot_at > head.last) {
-                return Err(Failure::Damaged(format!("its last entry {} is below its snapshot", head.last)));
+                return Err(Failure::Damaged(format!(
+                    "its last entry {} is below its snapshot",
+                    head.last
+                )));
             }
             get_state(t, &head)?;
             Ok(head)
@@ -190,7 +216,12 @@ impl SqliteStore {
         self.witness.check(&head)
     }
 
-    fn append(&mut self, expected: LogPosition, epoch: Epoch, bytes: Bytes) -> Result<LogPosition, LogError> {
+    fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        bytes: Bytes,
+    ) -> Result<LogPosition, LogError> {
         self.write(|t, head| {
             head.check_append(expected, epoch)?;
             let value = encode(&EntryRecord { epoch, bytes })?;
@@ -201,16 +232,22 @@ impl SqliteStore {
         })
     }
 
-    fn read_page(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    fn read_page(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         self.read(|t, head| {
             let from = head.check_read(from)?;
             let mut page = Page::new(max_bytes);
-            let mut entries =
-                t.prepare_cached("SELECT position, value FROM entry WHERE position >= ?1 ORDER BY position")?;
+            let mut entries = t.prepare_cached(
+                "SELECT position, value FROM entry WHERE position >= ?1 ORDER BY position",
+            )?;
             let mut rows = entries.query([row_id(from)?])?;
             while let Some(row) = rows.next()? {
                 let position = position_of(row.get(0)?)?;
-                let stored: EntryRecord = decode(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
+                let stored: EntryRecord =
+                    decode(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
                 if !page.push(LogRecord { position, epoch: stored.epoch, entry: stored.bytes }) {
                     break;
                 }
@@ -242,7 +279,8 @@ impl SqliteStore {
         if trimmed { self.checkpoint() } else { Ok(()) }
     }
 
-    /// Checkpoints the WAL into the database file, so that neither file grows beyond its contents. A concurrent reader in another process only postpones this.
+    /// Checkpoints the WAL into the database file, so that neither file grows beyond its contents.
+    /// A concurrent reader in another process only postpones this.
     fn checkpoint(&mut self) -> Result<(), LogError> {
         let busy: i64 = self
             .connection
@@ -288,7 +326,8 @@ impl From<rusqlite::types::FromSqlError> for Failure {
     }
 }
 
-/// Converts a SQLite error. It is never `Indeterminate`: only an I/O error leaves a commit in doubt, and that is fatal.
+/// Converts a SQLite error. It is never `Indeterminate`: only an I/O error leaves a commit in
+/// doubt, and that is fatal.
 fn sqlite_error(file: &Path, error: &rusqlite::Error) -> LogError {
     let message = format!("{}: {error}", file.display());
     match error.sqlite_error_code() {
@@ -305,14 +344,25 @@ fn get_head(t: &Transaction<'_>) -> Result<Head, Failure> {
         t.prepare_cached("SELECT value FROM head")?.query_row([], |row| row.get(0)).optional()?;
     let value = value.ok_or_else(|| Failure::Damaged("its head is missing".into()))?;
     let stored: HeadRecord = decode(&value, &|| "its head".into())?;
-    let last: Option<i64> = t.prepare_cached("SELECT max(position) FROM entry")?.query_row([], |row| row.get(0))?;
+    let last: Option<i64> =
+        t.prepare_cached("SELECT max(position) FROM entry")?.query_row([], |row| row.get(0))?;
     let last = last.map_or(Ok(stored.trimmed), position_of)?;
-    Ok(Head { log_id: stored.log_id, epoch: stored.epoch, last, trimmed: stored.trimmed, snapshot: stored.snapshot })
+    Ok(Head {
+        log_id: stored.log_id,
+        epoch: stored.epoch,
+        last,
+        trimmed: stored.trimmed,
+        snapshot: stored.snapshot,
+    })
 }
 
 fn put_head(t: &Transaction<'_>, head: &Head) -> Result<(), Failure> {
-    let record =
-        HeadRecord { log_id: head.log_id.clone(), epoch: head.epoch, trimmed: head.trimmed, snapshot: head.snapshot };
+    let record = HeadRecord {
+        log_id: head.log_id.clone(),
+        epoch: head.epoch,
+        trimmed: head.trimmed,
+        snapshot: head.snapshot,
+    };
     t.execute("INSERT OR REPLACE INTO head (id, value) VALUES (1, ?1)", [encode(&record)?])?;
     Ok(())
 }
@@ -338,7 +388,8 @@ fn get_state(t: &Transaction<'_>, head: &Head) -> Result<Option<Snapshot>, Failu
     let (mut next, mut declared_parts) = (0, 1);
     while let Some(row) = rows.next()? {
         let part: u32 = row.get(0)?;
-        let stored: StateRecord = decode(row.get_ref(1)?.as_blob()?, &|| format!("part {part} of its snapshot"))?;
+        let stored: StateRecord =
+            decode(row.get_ref(1)?.as_blob()?, &|| format!("part {part} of its snapshot"))?;
         if part != next {
             break;
         }
@@ -356,17 +407,21 @@ fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Failure> {
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8], describe: &dyn Fn() -> String) -> Result<T, Failure> {
-    codec::decode(FORMAT_VERSION, bytes).map_err(|e| Failure::Damaged(format!("{}: {e}", describe())))
+    codec::decode(FORMAT_VERSION, bytes)
+        .map_err(|e| Failure::Damaged(format!("{}: {e}", describe())))
 }
 
 /// Converts a position to a row ID. Row IDs end at 2^63, which a log never reaches.
 fn row_id(position: LogPosition) -> Result<i64, Failure> {
-    i64::try_from(position.0)
-        .map_err(|_| Failure::Refused(LogError::Damaged(format!("no entry can stand at {position}"))))
+    i64::try_from(position.0).map_err(|_| {
+        Failure::Refused(LogError::Damaged(format!("no entry can stand at {position}")))
+    })
 }
 
 fn position_of(row_id: i64) -> Result<LogPosition, Failure> {
-    u64::try_from(row_id).map(LogPosition).map_err(|_| Failure::Damaged(format!("an entry stands at {row_id}")))
+    u64::try_from(row_id)
+        .map(LogPosition)
+        .map_err(|_| Failure::Damaged(format!("an entry stands at {row_id}")))
 }
 
 #[async_trait]
@@ -388,7 +443,12 @@ impl TransactionLog for SqliteLog {
         self.with_recovered(|store| store.read(|_, head| Ok(head.inspected())))
     }
 
-    async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
+    async fn restore(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
         self.with_recovered(|store| {
             store.write(|t, head| {
                 *head = head.restored(log_id, epoch, snapshot.position)?;
@@ -399,11 +459,20 @@ impl TransactionLog for SqliteLog {
         })
     }
 
-    async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         self.handle.call(|store| store.append(expected, epoch, entry))
     }
 
-    async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn read(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         self.handle.call(|store| store.read_page(from, max_bytes))
     }
 

@@ -1,6 +1,9 @@
-//! A wrapper that injects network faults. Every engine, and everything built on one, is tested through it.
+//! A wrapper that injects network faults. Every engine, and everything built on one, is tested
+//! through it.
 //!
-//! Some requests never arrive, some responses are lost, and some requests arrive late: after later calls, even after those of another owner. It is deterministic: the same seed and the same calls produce the same faults.
+//! Some requests never arrive, some responses are lost, and some requests arrive late: after later
+//! calls, even after those of another owner. It is deterministic: the same seed and the same calls
+//! produce the same faults.
 
 use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
 use crate::record::{Epoch, LogPosition};
@@ -13,7 +16,8 @@ use std::collections::VecDeque;
 /// The probability of each kind of fault. All remaining calls are unaffected.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct FaultRates {
-    /// The request never arrives. In half of the cases the caller knows this ([`LogError::Unavailable`]).
+    /// The request never arrives. In half of the cases the caller knows this
+    /// ([`LogError::Unavailable`]).
     pub lost_request: f64,
     /// The call is executed, but its response is lost.
     pub lost_response: f64,
@@ -58,7 +62,8 @@ impl<L: TransactionLog> Unreliable<L> {
     /// Delivers all delayed appends, and returns how many of them were stored.
     ///
     /// # Errors
-    /// Passes on [`LogError::Poisoned`] and [`LogError::Damaged`] from the engine, which a network would not hide.
+    /// Passes on [`LogError::Poisoned`] and [`LogError::Damaged`] from the engine, which a network
+    /// would not hide.
     pub async fn deliver_late(&mut self) -> Result<usize, LogError> {
         let mut stored = 0;
         while let Some((position, epoch, entry)) = self.late.pop_front() {
@@ -102,7 +107,8 @@ fn unknown() -> LogError {
     LogError::Indeterminate("injected: no answer".into())
 }
 
-/// Simulates a lost response. Storage failures and corruption are passed on, since the next call would report them again.
+/// Simulates a lost response. Storage failures and corruption are passed on, since the next call
+/// would report them again.
 fn lose_response<T>(result: Result<T, LogError>) -> Result<T, LogError> {
     match result {
         Err(error @ (LogError::Poisoned(_) | LogError::Damaged(_))) => Err(error),
@@ -120,7 +126,9 @@ impl<L: TransactionLog> TransactionLog for Unreliable<L> {
         let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.open(owner).await,
             Fault::LostRequest { known } => unavailable(not_sent(known)),
-            Fault::LostResponse => lose_response(self.engine.open(owner).await).or_else(unavailable),
+            Fault::LostResponse => {
+                lose_response(self.engine.open(owner).await).or_else(unavailable)
+            }
         };
         self.sometimes_deliver().await?;
         result
@@ -134,15 +142,27 @@ impl<L: TransactionLog> TransactionLog for Unreliable<L> {
         self.engine.inspect().await
     }
 
-    async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
+    async fn restore(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
         self.engine.restore(log_id, epoch, snapshot).await
     }
 
-    async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         let (result, late) = match self.fault() {
             Fault::None => (self.engine.append(expected, epoch, entry).await, None),
             Fault::LostRequest { known } => (Err(not_sent(known)), None),
-            Fault::LostResponse => (lose_response(self.engine.append(expected, epoch, entry).await), None),
+            Fault::LostResponse => {
+                (lose_response(self.engine.append(expected, epoch, entry).await), None)
+            }
             Fault::Late => (Err(unknown()), Some((expected, epoch, entry))),
         };
         self.sometimes_deliver().await?;
@@ -150,7 +170,11 @@ impl<L: TransactionLog> TransactionLog for Unreliable<L> {
         result
     }
 
-    async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn read(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.read(from, max_bytes).await,
             Fault::LostRequest { .. } | Fault::LostResponse => unavailable(unknown()),

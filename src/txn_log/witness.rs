@@ -1,6 +1,10 @@
 //! The witness file: an independent record of how far a log has advanced.
 //!
-//! sled and SQLite both treat the first corrupt record in their journal as its torn end, and silently drop everything after it, so one flipped bit could lose acknowledged entries. After each durable change, the engine therefore records the log's high-water mark in a file next to its data. The file is not synced, because any older mark is also a valid lower bound. A log that is behind the mark is damaged.
+//! sled and SQLite both treat the first corrupt record in their journal as its torn end, and
+//! silently drop everything after it, so one flipped bit could lose acknowledged entries. After
+//! each durable change, the engine therefore records the log's high-water mark in a file next to
+//! its data. The file is not synced, because any older mark is also a valid lower bound. A log that
+//! is behind the mark is damaged.
 
 use super::LogError;
 use super::head::Head;
@@ -12,7 +16,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const FORMAT_VERSION: u8 = 1;
-/// The file has two records, written alternately and in separate disk sectors, so a torn write leaves the other one intact.
+/// The file has two records, written alternately and in separate disk sectors, so a torn write
+/// leaves the other one intact.
 const SECTOR: usize = 512;
 
 /// A state that the log has durably reached.
@@ -39,17 +44,31 @@ impl WitnessFile {
     /// [`LogError::Damaged`] if neither record can be read; [`LogError::Poisoned`] on an I/O error.
     pub(super) fn open(path: PathBuf) -> Result<Self, LogError> {
         let read = || -> std::io::Result<(File, Vec<u8>)> {
-            let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
+            let file = OpenOptions::new()
+                .create(true)
+                .truncate(false)
+                .read(true)
+                .write(true)
+                .open(&path)?;
             let bytes = std::fs::read(&path)?;
             Ok((file, bytes))
         };
         let (file, bytes) = read().map_err(|e| poisoned(&path, &e))?;
-        let marks: Vec<_> =
-            bytes.chunks(SECTOR).filter(|sector| sector.iter().any(|byte| *byte != 0)).map(decode).collect();
+        let marks: Vec<_> = bytes
+            .chunks(SECTOR)
+            .filter(|sector| sector.iter().any(|byte| *byte != 0))
+            .map(decode)
+            .collect();
         if !marks.is_empty() && marks.iter().all(Result::is_err) {
-            return Err(LogError::Damaged(format!("{}: neither of its notes can be read: {marks:?}", path.display())));
+            return Err(LogError::Damaged(format!(
+                "{}: neither of its notes can be read: {marks:?}",
+                path.display()
+            )));
         }
-        let mark = marks.into_iter().flatten().max_by_key(|candidate| (candidate.last, candidate.epoch, candidate.snapshot));
+        let mark = marks
+            .into_iter()
+            .flatten()
+            .max_by_key(|candidate| (candidate.last, candidate.epoch, candidate.snapshot));
         Ok(Self { path, file, mark, writes: 0 })
     }
 
@@ -67,8 +86,9 @@ impl WitnessFile {
             return Ok(());
         }
         Err(LogError::Damaged(format!(
-            "what was acknowledged is missing: log {} ends at {} with {} and snapshot {:?}, and was at least at {mark:?}; \
-             bring back the lost data, or, if an older copy was put here on purpose, remove {}",
+            "what was acknowledged is missing: log {} ends at {} with {} and snapshot {:?}, and \
+             was at least at {mark:?}; bring back the lost data, or, if an older copy was put \
+             here on purpose, remove {}",
             head.log_id,
             head.last,
             head.epoch,
@@ -82,11 +102,18 @@ impl WitnessFile {
     /// # Errors
     /// [`LogError::Poisoned`] on an I/O error.
     pub(super) fn record(&mut self, head: &Head) -> Result<(), LogError> {
-        let mark = HighWaterMark { log_id: head.log_id.clone(), epoch: head.epoch, last: head.last, snapshot: head.snapshot };
+        let mark = HighWaterMark {
+            log_id: head.log_id.clone(),
+            epoch: head.epoch,
+            last: head.last,
+            snapshot: head.snapshot,
+        };
         let mut bytes = encode(&mark).map_err(|e| poisoned(&self.path, &e))?;
         bytes.resize(SECTOR, 0);
         self.writes += 1;
-        self.file.write_all_at(&bytes, self.writes % 2 * SECTOR as u64).map_err(|e| poisoned(&self.path, &e))
+        self.file
+            .write_all_at(&bytes, self.writes % 2 * SECTOR as u64)
+            .map_err(|e| poisoned(&self.path, &e))
     }
 }
 
@@ -100,7 +127,10 @@ fn encode(mark: &HighWaterMark) -> Result<Vec<u8>, CodecError> {
 fn decode(sector: &[u8]) -> Result<HighWaterMark, CodecError> {
     let short = || CodecError::Damaged("too short".into());
     let (length, mark) = sector.split_first_chunk::<2>().ok_or_else(short)?;
-    codec::decode(FORMAT_VERSION, mark.get(..usize::from(u16::from_le_bytes(*length))).ok_or_else(short)?)
+    codec::decode(
+        FORMAT_VERSION,
+        mark.get(..usize::from(u16::from_le_bytes(*length))).ok_or_else(short)?,
+    )
 }
 
 fn poisoned(path: &Path, error: &dyn std::fmt::Display) -> LogError {
@@ -117,7 +147,12 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_rejected_explicitly() {
-        let mark = HighWaterMark { log_id: "id".into(), epoch: Epoch(3), last: LogPosition(300), snapshot: None };
+        let mark = HighWaterMark {
+            log_id: "id".into(),
+            epoch: Epoch(3),
+            last: LogPosition(300),
+            snapshot: None,
+        };
         let mut bytes = encode(&mark).unwrap();
         bytes[2] = FORMAT_VERSION + 1;
         assert_eq!(decode(&bytes).unwrap_err(), CodecError::Newer { found: 2, known: 1 });
@@ -125,8 +160,16 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let mark = HighWaterMark { log_id: "id".into(), epoch: Epoch(3), last: LogPosition(300), snapshot: None };
-        assert_eq!(encode(&mark).unwrap(), [12, 0, 1, 169, 40, 191, 141, 2, 105, 100, 3, 172, 2, 0]);
+        let mark = HighWaterMark {
+            log_id: "id".into(),
+            epoch: Epoch(3),
+            last: LogPosition(300),
+            snapshot: None,
+        };
+        assert_eq!(
+            encode(&mark).unwrap(),
+            [12, 0, 1, 169, 40, 191, 141, 2, 105, 100, 3, 172, 2, 0]
+        );
     }
 
     #[test]
@@ -142,8 +185,14 @@ mod tests {
         witness.check(&head(5)).unwrap();
         witness.check(&head(9)).unwrap();
         assert!(matches!(witness.check(&head(4)), Err(LogError::Damaged(_))));
-        assert!(matches!(witness.check(&Head { epoch: Epoch(2), ..head(5) }), Err(LogError::Damaged(_))));
-        assert!(matches!(witness.check(&Head { log_id: "another".into(), ..head(5) }), Err(LogError::Damaged(_))));
+        assert!(matches!(
+            witness.check(&Head { epoch: Epoch(2), ..head(5) }),
+            Err(LogError::Damaged(_))
+        ));
+        assert!(matches!(
+            witness.check(&Head { log_id: "another".into(), ..head(5) }),
+            Err(LogError::Damaged(_))
+        ));
 
         // One torn record leaves the other usable; two count as damage.
         let file = OpenOptions::new().write(true).open(&path).unwrap();

@@ -1,17 +1,23 @@
-//! Measures the coordinator's cost per record with 0, 100,000 and 1,000,000 transactions waiting to commit, and the memory and snapshot size of those transactions. Run with `cargo bench --bench coordinator`.
+//! Measures the coordinator's cost per record with 0, 100,000 and 1,000,000 transactions waiting to
+//! commit, and the memory and snapshot size of those transactions. Run with
+//! `cargo bench --bench coordinator`.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot set itself up has nothing to measure")]
 
 use untorn::coordinator::{
-    Applied, ApplyingFact, CommitOrder, Coordinator, Fact, Fence, InvolvedStream, Involvement, Output, Report, Settings,
+    Applied, ApplyingFact, CommitOrder, Coordinator, Fact, Fence, InvolvedStream, Involvement,
+    Output, Report, Settings,
 };
-use untorn::record::{Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
+use untorn::record::{
+    Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 
 const TABLETS: [ReplicaTabletId; 2] = [ReplicaTabletId(0), ReplicaTabletId(1)];
 /// Transactions per report, about what a puller collects at full speed.
 const BATCH: u64 = 64;
 
-/// A coordinator, a stand-in puller for each of its streams, and tablets that apply decisions immediately.
+/// A coordinator, a stand-in puller for each of its streams, and tablets that apply decisions
+/// immediately.
 struct Bench {
     machine: Coordinator,
     checkpoints: [OpId; 2],
@@ -32,7 +38,10 @@ impl Bench {
         let mut bench = Self { machine, checkpoints: [OpId::ZERO; 2], now: 1, round: None };
         if commit_order != CommitOrder::CommonClock {
             for stream in [SourceTabletId(0), SourceTabletId(1)] {
-                bench.machine.handle_slot(bench.time(), stream, Epoch(1), OpId::ZERO, "", &[]).unwrap();
+                bench
+                    .machine
+                    .handle_slot(bench.time(), stream, Epoch(1), OpId::ZERO, "", &[])
+                    .unwrap();
             }
             let positions = vec![(SourceTabletId(0), OpId::ZERO), (SourceTabletId(1), OpId::ZERO)];
             let fence = Fence { before: positions.clone(), prepared: vec![], positions };
@@ -83,7 +92,10 @@ impl Bench {
 
     fn take_round(&mut self) {
         if let Some(begun_after) = self.round.take() {
-            let positions = vec![(SourceTabletId(0), self.checkpoints[0]), (SourceTabletId(1), self.checkpoints[1])];
+            let positions = vec![
+                (SourceTabletId(0), self.checkpoints[0]),
+                (SourceTabletId(1), self.checkpoints[1]),
+            ];
             self.machine.handle_round(self.time(), begun_after, Some(positions));
         }
         self.run();
@@ -103,7 +115,12 @@ fn branch(number: u64, opened: u64, at: u64, prepared_at: HybridTime) -> Fact {
         records: 2,
         tablets: TABLETS.to_vec(),
         after: Vec::new(),
-        applying: Some(ApplyingFact { at: OpId::new(at, 0), records: None, prepared_at, label: None }),
+        applying: Some(ApplyingFact {
+            at: OpId::new(at, 0),
+            records: None,
+            prepared_at,
+            label: None,
+        }),
     }
 }
 
@@ -118,7 +135,8 @@ fn commit_listed(number: u64, at: u64) -> Fact {
     }
 }
 
-/// Created, writes, Applying and Commit on one stream; writes and Applying on the other: 8 stream records.
+/// Created, writes, Applying and Commit on one stream; writes and Applying on the other: 8 stream
+/// records.
 const COMMON_CLOCK_RECORDS: u64 = 8;
 
 fn common_clock_home(number: u64, upto: &mut u64, facts: &mut Vec<Fact>) {
@@ -177,7 +195,8 @@ fn ordered(bench: &mut Bench, first: u64, count: u64) {
         for stream in [0, 1] {
             let mut upto = bench.checkpoints[stream].term;
             let start = upto;
-            let mut facts: Vec<Fact> = (number..last).map(|number| prepare(number, &mut upto)).collect();
+            let mut facts: Vec<Fact> =
+                (number..last).map(|number| prepare(number, &mut upto)).collect();
             for (offset, number) in (number..last).enumerate() {
                 facts.push(commit_prepared(number, start + 1 + offset as u64, &mut upto));
             }
@@ -189,7 +208,8 @@ fn ordered(bench: &mut Bench, first: u64, count: u64) {
     }
 }
 
-/// Adds transactions that stay undecided: with a common clock they lack one Applying record, otherwise their Commit record.
+/// Adds transactions that stay undecided: with a common clock they lack one Applying record,
+/// otherwise their Commit record.
 fn add_waiting(bench: &mut Bench, commit_order: CommitOrder, count: u64) {
     let first = 1 << 40;
     let mut number = first;
@@ -211,14 +231,17 @@ fn add_waiting(bench: &mut Bench, commit_order: CommitOrder, count: u64) {
 /// CPU time of this thread, in seconds, so that other load on the machine is not measured.
 fn cpu_seconds() -> f64 {
     let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    schedstat.split(' ').next().and_then(|nanos| nanos.parse::<f64>().ok()).unwrap_or_default() / 1e9
+    schedstat.split(' ').next().and_then(|nanos| nanos.parse::<f64>().ok()).unwrap_or_default()
+        / 1e9
 }
 
 /// Resident memory in MiB.
 fn resident_mib() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib: f64 = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok()).unwrap_or_default();
+    let kib: f64 = line
+        .and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok())
+        .unwrap_or_default();
     kib / 1024.0
 }
 
@@ -241,7 +264,10 @@ fn measure(commit_order: CommitOrder, waiting_count: u64) {
         bench.run();
     }
     let nanos_per_record = (cpu_seconds() - started_at) * 1e9 / (count * records) as f64;
-    println!("{commit_order:?}, {waiting_count} waiting: {nanos_per_record:.0} ns a record; the waiting ones take {memory:.0} MiB");
+    println!(
+        "{commit_order:?}, {waiting_count} waiting: {nanos_per_record:.0} ns a record; the \
+         waiting ones take {memory:.0} MiB"
+    );
     if waiting_count >= 1_000_000 {
         let started_at = cpu_seconds();
         let (position, bytes) = bench.machine.snapshot().unwrap();
@@ -259,7 +285,8 @@ fn measure(commit_order: CommitOrder, waiting_count: u64) {
     }
 }
 
-/// Measures a backlog of transactions that share one gid, where one stream delivers all of them before the other starts.
+/// Measures a backlog of transactions that share one gid, where one stream delivers all of them
+/// before the other starts.
 fn one_gid(count: u64) {
     let (mut bench, started_at) = (Bench::new(CommitOrder::Ordered), cpu_seconds());
     for stream in [0, 1] {
@@ -281,7 +308,8 @@ fn one_gid(count: u64) {
 
 fn main() {
     // Cargo passes `--bench`. Any other argument selects the cases to run, ideally one per process.
-    let chosen: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let chosen: Vec<String> =
+        std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     if chosen.is_empty() || chosen.iter().any(|chosen| chosen == "one-gid") {
         [10_000, 100_000].into_iter().for_each(one_gid);
     }

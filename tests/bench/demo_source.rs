@@ -1,4 +1,6 @@
-//! Measures the demo's source: microseconds per transaction to generate it, write it to the WALs and encode it as protocol records. The source shares two cores with the rest of the demo, so it must cost far less than the replication that it measures.
+//! Measures the demo's source: microseconds per transaction to generate it, write it to the WALs
+//! and encode it as protocol records. The source shares two cores with the rest of the demo, so it
+//! must cost far less than the replication that it measures.
 
 use prost::Message;
 use std::time::{Duration, Instant};
@@ -55,7 +57,10 @@ async fn measure() -> Result<(), Box<dyn std::error::Error>> {
                     break;
                 }
                 *after = page.upto;
-                let response = GetCdcRecordsResponse { records: page.records, ..GetCdcRecordsResponse::default() };
+                let response = GetCdcRecordsResponse {
+                    records: page.records,
+                    ..GetCdcRecordsResponse::default()
+                };
                 bytes += response.encode_to_vec().len();
                 sending += started_at.elapsed();
             }
@@ -63,7 +68,14 @@ async fn measure() -> Result<(), Box<dyn std::error::Error>> {
     }
     let micros_per_txn = |total: Duration| total.as_secs_f64() * 1e6 / committed.len() as f64;
     println!("{} transactions, {} bytes each", committed.len(), bytes / committed.len());
-    println!("to make and write: {:.2} µs; to read and encode: {:.2} µs", micros_per_txn(generating), micros_per_txn(sending));
-    println!("history: {:.1} bytes a transaction", bank.history_bytes() as f64 / committed.len() as f64);
+    println!(
+        "to make and write: {:.2} µs; to read and encode: {:.2} µs",
+        micros_per_txn(generating),
+        micros_per_txn(sending)
+    );
+    println!(
+        "history: {:.1} bytes a transaction",
+        bank.history_bytes() as f64 / committed.len() as f64
+    );
     Ok(())
 }

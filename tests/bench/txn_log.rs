@@ -1,6 +1,8 @@
-//! Measures the append rate and the disk usage of the embedded log engines: `cargo bench --bench txn_log [DIRECTORY]`.
+//! Measures the append rate and the disk usage of the embedded log engines:
+//! `cargo bench --bench txn_log [DIRECTORY]`.
 //!
-//! An entry for a group of transactions is assumed to take 100 bytes per transaction (IDs, counts and times).
+//! An entry for a group of transactions is assumed to take 100 bytes per transaction (IDs, counts
+//! and times).
 
 use bytes::Bytes;
 use std::error::Error;
@@ -52,7 +54,8 @@ async fn appends(name: &str, config: &EngineConfig) -> Result<(), Box<dyn Error>
         let rate = times.len() as f64 / started_at.elapsed().as_secs_f64();
         times.sort();
         println!(
-            "{name:>6}: groups of {group:>4}: {rate:>7.0} appends/s, {:>9.0} transactions/s, p50 {:>6} µs, p99 {:>6} µs",
+            "{name:>6}: groups of {group:>4}: {rate:>7.0} appends/s, {:>9.0} transactions/s, p50 \
+             {:>6} µs, p99 {:>6} µs",
             rate * group as f64,
             times[times.len() / 2].as_micros(),
             times[times.len() * 99 / 100].as_micros(),
@@ -68,15 +71,21 @@ async fn large_snapshot(name: &str, config: &EngineConfig) -> Result<(), Box<dyn
     let opened = log.open("bench").await?;
     let state = noise(100 << 20);
     let started_at = Instant::now();
-    log.write_snapshot(opened.epoch, Snapshot { position: opened.last, state: state.clone() }).await?;
+    log.write_snapshot(opened.epoch, Snapshot { position: opened.last, state: state.clone() })
+        .await?;
     let written = started_at.elapsed();
     let read = log.read_snapshot().await?.is_some_and(|stored| stored.state == state);
-    println!("{name:>6}: a snapshot of 100 MiB: written in {written:.1?}, read back {read} by {:.1?}", started_at.elapsed());
-    log.write_snapshot(opened.epoch, Snapshot { position: opened.last, state: Bytes::new() }).await?;
+    println!(
+        "{name:>6}: a snapshot of 100 MiB: written in {written:.1?}, read back {read} by {:.1?}",
+        started_at.elapsed()
+    );
+    log.write_snapshot(opened.epoch, Snapshot { position: opened.last, state: Bytes::new() })
+        .await?;
     Ok(())
 }
 
-/// Appends 100,000 entries of 16 KiB, with a snapshot after every 512 (8 MiB), and prints the size on disk.
+/// Appends 100,000 entries of 16 KiB, with a snapshot after every 512 (8 MiB), and prints the size
+/// on disk.
 async fn disk_usage(name: &str, config: &EngineConfig, dir: &Path) -> Result<(), Box<dyn Error>> {
     let mut log = engine(config.clone())?;
     let opened = log.open("bench").await?;
@@ -86,11 +95,16 @@ async fn disk_usage(name: &str, config: &EngineConfig, dir: &Path) -> Result<(),
     for entry in 1..=100_000 {
         last = log.append(last.next(), opened.epoch, bytes.clone()).await?;
         if entry % 512 == 0 {
-            log.write_snapshot(opened.epoch, Snapshot { position: last, state: state.clone() }).await?;
+            log.write_snapshot(opened.epoch, Snapshot { position: last, state: state.clone() })
+                .await?;
             log.trim(opened.epoch, LogPosition(last.0)).await?;
         }
         if entry % 10_000 == 0 {
-            println!("{name:>6}: {entry:>6} entries of 16 KiB in {:.0?}: {} MiB", started_at.elapsed(), size(dir)? >> 20);
+            println!(
+                "{name:>6}: {entry:>6} entries of 16 KiB in {:.0?}: {} MiB",
+                started_at.elapsed(),
+                size(dir)? >> 20
+            );
         }
     }
     Ok(())
@@ -102,7 +116,11 @@ fn size(dir: &Path) -> std::io::Result<u64> {
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
-            if entry.file_type()?.is_dir() { dirs.push(entry.path()) } else { total += entry.metadata()?.len() }
+            if entry.file_type()?.is_dir() {
+                dirs.push(entry.path())
+            } else {
+                total += entry.metadata()?.len()
+            }
         }
     }
     Ok(total)

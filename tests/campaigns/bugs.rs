@@ -1,6 +1,9 @@
-//! `bugs`: checks that the simulator finds every planted bug, and reports how many seeds that takes.
+//! `bugs`: checks that the simulator finds every planted bug, and reports how many seeds that
+//! takes.
 //!
-//! Each bug is first searched for under the conditions that are likely to expose it ([`circumstances`]): seeds that have the relevant faults in addition to the randomly drawn ones. If it is not found there, or with `--plain`, the search uses the ordinary seeds of `sim`.
+//! Each bug is first searched for under the conditions that are likely to expose it
+//! ([`circumstances`]): seeds that have the relevant faults in addition to the randomly drawn ones.
+//! If it is not found there, or with `--plain`, the search uses the ordinary seeds of `sim`.
 
 use super::circumstances;
 use super::report::{Options, Report, on_all_cores};
@@ -19,7 +22,8 @@ const LIKELY_SEEDS: u64 = 30;
 pub fn run(options: &Options) -> Report {
     let max_seeds = options.n.unwrap_or(MAX_SEEDS);
     let likely = if options.plain { 0 } else { LIKELY_SEEDS.min(max_seeds) };
-    let is_selected = |bug: &&Bug| options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
+    let is_selected =
+        |bug: &&Bug| options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
     let bugs: Vec<Bug> = Bug::ALL.iter().filter(is_selected).copied().collect();
     let (found, control_failures) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     on_all_cores(bugs.len() as u64, |number| {
@@ -42,10 +46,16 @@ pub fn run(options: &Options) -> Report {
         if let Some((seeds, _)) = &outcome {
             let control = universe::run(config(seeds - 1));
             if let Some(violation) = control.violations.first() {
-                let replay = format!("tests/prove bugs --only {bug:?} --n {max_seeds} --seed {} --trace", options.seed);
+                let replay = format!(
+                    "tests/prove bugs --only {bug:?} --n {max_seeds} --seed {} --trace",
+                    options.seed
+                );
                 options.log(&format!("{bug:?}: place {seeds} fails without it, too: {violation}"));
                 control.lines.iter().for_each(|line| options.log(line));
-                control_failures.lock().unwrap().push((format!("without any bug, where {bug:?} is likely: {violation}"), replay));
+                control_failures.lock().unwrap().push((
+                    format!("without any bug, where {bug:?} is likely: {violation}"),
+                    replay,
+                ));
             }
         }
         match &outcome {
@@ -63,7 +73,10 @@ pub fn run(options: &Options) -> Report {
         let plain = if options.plain { " --plain" } else { "" };
         (
             format!("{bug:?} was not found in {max_seeds} seeds"),
-            format!("tests/prove bugs --only {bug:?} --n {max_seeds} --seed {}{plain}", options.seed),
+            format!(
+                "tests/prove bugs --only {bug:?} --n {max_seeds} --seed {}{plain}",
+                options.seed
+            ),
         )
     });
     let failures = failures.chain(control_failures.into_inner().unwrap()).collect();

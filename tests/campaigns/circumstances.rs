@@ -1,15 +1,18 @@
-//! The conditions that are most likely to expose each planted bug. `bugs` tries them first to save time.
+//! The conditions that are most likely to expose each planted bug. `bugs` tries them first to save
+//! time.
 
 use super::universe::RunConfig;
 use super::universe::faults::FaultKind::{self, *};
 use untorn::coordinator::CommitOrder::{self, *};
 use untorn::planted::Bug;
 
-/// The faults that are active in addition to the randomly drawn ones, and the commit order (`None` draws it from the seed).
+/// The faults that are active in addition to the randomly drawn ones, and the commit order (`None`
+/// draws it from the seed).
 pub struct Conditions(pub &'static [FaultKind], pub Option<CommitOrder>);
 
 impl Conditions {
-    /// Returns the configuration of a run under these conditions. Everything else is drawn from the seed.
+    /// Returns the configuration of a run under these conditions. Everything else is drawn from the
+    /// seed.
     pub fn config(&self, seed: u64) -> RunConfig {
         RunConfig { extra_faults: self.0, commit_order: self.1, ..RunConfig::from_seed(seed) }
     }
@@ -23,7 +26,9 @@ pub fn for_bug(bug: Bug) -> Conditions {
         Bug::DecidedAgain | Bug::ReadIgnoresPosition | Bug::SecondTabletsWritesLost => (&[], None),
         Bug::PageMissesWrite | Bug::PageMissesLaterVersion => (&[], None),
         Bug::SafeTimeWithoutSilent => (&[SilentServer], Some(CommonClock)),
-        Bug::SafeTimeBeforeDurable => (&[CrashLeader, LogUnavailable, LateAppend], Some(CommonClock)),
+        Bug::SafeTimeBeforeDurable => {
+            (&[CrashLeader, LogUnavailable, LateAppend], Some(CommonClock))
+        }
         Bug::LatestBeforeDurable | Bug::AppliedBeforeDurable => {
             (&[CrashLeader, LogUnavailable, LateAppend, LeaderChange], None)
         }
@@ -33,7 +38,9 @@ pub fn for_bug(bug: Bug) -> Conditions {
         Bug::RoundProvesItself => (&[ReorderStreams, Delay], Some(Ordered)),
         Bug::SnapshotWithoutUnproved => (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered)),
         Bug::LostChunksAreNotMissed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
-        Bug::CutWithoutPrepares | Bug::TimesOfServers => (&[ReorderStreams, ManagerDies], Some(Ordered)),
+        Bug::CutWithoutPrepares | Bug::TimesOfServers => {
+            (&[ReorderStreams, ManagerDies], Some(Ordered))
+        }
         Bug::FenceAtOnce | Bug::FenceWithoutPrepared | Bug::ReadersBeforeFirstCut => {
             (&[LateBranch, SilentServer, ReorderStreams], Some(Ordered))
         }
@@ -41,9 +48,15 @@ pub fn for_bug(bug: Bug) -> Conditions {
         Bug::GidJoinsAnyUse => (&[GidReuse, ReorderStreams], Some(Ordered)),
         Bug::RolledBackBranchStays => (&[GidReuse], Some(Ordered)),
         Bug::StalePullerReports => (&[PullerChange, LateAnswer, Replay, Delay], None),
-        Bug::ForgottenWhenOneApplied => (&[StoppedTablet, SlowTablet, CrashLeader, CrashTablet], None),
-        Bug::RestartAppliesNothing | Bug::SnapshotWithoutUndecided => (&[CrashLeader, LeaderChange], None),
-        Bug::AnswerBeforeDurable | Bug::AcknowledgedWhenStored => (&[CrashLeader, LogUnavailable, LateAppend], None),
+        Bug::ForgottenWhenOneApplied => {
+            (&[StoppedTablet, SlowTablet, CrashLeader, CrashTablet], None)
+        }
+        Bug::RestartAppliesNothing | Bug::SnapshotWithoutUndecided => {
+            (&[CrashLeader, LeaderChange], None)
+        }
+        Bug::AnswerBeforeDurable | Bug::AcknowledgedWhenStored => {
+            (&[CrashLeader, LogUnavailable, LateAppend], None)
+        }
         Bug::FailedWriteCounts => (&[Drop, LostAnswer, CrashTablet], None),
         Bug::UnknownAppendCounts => (&[LostAppend, LateAppend], None),
         Bug::LogTakesAnyAppend => (&[LateAppend, LeaderChange], None),
@@ -54,7 +67,9 @@ pub fn for_bug(bug: Bug) -> Conditions {
         | Bug::StoredBeforeBarrier
         | Bug::FailedBarrierForgotten
         | Bug::RecordsDeletedFirst
-        | Bug::HeardBeforeVersions => (&[KilledInWrite, CrashTablet, CrashLeader, TornTail, FailedBarrier], None),
+        | Bug::HeardBeforeVersions => {
+            (&[KilledInWrite, CrashTablet, CrashLeader, TornTail, FailedBarrier], None)
+        }
         Bug::TabletTakesAgain => (&[Duplicate, Replay, Delay, LostAnswer], None),
         Bug::LastAppliedWins => (&[ReorderStreams], Some(CommonClock)),
         Bug::DeleteBeatsWrite => (&[], Some(Ordered)),
@@ -70,7 +85,9 @@ pub fn for_bug(bug: Bug) -> Conditions {
         Bug::DecidedComesBack => (&[CrashTablet], None),
         Bug::ContentForgotten => (&[TableAltered], Some(Ordered)),
         Bug::NothingIsOwed => (&[TableAdded, StreamsComeAndGo], Some(Ordered)),
-        Bug::CopiedTwice => (&[TableReplaced, TableAdded, ReorderStreams, ManagerDies], Some(Ordered)),
+        Bug::CopiedTwice => {
+            (&[TableReplaced, TableAdded, ReorderStreams, ManagerDies], Some(Ordered))
+        }
         Bug::JoinShownAtOnce => (&[StreamsComeAndGo, SilentServer, ManagerDies], Some(Ordered)),
         Bug::LeftStreamStays | Bug::JoinWithoutPrepared => {
             (&[StreamsComeAndGo, ReorderStreams, ManagerDies], Some(Ordered))

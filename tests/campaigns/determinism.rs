@@ -1,4 +1,6 @@
-//! `determinism`: runs every seed twice and requires identical traces, without which no failure could be replayed. The first run is also checked as in `sim`, so `sim` need not run these seeds again.
+//! `determinism`: runs every seed twice and requires identical traces, without which no failure
+//! could be replayed. The first run is also checked as in `sim`, so `sim` need not run these seeds
+//! again.
 
 use super::report::{Options, Report, on_all_cores};
 use super::sim;
@@ -15,8 +17,12 @@ pub fn run(options: &Options) -> Report {
     let tally = Tally::default();
     let found = Mutex::new((Vec::new(), 0));
     on_all_cores(options.n.unwrap_or(SEEDS), |number| {
-        let [first, second] =
-            [0, 1].map(|_| universe::run(RunConfig { tracing: options.trace, ..sim::config(options.seed + number) }));
+        let [first, second] = [0, 1].map(|_| {
+            universe::run(RunConfig {
+                tracing: options.trace,
+                ..sim::config(options.seed + number)
+            })
+        });
         tally.add(options, &first);
         let mut found = found.lock().unwrap();
         found.1 += first.hash.1;

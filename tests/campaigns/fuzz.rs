@@ -1,4 +1,5 @@
-//! `fuzz`: runs libFuzzer, a coverage-guided fuzzer, on every decoder and every gRPC handler. The targets are in a separate program, `tests/fuzz`. Two run at a time.
+//! `fuzz`: runs libFuzzer, a coverage-guided fuzzer, on every decoder and every gRPC handler. The
+//! targets are in a separate program, `tests/fuzz`. Two run at a time.
 
 use super::report::{Options, Report, on_all_cores};
 use serde_json::{Map, Value, json};
@@ -31,9 +32,12 @@ struct Outcome {
 pub fn run(options: &Options) -> Report {
     let program = std::env::current_exe().unwrap().with_file_name("fuzz");
     let listed = Command::new(&program).output().expect("tests/prove builds the targets");
-    let targets: Vec<String> = String::from_utf8(listed.stdout).unwrap().lines().map(str::to_owned).collect();
-    let chosen: Vec<&String> =
-        targets.iter().filter(|target| options.only.as_ref().is_none_or(|only| only == *target)).collect();
+    let targets: Vec<String> =
+        String::from_utf8(listed.stdout).unwrap().lines().map(str::to_owned).collect();
+    let chosen: Vec<&String> = targets
+        .iter()
+        .filter(|target| options.only.as_ref().is_none_or(|only| only == *target))
+        .collect();
     let found = Mutex::new((Report::default(), Map::new()));
     on_all_cores(chosen.len() as u64, |number| {
         let target = chosen[number as usize];
@@ -46,7 +50,9 @@ pub fn run(options: &Options) -> Report {
         covered.insert(target.clone(), json!({ "executions": executions, "edges": edges }));
         if let Some((message, input)) = failed {
             let replay = match input {
-                Some(input) => format!("UNTORN_FUZZ={target} {} {}", program.display(), input.display()),
+                Some(input) => {
+                    format!("UNTORN_FUZZ={target} {} {}", program.display(), input.display())
+                }
                 None => format!("tests/prove fuzz --only {target} --seed {}", options.seed),
             };
             report.failures.push((format!("{target}: {message}"), replay));
@@ -54,7 +60,8 @@ pub fn run(options: &Options) -> Report {
     });
     let (mut report, covered) = found.into_inner().unwrap();
     if chosen.is_empty() {
-        let replay = format!("tests/prove fuzz --only {}", targets.first().map_or("", String::as_str));
+        let replay =
+            format!("tests/prove fuzz --only {}", targets.first().map_or("", String::as_str));
         report.failures.push((format!("no such target; there are {}", targets.join(", ")), replay));
     }
     report.exercised.insert("targets".into(), Value::Object(covered));
@@ -73,7 +80,11 @@ fn fuzz_target(program: &Path, target: &str, options: &Options) -> Outcome {
         .env("UNTORN_FUZZ", target)
         .env("UNTORN_FUZZ_SEEDS", corpus.path())
         .arg(corpus.path())
-        .args([limit, format!("-seed={}", options.seed.max(1)), format!("-artifact_prefix={}", artifact_prefix.display())])
+        .args([
+            limit,
+            format!("-seed={}", options.seed.max(1)),
+            format!("-artifact_prefix={}", artifact_prefix.display()),
+        ])
         .args([format!("-max_len={INPUT_BYTES}"), format!("-timeout={INPUT_SECONDS}")])
         .args([format!("-rss_limit_mb={MEMORY_LIMIT_MB}"), "-print_final_stats=1".into()])
         .stdout(Stdio::null())
@@ -87,7 +98,8 @@ fn fuzz_target(program: &Path, target: &str, options: &Options) -> Outcome {
     for line in BufReader::new(child.stderr.take().unwrap()).split(b'\n') {
         let line = String::from_utf8_lossy(&line.unwrap()).into_owned();
         outcome.edges = number_after(&line, " cov: ").unwrap_or(outcome.edges);
-        outcome.executions = number_after(&line, "stat::number_of_executed_units: ").unwrap_or(outcome.executions);
+        outcome.executions =
+            number_after(&line, "stat::number_of_executed_units: ").unwrap_or(outcome.executions);
         if let Some((_, path)) = line.split_once("Test unit written to ") {
             input = Some(PathBuf::from(path));
         }
@@ -105,7 +117,8 @@ fn fuzz_target(program: &Path, target: &str, options: &Options) -> Outcome {
     let status = child.wait().unwrap();
     if !status.success() {
         last_lines.iter().for_each(|line| options.log(line));
-        outcome.failed = Some((panicked.unwrap_or_else(|| format!("it ended with {status}")), input));
+        outcome.failed =
+            Some((panicked.unwrap_or_else(|| format!("it ended with {status}")), input));
     } else if outcome.edges == 0 {
         outcome.failed = Some(("its coverage is not counted".into(), None));
     }

@@ -1,13 +1,18 @@
-//! `liveness`: injects permanent faults outside a core set, then heals everything and requires the replica to catch up with the source within a time limit. Transient faults would hide a system that makes progress only when something disturbs it.
+//! `liveness`: injects permanent faults outside a core set, then heals everything and requires the
+//! replica to catch up with the source within a time limit. Transient faults would hide a system
+//! that makes progress only when something disturbs it.
 
 use super::report::{Options, Report};
 use super::sim;
-use super::universe::{RunConfig, Mode};
+use super::universe::{Mode, RunConfig};
 
 /// Seeds in CI.
 const SEEDS: u64 = 200;
 
 /// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    sim::run_each(options, SEEDS, |seed| RunConfig { mode: Mode::Liveness, ..RunConfig::from_seed(seed) })
+    sim::run_each(options, SEEDS, |seed| RunConfig {
+        mode: Mode::Liveness,
+        ..RunConfig::from_seed(seed)
+    })
 }

@@ -1,4 +1,5 @@
-//! `local`: runs clients of local tables under every fault and checks their history, then checks that each rule's planted bug is found.
+//! `local`: runs clients of local tables under every fault and checks their history, then checks
+//! that each rule's planted bug is found.
 
 use super::report::{Options, Report, on_all_cores};
 use super::universe::local::{LocalOutcome, run as live};
@@ -18,15 +19,19 @@ pub fn run(options: &Options) -> Report {
     on_all_cores(seeds, |number| {
         let seed = options.seed + number;
         let LocalOutcome { violations, reached: met, lines } = live(seed, options.trace);
-        met.into_iter().for_each(|(state, count)| *reached.lock().unwrap().entry(state).or_default() += count);
+        met.into_iter()
+            .for_each(|(state, count)| *reached.lock().unwrap().entry(state).or_default() += count);
         if let Some(first) = violations.first() {
             lines.iter().for_each(|line| options.log(line));
             let replay = format!("tests/prove local --n 1 --seed {seed} --plain --trace");
             report.lock().unwrap().failures.push((format!("seed {seed}: {first}"), replay));
         }
     });
-    let is_selected = |bug: &&Bug| !options.plain && options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
-    let (bugs, found): (Vec<_>, _) = (Bug::LOCAL.iter().filter(is_selected).collect(), Mutex::new(BTreeMap::new()));
+    let is_selected = |bug: &&Bug| {
+        !options.plain && options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only)
+    };
+    let (bugs, found): (Vec<_>, _) =
+        (Bug::LOCAL.iter().filter(is_selected).collect(), Mutex::new(BTreeMap::new()));
     on_all_cores(bugs.len() as u64, |number| {
         let bug = *bugs[number as usize];
         let fails = |seed: u64, bug| {
@@ -36,16 +41,20 @@ pub fn run(options: &Options) -> Report {
             outcome.violations.into_iter().next()
         };
         // A run that also fails without the bug proves nothing.
-        match (0..MAX_SEEDS)
-            .find_map(|seed| Some((seed, fails(seed, Some(bug))?)).filter(|_| fails(seed, None).is_none()))
-        {
+        match (0..MAX_SEEDS).find_map(|seed| {
+            Some((seed, fails(seed, Some(bug))?)).filter(|_| fails(seed, None).is_none())
+        }) {
             Some((seed, violation)) => {
                 options.log(&format!("{bug:?}: found at seed {}: {violation}", seed + 1));
                 found.lock().unwrap().insert(format!("{bug:?}"), seed + 1);
             }
             None => {
                 let replay = format!("tests/prove local --only {bug:?} --seed {}", options.seed);
-                report.lock().unwrap().failures.push((format!("{bug:?} was not found in {MAX_SEEDS} seeds"), replay));
+                report
+                    .lock()
+                    .unwrap()
+                    .failures
+                    .push((format!("{bug:?} was not found in {MAX_SEEDS} seeds"), replay));
             }
         }
     });

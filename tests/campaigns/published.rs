@@ -1,6 +1,9 @@
-//! `published`: published failures of comparable systems, each as a named test. The faults that trigger a failure are always active (not drawn at random), and the replica must survive them. The test must also fail when the same bug is planted, or it would prove nothing.
+//! `published`: published failures of comparable systems, each as a named test. The faults that
+//! trigger a failure are always active (not drawn at random), and the replica must survive them.
+//! The test must also fail when the same bug is planted, or it would prove nothing.
 //!
-//! Published failures that the simulator cannot reproduce (large transactions, corrupted bytes) have separate tests.
+//! Published failures that the simulator cannot reproduce (large transactions, corrupted bytes)
+//! have separate tests.
 
 use super::report::{Options, Report, on_all_cores};
 use super::universe::faults::FaultKind::{self, *};
@@ -238,27 +241,37 @@ pub fn run(options: &Options) -> Report {
         ALL.iter().filter(|p| options.only.as_ref().is_none_or(|only| p.name == *only)).collect();
     let found = Mutex::new((Vec::new(), Vec::new()));
     on_all_cores(all.len() as u64, |number| {
-        let PublishedFailure { name, description: what, kinds, commit_order, bug } = all[number as usize];
+        let PublishedFailure { name, description: what, kinds, commit_order, bug } =
+            all[number as usize];
         let config = |seed| RunConfig {
             only_faults: Some(kinds),
             commit_order: Some(*commit_order),
             tracing: options.trace,
             ..RunConfig::from_seed(options.seed + seed)
         };
-        let failed = (0..seeds).map(|seed| universe::run(config(seed))).find(|outcome| !outcome.violations.is_empty());
+        let failed = (0..seeds)
+            .map(|seed| universe::run(config(seed)))
+            .find(|outcome| !outcome.violations.is_empty());
         plant(Some(*bug));
-        let found_at = (0..FOUND_WITHIN).find(|seed| !universe::run(config(*seed)).violations.is_empty());
+        let found_at =
+            (0..FOUND_WITHIN).find(|seed| !universe::run(config(*seed)).violations.is_empty());
         plant(None);
         let replay = format!("tests/prove published --only {name} --seed {} --trace", options.seed);
         let mut found = found.lock().unwrap();
         let line = match (&failed, found_at) {
-            (Some(outcome), _) => Err(format!("{name} ({what}): {}", outcome.violations.join(" | "))),
-            (None, None) => Err(format!("{name}: {bug:?} planted does not show within {FOUND_WITHIN} seeds")),
+            (Some(outcome), _) => {
+                Err(format!("{name} ({what}): {}", outcome.violations.join(" | ")))
+            }
+            (None, None) => {
+                Err(format!("{name}: {bug:?} planted does not show within {FOUND_WITHIN} seeds"))
+            }
             (None, Some(seed)) => Ok(seed + 1),
         };
         match line {
             Ok(seeds) => {
-                options.log(&format!("{name}: does not occur; planted, it shows after {seeds} seeds ({what})"));
+                options.log(&format!(
+                    "{name}: does not occur; planted, it shows after {seeds} seeds ({what})"
+                ));
                 found.1.push((name.to_string(), json!(seeds)));
             }
             Err(failure) => found.0.push((failure, replay)),
@@ -269,6 +282,9 @@ pub fn run(options: &Options) -> Report {
     });
     let (failures, detections) = found.into_inner().unwrap();
     let mut report = Report { n: all.len() as u64, failures, ..Report::default() };
-    report.exercised.insert("planted_shows_after".into(), serde_json::Value::Object(detections.into_iter().collect()));
+    report.exercised.insert(
+        "planted_shows_after".into(),
+        serde_json::Value::Object(detections.into_iter().collect()),
+    );
     report
 }

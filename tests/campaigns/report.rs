@@ -52,7 +52,9 @@ impl Options {
     /// Returns the usage text if they are invalid.
     pub fn parse(args: impl Iterator<Item = String>) -> Result<Self, String> {
         let usage = || {
-            "usage: tests/prove CAMPAIGN [--n N] [--seed S] [--only NAME] [--plain] [--trace] [--json]; --help lists them".to_owned()
+            "usage: tests/prove CAMPAIGN [--n N] [--seed S] [--only NAME] [--plain] [--trace] \
+             [--json]; --help lists them"
+                .to_owned()
         };
         let mut args = args;
         let campaign = args.next().ok_or_else(usage)?;
@@ -104,7 +106,9 @@ impl Report {
         for (failure, replay) in &self.failures {
             options.log(&format!("FAILED {failure}\n  replay: {replay}"));
         }
-        let commit = option_env!("UNTORN_COMMIT").map(str::to_owned).or_else(|| std::env::var("UNTORN_COMMIT").ok());
+        let commit = option_env!("UNTORN_COMMIT")
+            .map(str::to_owned)
+            .or_else(|| std::env::var("UNTORN_COMMIT").ok());
         let mut object = json!({
             "campaign": campaign,
             "commit": commit.unwrap_or_else(|| "unknown".into()),

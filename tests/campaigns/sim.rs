@@ -1,12 +1,15 @@
 //! `sim`: random universes with random faults, checked against an exact oracle.
 //!
-//! A seed's number determines what is added to its randomly drawn faults. Half of the seeds get the conditions of one planted bug, in rotation ([`circumstances`]), because a violated rule is noticed only where the rule matters. A quarter get table copies and streams that join and leave. One in eight gets faults that last until everything is healed.
+//! A seed's number determines what is added to its randomly drawn faults. Half of the seeds get the
+//! conditions of one planted bug, in rotation ([`circumstances`]), because a violated rule is
+//! noticed only where the rule matters. A quarter get table copies and streams that join and leave.
+//! One in eight gets faults that last until everything is healed.
 
 use super::circumstances;
 use super::report::{Options, Report, on_all_cores};
 use super::tally::Tally;
 use super::universe::faults::TABLE_FAULTS;
-use super::universe::{self, RunConfig, Mode};
+use super::universe::{self, Mode, RunConfig};
 use untorn::planted::Bug;
 
 /// Seeds in CI.
@@ -30,14 +33,27 @@ pub fn run(options: &Options) -> Report {
 
 /// Runs every seed with tables being recopied and added, and streams joining and leaving.
 pub fn run_tables(options: &Options) -> Report {
-    run_each(options, SEEDS, |seed| RunConfig { extra_faults: &TABLE_FAULTS, ..RunConfig::from_seed(seed) })
+    run_each(options, SEEDS, |seed| RunConfig {
+        extra_faults: &TABLE_FAULTS,
+        ..RunConfig::from_seed(seed)
+    })
 }
 
 /// Runs `--n` seeds, or `seeds` by default.
-pub fn run_each(options: &Options, seeds: u64, config_for: impl Fn(u64) -> RunConfig + Sync) -> Report {
+pub fn run_each(
+    options: &Options,
+    seeds: u64,
+    config_for: impl Fn(u64) -> RunConfig + Sync,
+) -> Report {
     let tally = Tally::default();
     on_all_cores(options.n.unwrap_or(seeds), |number| {
-        tally.add(options, &universe::run(RunConfig { tracing: options.trace, ..config_for(options.seed + number) }));
+        tally.add(
+            options,
+            &universe::run(RunConfig {
+                tracing: options.trace,
+                ..config_for(options.seed + number)
+            }),
+        );
     });
     tally.into_report()
 }

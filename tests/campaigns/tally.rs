@@ -51,7 +51,10 @@ impl Tally {
             );
             let replay = format!("tests/prove {campaign} --n 1 --seed {seed} --trace");
             options.log(&format!("seed {seed} FAILED ({topology}): {first}"));
-            sums.failures.insert(seed, (format!("seed {seed} ({topology}): {}", outcome.violations.join(" | ")), replay));
+            sums.failures.insert(
+                seed,
+                (format!("seed {seed} ({topology}): {}", outcome.violations.join(" | ")), replay),
+            );
             if options.trace {
                 outcome.lines.iter().for_each(|line| options.log(line));
             }

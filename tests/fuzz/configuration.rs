@@ -6,12 +6,16 @@ use untorn::postgres::Target;
 use untorn::record::{HybridTime, OpId};
 use untorn::source::postgres::{GidPattern, Pattern, Rename};
 
-/// Parses a configuration file whose last line is an environment variable. Every error must have a message.
+/// Parses a configuration file whose last line is an environment variable. Every error must have a
+/// message.
 pub fn file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let (text, last) = text.rsplit_once('\n').unwrap_or((text, ""));
-    let vars: Vars =
-        last.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect();
+    let vars: Vars = last
+        .split_once('=')
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into_iter()
+        .collect();
     match Configuration::parse(text, &vars) {
         Ok(configuration) => drop(configuration),
         Err(errors) => assert!(!errors.to_string().is_empty()),
@@ -21,9 +25,11 @@ pub fn file(data: &[u8]) {
 /// Seed inputs: the sample configuration, and the variants in its comments.
 pub fn files() -> Vec<Vec<u8>> {
     let sample = include_str!("../../docs/untorn.sample.toml");
-    let cdc = "[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \"http://127.0.0.1:7200\"\n[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r\"\nurl = \"http://127.0.0.1:7300\"\n\n";
-    let tablet =
-        "data_dir = \"/tmp/x\"\n[tablet]\nlisten = \"127.0.0.1:7200\"\nnames = [\"r1\"]\nUNTORN__MEMORY_BUDGET=1GiB";
+    let cdc = "[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \
+         \"http://127.0.0.1:7200\"\n[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \
+         \"r\"\nurl = \"http://127.0.0.1:7300\"\n\n";
+    let tablet = "data_dir = \"/tmp/x\"\n[tablet]\nlisten = \"127.0.0.1:7200\"\nnames = [\"r1\"]\n\
+         UNTORN__MEMORY_BUDGET=1GiB";
     [sample, cdc, tablet].map(|text| text.as_bytes().to_vec()).into()
 }
 
@@ -34,7 +40,12 @@ pub fn address(data: &[u8]) {
         assert!(target.servers().count() > 0);
         let _ = target.label();
     }
-    let _ = (value::postgres_url(text, &Vars::new()), value::http_host(text), value::listen(text), value::size(text));
+    let _ = (
+        value::postgres_url(text, &Vars::new()),
+        value::http_host(text),
+        value::listen(text),
+        value::size(text),
+    );
     let _ = (value::duration(text), value::is_loopback(text));
     let _ = (Pattern::parse(text), Rename::parse(text));
     if let Ok(pattern) = GidPattern::parse(text) {

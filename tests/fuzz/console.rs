@@ -11,13 +11,15 @@ use untorn::console::statement::{CopyFormat, Quoting};
 use untorn::console::values::copy_in::CopyReader;
 use untorn::console::values::types::Type;
 use untorn::console::values::{Zone, binary};
-use untorn::console::{Console, Authenticator, statement, wire};
+use untorn::console::{Authenticator, Console, statement, wire};
 
 const STATEMENTS: [&str; 8] = [
-    "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; SAVEPOINT a; RETRY; ROLLBACK TO a; RELEASE a; COMMIT",
+    "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; SAVEPOINT a; RETRY; ROLLBACK TO a; \
+     RELEASE a; COMMIT",
     "SET LOCAL search_path TO \"$user\", E'a\\'b'; SET TIME ZONE -3.5; SHOW ALL; RESET ALL",
     "PREPARE p (int, numeric(1, 2)[]) AS SELECT 1 AS a, $x$b$x$; EXECUTE p (1, NULL); DEALLOCATE p",
-    "DECLARE c NO SCROLL CURSOR FOR SHOW CONFIG; FETCH FORWARD 2 FROM c WITH (TIMEOUT = '1s'); CLOSE c",
+    "DECLARE c NO SCROLL CURSOR FOR SHOW CONFIG; FETCH FORWARD 2 FROM c WITH (TIMEOUT = '1s'); \
+     CLOSE c",
     "COPY (SELECT * FROM untorn.log) TO STDOUT WITH (FORMAT csv, HEADER) /* a /* b */ */ -- c",
     "SUBSCRIBE TO public.t WITH (SNAPSHOT = false, PROGRESS)",
     "EXPLAIN TRANSACTION 'a'; SKIP 'a'; RECOPY SERVER a TABLE b; TRIM ALL; DISCARD ALL",
@@ -39,17 +41,20 @@ const VALUES: [(Type, &str); 12] = [
     (Type::NUMERIC_ARRAY, "{1.5,NaN}"),
 ];
 
-/// Sends the input as a client's entire byte stream. The connection must end, and the response must consist of complete messages.
+/// Sends the input as a client's entire byte stream. The connection must end, and the response must
+/// consist of complete messages.
 pub fn connection(data: &[u8]) {
     run(async {
         let (applier, _workers) = applier(data).await;
         let inspected = Arc::new(InspectedApplier::new(applier.inspector(), false));
-        let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspected).unwrap();
+        let console =
+            Console::new(&ConsoleConfig::default(), Authenticator::default(), inspected).unwrap();
         let (mut client, server) = tokio::io::duplex(data.len() + 4096);
         client.write_all(data).await.unwrap();
         client.shutdown().await.unwrap();
         let mut response = Vec::new();
-        let served = wire::serve_stream(&console, server, Peer::anonymous_admin(([127, 0, 0, 1], 1).into()));
+        let served =
+            wire::serve_stream(&console, server, Peer::anonymous_admin(([127, 0, 0, 1], 1).into()));
         tokio::join!(served, client.read_to_end(&mut response)).1.unwrap();
         let mut rest = &response[..];
         while let Some(([_, length @ ..], _)) = rest.split_first_chunk::<5>() {
@@ -61,7 +66,8 @@ pub fn connection(data: &[u8]) {
 
 /// Seed inputs: each statement in the simple protocol, and one statement in the extended protocol.
 pub fn connections() -> Vec<Vec<u8>> {
-    let framed = |kind: &[u8], body: &[u8]| [kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat();
+    let framed =
+        |kind: &[u8], body: &[u8]| [kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat();
     let startup = framed(b"", b"\0\x03\0\0user\0ada\0options\0-c a.b=c\0\0");
     let extended = [
         framed(b"P", b"s\0SHOW LOG\0\0\x01\0\0\0\x17"),
@@ -72,7 +78,11 @@ pub fn connections() -> Vec<Vec<u8>> {
         framed(b"S", b""),
     ];
     let simple = STATEMENTS.map(|text| framed(b"Q", format!("{text}\0").as_bytes()));
-    simple.into_iter().chain([extended.concat()]).map(|messages| [startup.clone(), messages].concat()).collect()
+    simple
+        .into_iter()
+        .chain([extended.concat()])
+        .map(|messages| [startup.clone(), messages].concat())
+        .collect()
 }
 
 /// Runs every parser on one text. An error's position must be within the text.
@@ -89,7 +99,8 @@ pub fn texts() -> Vec<Vec<u8>> {
     STATEMENTS.into_iter().chain(["<+02>-02", "Europe/Berlin"]).map(Into::into).collect()
 }
 
-/// Converts a value of some type between its text and binary forms. Text that was decoded from binary must round-trip.
+/// Converts a value of some type between its text and binary forms. Text that was decoded from
+/// binary must round-trip.
 pub fn value(data: &[u8]) {
     let Some((number, bytes)) = data.split_first() else { return };
     let (ty, _) = &VALUES[usize::from(*number) % VALUES.len()];
@@ -103,7 +114,8 @@ pub fn value(data: &[u8]) {
 
 pub fn values() -> Vec<Vec<u8>> {
     let forms = VALUES.iter().zip(0..).flat_map(|((ty, text), number)| {
-        [text.as_bytes().to_vec(), binary::from_text(ty, text).unwrap()].map(|form| [vec![number], form].concat())
+        [text.as_bytes().to_vec(), binary::from_text(ty, text).unwrap()]
+            .map(|form| [vec![number], form].concat())
     });
     forms.collect()
 }

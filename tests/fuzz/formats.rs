@@ -1,21 +1,23 @@
-//! Fuzzes untorn's storage formats: any input is decoded or rejected, and whatever is decoded must round-trip.
+//! Fuzzes untorn's storage formats: any input is decoded or rejected, and whatever is decoded must
+//! round-trip.
 
 use bytes::Bytes;
 use untorn::coordinator::{
-    ApplyingFact, CommitOrder, Coordinator, Entry, Fact, InvolvedStream, Involvement, Item, MappedTablet, Outcome,
-    Report, Settings, TabletMap,
+    ApplyingFact, CommitOrder, Coordinator, Entry, Fact, InvolvedStream, Involvement, Item,
+    MappedTablet, Outcome, Report, Settings, TabletMap,
 };
 use untorn::record::{
-    BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId,
-    SourceTransactionId, TableId, TransactionId, Write, WriteOp,
+    BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
+    SourceTabletId, SourceTransactionId, TableId, TransactionId, Write, WriteOp,
 };
 use untorn::tablet::format::{
-    self, AppliedThrough, Binding, Chunk, ActiveCopy, Watermark, ProvisionalRecord, Raw, StoredOp, StoredRun, StoredSwitch,
-    StoredVersion, StoredWal, StoredWrite, PendingFill,
+    self, ActiveCopy, AppliedThrough, Binding, Chunk, PendingFill, ProvisionalRecord, Raw,
+    StoredOp, StoredRun, StoredSwitch, StoredVersion, StoredWal, StoredWrite, Watermark,
 };
 use untorn::tablet::keys::{VersionKey, version};
 
-/// Wraps an input in the codec's envelope, with its first byte as the version. The checksum is correct, or the fuzzer would never get past it.
+/// Wraps an input in the codec's envelope, with its first byte as the version. The checksum is
+/// correct, or the fuzzer would never get past it.
 pub fn wrap(data: &[u8]) -> Vec<u8> {
     let (version, payload) = data.split_at(data.len().min(1));
     let mut hasher = crc32fast::Hasher::new();
@@ -56,16 +58,30 @@ fn report() -> Report {
         records: 2,
         tablets: vec![ReplicaTabletId(0)],
         after: vec![BranchId { stream, opened: OpId::new(1, 0) }],
-        applying: Some(ApplyingFact { at: OpId::new(1, 3), records: Some(2), ..ApplyingFact::default() }),
+        applying: Some(ApplyingFact {
+            at: OpId::new(1, 3),
+            records: Some(2),
+            ..ApplyingFact::default()
+        }),
     };
     let involved = Involvement::Listed(vec![InvolvedStream { stream, records: Some(2) }]);
     let time = HybridTime::from_micros(1_000);
-    let commit = Fact::Commit { transaction: transaction.clone(), branch: None, at: OpId::new(1, 4), time, involved };
+    let commit = Fact::Commit {
+        transaction: transaction.clone(),
+        branch: None,
+        at: OpId::new(1, 4),
+        time,
+        involved,
+    };
     let facts = vec![
         Fact::Created { transaction: transaction.clone(), at: OpId::new(1, 1) },
         branch,
         commit,
-        Fact::Aborted { transaction: SourceTransactionId::first(b"other"), branch: None, at: OpId::new(1, 5) },
+        Fact::Aborted {
+            transaction: SourceTransactionId::first(b"other"),
+            branch: None,
+            at: OpId::new(1, 5),
+        },
         Fact::SafeTime { time },
         Fact::NotRunning { transactions: vec![transaction] },
     ];
@@ -74,7 +90,8 @@ fn report() -> Report {
 }
 
 fn map() -> TabletMap {
-    let tablet = |id, from_key| MappedTablet { id: ReplicaTabletId(id), name: format!("r{id}"), from_key };
+    let tablet =
+        |id, from_key| MappedTablet { id: ReplicaTabletId(id), name: format!("r{id}"), from_key };
     TabletMap { version: 1, tablets: vec![tablet(0, None), tablet(1, Some(b"m".to_vec()))] }
 }
 
@@ -89,7 +106,12 @@ pub fn log_entries() -> Vec<Vec<u8>> {
             outcome: Outcome::Commit(HybridTime::from_micros(1_000)),
         }],
     ];
-    let entry = |items| Entry { epoch: Epoch(1), position: LogPosition(1), time: HybridTime::from_micros(1), items };
+    let entry = |items| Entry {
+        epoch: Epoch(1),
+        position: LogPosition(1),
+        time: HybridTime::from_micros(1),
+        items,
+    };
     let current = items.into_iter().map(|items| strip_checksum(&entry(items).encode().unwrap()));
     let first = |mut bytes: Vec<u8>| {
         bytes[0] = 1;
@@ -102,9 +124,14 @@ pub fn log_entries() -> Vec<Vec<u8>> {
 pub fn log_snapshot(data: &[u8]) {
     let payload = data.get(1..).unwrap_or_default();
     // Take the position from the snapshot itself. In the product, the caller gets it from the log.
-    let Ok((.., position)) = postcard::from_bytes::<(CommitOrder, Epoch, u64, LogPosition)>(payload) else { return };
+    let Ok((.., position)) =
+        postcard::from_bytes::<(CommitOrder, Epoch, u64, LogPosition)>(payload)
+    else {
+        return;
+    };
     let restored = |bytes: &[u8]| {
-        let mut coordinator = Coordinator::restore(Settings::default(), Some((position, bytes))).ok()?;
+        let mut coordinator =
+            Coordinator::restore(Settings::default(), Some((position, bytes))).ok()?;
         let (at, bytes) = coordinator.snapshot().unwrap();
         assert_eq!(at, position);
         Some(bytes)
@@ -131,7 +158,8 @@ pub fn log_snapshots() -> Vec<Vec<u8>> {
     all.iter().map(|bytes| strip_checksum(bytes)).collect()
 }
 
-/// Decodes a value of a tablet's storage and encodes it. The result must survive another round trip unchanged.
+/// Decodes a value of a tablet's storage and encodes it. The result must survive another round trip
+/// unchanged.
 macro_rules! settles {
     ($bytes:expr, $value:ty) => {{
         let written = |bytes: &[u8]| {
@@ -171,17 +199,29 @@ pub fn tablet_store(data: &[u8]) {
 
 /// Seed inputs: a value of each kind.
 pub fn tablet_values() -> Vec<Vec<u8>> {
-    let row = Row { schema_version: 1, cells: vec![Cell::Null, Cell::Text(Bytes::from_static(b"x")), Cell::Unchanged] };
+    let row = Row {
+        schema_version: 1,
+        cells: vec![Cell::Null, Cell::Text(Bytes::from_static(b"x")), Cell::Unchanged],
+    };
     let bytes = format::encode_row(&row).unwrap();
     let raw = Raw(&bytes);
     let time = HybridTime::from_micros(9);
     let write = |op| StoredWrite { table: TableId(3), key: Raw(b"k\0\x01"), op };
     let filled = StoredOp::Fill { row: raw, from: Some(Raw(b"o\0\x01")) };
-    let writes = vec![write(StoredOp::Put(raw)), write(filled), write(StoredOp::Delete), write(StoredOp::Truncate)];
+    let writes = vec![
+        write(StoredOp::Put(raw)),
+        write(filled),
+        write(StoredOp::Delete),
+        write(StoredOp::Truncate),
+    ];
     let put = WriteOp::Put { row, fill_from: Some(Key::default()), is_insert: false };
     let full_write = Write { at: OpId::new(1, 1), table: TableId(1), key: Key::default(), op: put };
     let values = [
-        format::encode(&Binding { log_id: "log".into(), tablet: ReplicaTabletId(1), owner: Epoch(2) }),
+        format::encode(&Binding {
+            log_id: "log".into(),
+            tablet: ReplicaTabletId(1),
+            owner: Epoch(2),
+        }),
         format::encode(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }),
         format::encode(&AppliedThrough { position: LogPosition(4), safe_time: time }),
         format::encode(&ProvisionalRecord::Writes(writes.clone())),
@@ -189,13 +229,23 @@ pub fn tablet_values() -> Vec<Vec<u8>> {
         format::encode(&StoredVersion { position: LogPosition(7), row: Some(raw), xid: 9 }),
         format::encode(&StoredSwitch { time, base: Some(time) }),
         format::encode(&ActiveCopy { base: time, complete: true, tracks_xids: true }),
-        format::encode(&PendingFill { position: LogPosition(7), row: raw, from: Some(Raw(b"o")), xid: 9 }),
+        format::encode(&PendingFill {
+            position: LogPosition(7),
+            row: raw,
+            from: Some(Raw(b"o")),
+            xid: 9,
+        }),
         format::encode(&StoredWal { offset: 300, record: raw }),
         format::encode(&full_write),
     ];
-    let kinds = values.into_iter().zip(0u8..).map(|(value, kind)| [vec![kind], strip_checksum(&value.unwrap())].concat());
-    let adopted = format::encode(&ProvisionalRecord::Adopted { connection: 5, xid: 6, chunks: vec![1, 2] });
-    let run = format::encode(&StoredRun { branches: vec![(OpId::new(1, 2), 1)], records: Raw(b"r") });
+    let kinds = values
+        .into_iter()
+        .zip(0u8..)
+        .map(|(value, kind)| [vec![kind], strip_checksum(&value.unwrap())].concat());
+    let adopted =
+        format::encode(&ProvisionalRecord::Adopted { connection: 5, xid: 6, chunks: vec![1, 2] });
+    let run =
+        format::encode(&StoredRun { branches: vec![(OpId::new(1, 2), 1)], records: Raw(b"r") });
     let more = [
         vec![vec![3], strip_checksum(&adopted.unwrap())],
         vec![vec![11], bytes.clone()],

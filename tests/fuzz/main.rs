@@ -1,9 +1,17 @@
-//! The fuzz targets of `tests/prove fuzz`, in one program that libFuzzer drives. An environment variable selects the target; without it, the program prints the targets' names. The program generates its own seed corpus from valid messages.
+//! The fuzz targets of `tests/prove fuzz`, in one program that libFuzzer drives. An environment
+//! variable selects the target; without it, the program prints the targets' names. The program
+//! generates its own seed corpus from valid messages.
 //!
-//! The crate is instrumented with LLVM's SanitizerCoverage, which the stable compiler supports (`tests/fuzz/counted`). Stable has no address sanitizer, but a crate without `unsafe` needs none.
+//! The crate is instrumented with LLVM's SanitizerCoverage, which the stable compiler supports
+//! (`tests/fuzz/counted`). Stable has no address sanitizer, but a crate without `unsafe` needs
+//! none.
 
 #![no_main]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a property that does not hold is a finding")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a property that does not hold is a finding"
+)]
 
 mod configuration;
 mod console;
@@ -36,7 +44,11 @@ const TARGETS: &[Target] = &[
     Target { name: "cdc_answers", run: records::responses, seeds: records::all_responses },
     Target { name: "cdc_service", run: services::cdc, seeds: services::cdc_calls },
     Target { name: "tablet_service", run: services::tablet, seeds: services::tablet_calls },
-    Target { name: "transaction_service", run: services::transaction, seeds: services::transaction_calls },
+    Target {
+        name: "transaction_service",
+        run: services::transaction,
+        seeds: services::transaction_calls,
+    },
     Target { name: "admin_service", run: services::admin, seeds: services::admin_calls },
     Target { name: "configuration", run: configuration::file, seeds: configuration::files },
     Target { name: "addresses", run: configuration::address, seeds: configuration::addresses },
@@ -50,7 +62,8 @@ static CHOSEN: OnceLock<&Target> = OnceLock::new();
 
 libfuzzer_sys::fuzz_target!(init: choose(), |data: &[u8]| (CHOSEN.get().unwrap().run)(data));
 
-/// Selects the target that `UNTORN_FUZZ` names, and writes its seed corpus to the directory `UNTORN_FUZZ_SEEDS`.
+/// Selects the target that `UNTORN_FUZZ` names, and writes its seed corpus to the directory
+/// `UNTORN_FUZZ_SEEDS`.
 fn choose() {
     let name = std::env::var("UNTORN_FUZZ").unwrap_or_default();
     let Some(target) = TARGETS.iter().find(|target| target.name == name) else {

@@ -1,4 +1,6 @@
-//! Fuzzes a PostgreSQL server's stream: arbitrary frames go through the decoder and the assembler. The output must have the order that the rest of untorn relies on, and its size must be bounded by the input's.
+//! Fuzzes a PostgreSQL server's stream: arbitrary frames go through the decoder and the assembler.
+//! The output must have the order that the rest of untorn relies on, and its size must be bounded
+//! by the input's.
 
 use super::services::parts;
 use bytes::Bytes;
@@ -16,7 +18,8 @@ const AFTER: u64 = 100;
 
 /// Decodes and assembles a stream's frames.
 pub fn stream(data: &[u8]) {
-    let resume = Resume { stream: SourceTabletId(3), after: OpId::end_of_term(AFTER), ..Resume::default() };
+    let resume =
+        Resume { stream: SourceTabletId(3), after: OpId::end_of_term(AFTER), ..Resume::default() };
     let mut decoder = Decoder::new();
     let mut assembler = TransactionAssembler::new("a", GidPattern::parse("").unwrap(), 9, &resume);
     let mut upto = resume.after;
@@ -29,7 +32,8 @@ pub fn stream(data: &[u8]) {
             Ok(Frame::Message { sent_at, wal_at, sub_xid, message }) => {
                 if let Message::Relation { relation_id, .. } = *message {
                     assembler.relation(relation_id, Arc::new(shape(*message)));
-                } else if assembler.message(Change { wal_at, sub_xid }, sent_at, *message).is_err() {
+                } else if assembler.message(Change { wal_at, sub_xid }, sent_at, *message).is_err()
+                {
                     return;
                 }
             }
@@ -52,7 +56,11 @@ fn check(event: StreamEvent, upto: &mut OpId) -> usize {
     };
     let mut last = *upto;
     for (at, _) in &batch.records {
-        assert!(*at >= last && *at <= batch.upto, "{at} follows {last} in a batch up to {}", batch.upto);
+        assert!(
+            *at >= last && *at <= batch.upto,
+            "{at} follows {last} in a batch up to {}",
+            batch.upto
+        );
         last = *at;
     }
     assert!(batch.upto >= *upto && (batch.head == OpId::ZERO || batch.head >= batch.upto));
@@ -62,7 +70,8 @@ fn check(event: StreamEvent, upto: &mut OpId) -> usize {
 
 /// Builds a relation's definition from its message alone, without querying the server for its key.
 fn shape(message: Message) -> TableLayout {
-    let Message::Relation { relation_id, relation_name, replica_identity, columns, .. } = message else {
+    let Message::Relation { relation_id, relation_name, replica_identity, columns, .. } = message
+    else {
         unreachable!("only relations have shapes")
     };
     let column = |info: &pg_walstream::protocol::ColumnInfo| Column {
@@ -76,7 +85,12 @@ fn shape(message: Message) -> TableLayout {
         b'n' => ReplicaIdentity::Nothing,
         _ => ReplicaIdentity::Key,
     };
-    let schema = TableSchema { table: TableId(relation_id), name: relation_name.to_string(), version: 1, columns };
+    let schema = TableSchema {
+        table: TableId(relation_id),
+        name: relation_name.to_string(),
+        version: 1,
+        columns,
+    };
     TableLayout { schema, identity, unreadable: None }
 }
 
@@ -86,7 +100,14 @@ fn data(payload: &[u8]) -> Vec<u8> {
 }
 
 fn relation() -> Vec<u8> {
-    let columns = [&b"\x01id\0"[..], &23u32.to_be_bytes(), &[255; 4], b"\0body\0", &25u32.to_be_bytes(), &[255; 4]];
+    let columns = [
+        &b"\x01id\0"[..],
+        &23u32.to_be_bytes(),
+        &[255; 4],
+        b"\0body\0",
+        &25u32.to_be_bytes(),
+        &[255; 4],
+    ];
     [b"R", &7u32.to_be_bytes()[..], b"public\0t\0d\0\x02", &columns.concat()].concat()
 }
 
@@ -105,21 +126,33 @@ pub fn streams() -> Vec<Vec<u8>> {
     let begin = [b"B", &number(150)[..], &number(0), &xid(7)].concat();
     let commit = |end| [b"C\0", &number(end - 5)[..], &number(end), &number(0)].concat();
     let table = xid(7);
-    let insert = |sub: &[u8]| [b"I", sub, &table, b"N", &tuple(&[(b't', b"1"), (b't', b"body")])].concat();
+    let insert =
+        |sub: &[u8]| [b"I", sub, &table, b"N", &tuple(&[(b't', b"1"), (b't', b"body")])].concat();
     let key = tuple(&[(b't', b"1"), (b'n', b"")]);
-    let update = [b"U", &table[..], b"K", &key, b"N", &tuple(&[(b't', b"2"), (b'u', b"")])].concat();
+    let update =
+        [b"U", &table[..], b"K", &key, b"N", &tuple(&[(b't', b"2"), (b'u', b"")])].concat();
     let delete = [b"D", &table[..], b"K", &key].concat();
     let truncate = [b"T", &xid(1)[..], b"\0", &table].concat();
-    let prepared =
-        |tag: &[u8], end: u64| [tag, &number(end - 5)[..], &number(end), &number(0), &xid(7), b"gid\0"].concat();
-    let rolled_back = [b"r\0", &number(290)[..], &number(300), &number(0), &number(0), &xid(7), b"gid\0"].concat();
+    let prepared = |tag: &[u8], end: u64| {
+        [tag, &number(end - 5)[..], &number(end), &number(0), &xid(7), b"gid\0"].concat()
+    };
+    let rolled_back =
+        [b"r\0", &number(290)[..], &number(300), &number(0), &number(0), &xid(7), b"gid\0"]
+            .concat();
     let keepalive = [b"k", &number(400)[..], &number(9_000_000), b"\x01"].concat();
     let started = |first: u8| [b"S", &xid(7)[..], &[first]].concat();
     let ended = [b"c", &xid(7)[..], b"\0", &number(210), &number(220), &number(0)].concat();
     let aborted = [b"A", &xid(7)[..], &xid(8)].concat();
     let in_block = [b"R", &xid(7)[..], &relation()[1..]].concat();
     let all = [
-        vec![data(&relation()), data(&begin), data(&insert(b"")), data(&update), data(&delete), data(&commit(200))],
+        vec![
+            data(&relation()),
+            data(&begin),
+            data(&insert(b"")),
+            data(&update),
+            data(&delete),
+            data(&commit(200)),
+        ],
         vec![data(&relation()), data(&begin), data(&truncate), data(&commit(200)), keepalive],
         vec![
             data(&relation()),
@@ -128,8 +161,22 @@ pub fn streams() -> Vec<Vec<u8>> {
             data(&prepared(b"P\0", 210)),
             data(&prepared(b"K\0", 230)),
         ],
-        vec![data(&relation()), data(&prepared(b"b", 210)), data(&prepared(b"P\0", 210)), data(&rolled_back)],
-        vec![data(&started(1)), data(&in_block), data(&insert(&xid(8))), data(b"E"), data(&aborted), data(&ended)],
+        vec![
+            data(&relation()),
+            data(&prepared(b"b", 210)),
+            data(&prepared(b"P\0", 210)),
+            data(&rolled_back),
+        ],
+        vec![
+            data(&started(1)),
+            data(&in_block),
+            data(&insert(&xid(8))),
+            data(b"E"),
+            data(&aborted),
+            data(&ended),
+        ],
     ];
-    all.iter().map(|frames| frames.iter().flat_map(|frame| super::services::part(frame)).collect()).collect()
+    all.iter()
+        .map(|frames| frames.iter().flat_map(|frame| super::services::part(frame)).collect())
+        .collect()
 }

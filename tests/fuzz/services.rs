@@ -1,4 +1,6 @@
-//! Fuzzes every handler of every gRPC service through the server's router. An input is a sequence of calls on in-memory engines, each a method number and the bytes of its message. Every call must get a response, and neither the handler nor the tasks behind it may panic.
+//! Fuzzes every handler of every gRPC service through the server's router. An input is a sequence
+//! of calls on in-memory engines, each a method number and the bytes of its message. Every call
+//! must get a response, and neither the handler nor the tasks behind it may panic.
 
 use super::formats::wrap;
 use axum::Router;
@@ -16,7 +18,9 @@ use untorn::admin::health::Health;
 use untorn::admin::inspected::InspectedApplier;
 use untorn::admin::server;
 use untorn::applier::leader::grpc::transaction_service;
-use untorn::applier::{Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets};
+use untorn::applier::{
+    Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets,
+};
 use untorn::coordinator::{CommitOrder, FORMAT_VERSION, Fact, Report, Settings};
 use untorn::proto::{admin as admin_pb, cdc as cdc_pb, tablet as pb, transaction as leader_pb};
 use untorn::record::{Epoch, HybridTime, OpId, SourceTabletId, codec};
@@ -29,7 +33,8 @@ use untorn::txn_log::MemoryLog;
 
 /// The maximum number of calls per input: enough for some calls to set up state for others.
 const CALLS: usize = 16;
-/// The virtual time within which a call must get a response. A handler's longest wait is a one-minute poll.
+/// The virtual time within which a call must get a response. A handler's longest wait is a
+/// one-minute poll.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Splits an input into parts, each prefixed by a two-byte length.
@@ -118,7 +123,8 @@ pub fn cdc(data: &[u8]) {
         let (engine, _workers) = engine();
         let wals = cdc_service(Arc::new(TabletWals::new(vec![engine.clone()])));
         let tablet: Arc<dyn TabletLeader> = Arc::new(engine);
-        let routes = Routes::new(tablet_service([("r1".to_owned(), tablet)].into())).add_service(wals);
+        let routes =
+            Routes::new(tablet_service([("r1".to_owned(), tablet)].into())).add_service(wals);
         call_all(routes.prepare().into_axum_router(), &CDC, data).await;
     });
 }
@@ -139,9 +145,12 @@ pub fn admin(data: &[u8]) {
         let inspected = Arc::new(InspectedApplier::new(applier.inspector(), false));
         let health = Health::default();
         health.set_running(Some(inspected.clone()));
-        let leader = Routes::new(transaction_service(applier.leader())).prepare().into_axum_router();
+        let leader =
+            Routes::new(transaction_service(applier.leader())).prepare().into_axum_router();
         call_all(
-            leader.merge(server::routes(inspected, health, Arc::default(), Arc::default()).reset_fallback()),
+            leader.merge(
+                server::routes(inspected, health, Arc::default(), Arc::default()).reset_fallback(),
+            ),
             &ADMIN,
             data,
         )
@@ -151,7 +160,11 @@ pub fn admin(data: &[u8]) {
 
 /// Runs one input on a new runtime with a virtual clock.
 pub fn run(input: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
     runtime.block_on(input);
 }
 
@@ -163,10 +176,12 @@ fn engine() -> (Engine<MemoryStore>, JoinSet<()>) {
     (engine, tasks)
 }
 
-/// Starts a leader over an in-memory log. The input's length selects the commit order, so that both are covered.
+/// Starts a leader over an in-memory log. The input's length selects the commit order, so that both
+/// are covered.
 pub async fn applier(data: &[u8]) -> (Applier, JoinSet<()>) {
     let (engine, workers) = engine();
-    let commit_order = if data.len().is_multiple_of(2) { CommitOrder::CommonClock } else { CommitOrder::Ordered };
+    let commit_order =
+        if data.len().is_multiple_of(2) { CommitOrder::CommonClock } else { CommitOrder::Ordered };
     let tablet = NamedTablet { name: "r1".into(), from_key: None, leader: Arc::new(engine) };
     let components = Components {
         leadership: Leadership::Local {
@@ -223,7 +238,8 @@ fn op_id(index: u64) -> Option<cdc_pb::OpId> {
 }
 
 fn schema() -> pb::TableSchema {
-    let column = |name: &str, key| cdc_pb::Column { name: name.into(), type_name: "int8".into(), key };
+    let column =
+        |name: &str, key| cdc_pb::Column { name: name.into(), type_name: "int8".into(), key };
     let columns = vec![column("id", true), column("balance", false)];
     pb::TableSchema { table: 1, name: "public.t".into(), version: 1, columns }
 }
@@ -234,7 +250,12 @@ fn row() -> cdc_pb::Row {
 }
 
 fn write(index: u64, operation: pb::write::Operation) -> pb::Write {
-    pb::Write { at: op_id(index), table: 1, key: b"1\0\x01".to_vec().into(), operation: Some(operation) }
+    pb::Write {
+        at: op_id(index),
+        table: 1,
+        key: b"1\0\x01".to_vec().into(),
+        operation: Some(operation),
+    }
 }
 
 fn branch() -> pb::BranchId {
@@ -242,11 +263,13 @@ fn branch() -> pb::BranchId {
 }
 
 fn announce() -> Vec<u8> {
-    pb::AnnounceRequest { tablet: "r1".into(), log_id: "log".into(), tablet_id: 0, owner: 1 }.encode_to_vec()
+    pb::AnnounceRequest { tablet: "r1".into(), log_id: "log".into(), tablet_id: 0, owner: 1 }
+        .encode_to_vec()
 }
 
 fn announce_puller() -> Vec<u8> {
-    pb::AnnouncePullerRequest { tablet: "r1".into(), stream: 0, owner: 1, puller: 1 }.encode_to_vec()
+    pb::AnnouncePullerRequest { tablet: "r1".into(), stream: 0, owner: 1, puller: 1 }
+        .encode_to_vec()
 }
 
 fn write_provisional() -> Vec<u8> {
@@ -267,14 +290,20 @@ fn write_provisional() -> Vec<u8> {
 }
 
 fn apply() -> Vec<u8> {
-    let commit =
-        pb::CommitWork { transaction_id: 1, commit_hybrid_time: 1 << 20, branches: vec![branch()], tablets: vec![0] };
+    let commit = pb::CommitWork {
+        transaction_id: 1,
+        commit_hybrid_time: 1 << 20,
+        branches: vec![branch()],
+        tablets: vec![0],
+    };
     let discard = pb::DiscardWork { branches: vec![pb::BranchId { stream: 0, opened: op_id(4) }] };
     let switch = pb::TurnWork { stream: 0, table: 1, base: Some(2 << 20), time: Some(3 << 20) };
     let left = pb::LeftWork { stream: 0, kept: vec![branch()] };
     use pb::decided::Work;
     let works =
-        [Work::Commit(commit), Work::Discard(discard), Work::Turn(switch), Work::Left(left)].into_iter().zip(1..);
+        [Work::Commit(commit), Work::Discard(discard), Work::Turn(switch), Work::Left(left)]
+            .into_iter()
+            .zip(1..);
     pb::ApplyRequest {
         awaited: Vec::new(),
         tablet: "r1".into(),
@@ -312,7 +341,12 @@ pub fn tablet_calls() -> Vec<Vec<u8>> {
         puller: 1,
         follows: Some(cdc_pb::OpId::default()),
         upto: op_id(9),
-        branches: vec![pb::BranchWrites { branch: Some(branch()), writes: Vec::new(), adopt: Some(adopt), number: 0 }],
+        branches: vec![pb::BranchWrites {
+            branch: Some(branch()),
+            writes: Vec::new(),
+            adopt: Some(adopt),
+            number: 0,
+        }],
         ..pb::WriteProvisionalRequest::default()
     };
     let fill = pb::FillRequest {
@@ -352,13 +386,30 @@ pub fn tablet_calls() -> Vec<Vec<u8>> {
     let sync = pb::SyncRequest { tablet: tablet() }.encode_to_vec();
     let stats = pb::StatsRequest { tablet: tablet() }.encode_to_vec();
     let setup = || vec![(0, announce()), (1, announce_puller())];
-    let written =
-        vec![(2, write_provisional()), (6, apply()), (8, sync), (7, read(3, false)), (7, read(3, true)), (9, stats)];
-    let staged =
-        vec![(3, chunk.encode_to_vec()), (4, fill.encode_to_vec()), (2, adopting.encode_to_vec()), (6, apply())];
+    let written = vec![
+        (2, write_provisional()),
+        (6, apply()),
+        (8, sync),
+        (7, read(3, false)),
+        (7, read(3, true)),
+        (9, stats),
+    ];
+    let staged = vec![
+        (3, chunk.encode_to_vec()),
+        (4, fill.encode_to_vec()),
+        (2, adopting.encode_to_vec()),
+        (6, apply()),
+    ];
     let drop = |sub_xid| {
-        let drop =
-            pb::DropChunksRequest { tablet: tablet(), stream: 0, owner: 1, puller: 1, connection: 1, xid: 7, sub_xid };
+        let drop = pb::DropChunksRequest {
+            tablet: tablet(),
+            stream: 0,
+            owner: 1,
+            puller: 1,
+            connection: 1,
+            xid: 7,
+            sub_xid,
+        };
         drop.encode_to_vec()
     };
     let dropped = vec![(3, chunk.encode_to_vec()), (10, drop(Some(8))), (10, drop(None))];
@@ -382,7 +433,8 @@ pub fn cdc_calls() -> Vec<Vec<u8>> {
         .encode_to_vec()
     };
     let transaction = cdc_pb::SourceTransactionId { id: b"1".to_vec().into(), incarnation: 0 };
-    let check = cdc_pb::CheckTransactionsRequest { tablet: "r0".into(), transactions: vec![transaction] };
+    let check =
+        cdc_pb::CheckTransactionsRequest { tablet: "r0".into(), transactions: vec![transaction] };
     let written = [(3, announce()), (4, announce_puller()), (5, write_provisional()), (6, apply())];
     let requests = [(0, Vec::new()), (1, get(0)), (1, get(2)), (2, check.encode_to_vec())];
     vec![calls(&[written, requests].concat())]
@@ -390,7 +442,8 @@ pub fn cdc_calls() -> Vec<Vec<u8>> {
 
 fn open_stream(name: &str) -> Vec<u8> {
     let (name, puller) = (name.into(), "fuzz".into());
-    leader_pb::OpenStreamRequest { name, puller, held: None, found: None, unknown: None }.encode_to_vec()
+    leader_pb::OpenStreamRequest { name, puller, held: None, found: None, unknown: None }
+        .encode_to_vec()
 }
 
 /// Encodes a report as the message of a call, without the envelope's checksum.
@@ -419,7 +472,8 @@ fn running() -> Vec<u8> {
 
 /// Seed inputs: a puller's calls.
 pub fn transaction_calls() -> Vec<Vec<u8>> {
-    let column = leader_pb::PublishedColumn { number: 1, name: "id".into(), type_id: 20, filled: false };
+    let column =
+        leader_pb::PublishedColumn { number: 1, name: "id".into(), type_id: 20, filled: false };
     let tables = || {
         vec![leader_pb::PublishedTable {
             name: "public.t".into(),
@@ -428,9 +482,17 @@ pub fn transaction_calls() -> Vec<Vec<u8>> {
             scope: String::new(),
         }]
     };
-    let slot = leader_pb::SlotRequest { stream: 0, puller: 1, start: op_id(1), identity: "7".into(), tables: tables() };
-    let published = leader_pb::PublishedRequest { stream: 0, puller: 1, flushed: op_id(2), tables: tables() };
-    let copy_started = leader_pb::CopyBegunRequest { stream: 0, puller: 1, tables: vec!["public.t".into()] };
+    let slot = leader_pb::SlotRequest {
+        stream: 0,
+        puller: 1,
+        start: op_id(1),
+        identity: "7".into(),
+        tables: tables(),
+    };
+    let published =
+        leader_pb::PublishedRequest { stream: 0, puller: 1, flushed: op_id(2), tables: tables() };
+    let copy_started =
+        leader_pb::CopyBegunRequest { stream: 0, puller: 1, tables: vec!["public.t".into()] };
     let copied = leader_pb::CopiedRequest {
         stream: 0,
         puller: 1,
@@ -467,13 +529,15 @@ pub fn admin_calls() -> Vec<Vec<u8>> {
     let safe = scan(Some(At::Safe(admin_pb::Safe {})));
     let latest = scan(Some(At::Latest(admin_pb::Latest {})));
     let at = scan(Some(At::HybridTime(1 << 20)));
-    let recopy = admin_pb::RecopyRequest { tablet: None, table: Some("public.t".into()) }.encode_to_vec();
+    let recopy =
+        admin_pb::RecopyRequest { tablet: None, table: Some("public.t".into()) }.encode_to_vec();
     let verify = admin_pb::VerifyRequest { table: "public.t".into() }.encode_to_vec();
     let mut all = Vec::new();
     for entry in super::formats::sample_facts() {
         let setup = [(10, open_stream("a")), (12, table()), (11, report(entry)), (13, running())];
         let queries = [(0, Vec::new()), (1, explain.clone()), (2, Vec::new()), (4, safe.clone())];
-        let requests = [(4, latest.clone()), (4, at.clone()), (5, explain.clone()), (6, Vec::new())];
+        let requests =
+            [(4, latest.clone()), (4, at.clone()), (5, explain.clone()), (6, Vec::new())];
         let actions = [(7, recopy.clone()), (8, Vec::new()), (9, verify.clone()), (3, Vec::new())];
         all.push(calls(&[setup, queries, requests, actions].concat()));
     }

@@ -1,7 +1,7 @@
 //! `untorn cut`, and point-in-time recovery of real servers to the cuts that it saves.
 
 use crate::support::daemon::{Daemon, json_lines, source_of, source_tablet};
-use crate::support::postgres::{Postgres, execute, chown_to_server};
+use crate::support::postgres::{Postgres, chown_to_server, execute};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,12 +30,14 @@ async fn open_accounts(session: &Client, shard: usize) {
 
 async fn prepare(sessions: &[Client; 2], account: usize, gids: &[String; 2]) {
     for ((session, gid), amount) in sessions.iter().zip(gids).zip([-1, 1]) {
-        let update = format!("UPDATE accounts SET balance = balance + {amount} WHERE id = {account}");
+        let update =
+            format!("UPDATE accounts SET balance = balance + {amount} WHERE id = {account}");
         execute(session, &format!("BEGIN; {update}; PREPARE TRANSACTION {}", literal(gid))).await;
     }
 }
 
-/// Runs two-phase transfers between the two accounts with this ID. The servers take turns finishing first, and some transfers roll back.
+/// Runs two-phase transfers between the two accounts with this ID. The servers take turns finishing
+/// first, and some transfers roll back.
 async fn transfers(sessions: [Client; 2], account: usize, stop: Arc<AtomicBool>) {
     for n in (0_usize..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let gids = [0, 1].map(|shard| format!("__pgdog_2pc_{account}_{n}_{shard}"));
@@ -49,7 +51,9 @@ async fn transfers(sessions: [Client; 2], account: usize, stop: Arc<AtomicBool>)
 }
 
 fn cut(daemon: &Daemon, dir: &Path, options: &[&str]) -> Result<Value, String> {
-    let output = daemon.admin_command(&[&["cut", "--format", "json", "--dir", dir.to_str().unwrap()], options].concat());
+    let output = daemon.admin_command(
+        &[&["cut", "--format", "json", "--dir", dir.to_str().unwrap()], options].concat(),
+    );
     if output.status.success() {
         Ok(json_lines(&output).remove(0))
     } else {
@@ -63,7 +67,9 @@ fn file(cut: &Value, name: &str) -> PathBuf {
 
 async fn balances(server: &Postgres, database: &str) -> Vec<i64> {
     assert_eq!(server.execute("SELECT gid FROM pg_prepared_xacts").await, [""; 0]);
-    let rows = execute(&server.connect_to(database).await, "SELECT balance FROM accounts ORDER BY id").await;
+    let rows =
+        execute(&server.connect_to(database).await, "SELECT balance FROM accounts ORDER BY id")
+            .await;
     rows.iter().map(|balance| balance.parse().unwrap()).collect()
 }
 
@@ -90,10 +96,12 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
     }
     let backups = servers.each_ref().map(Postgres::base_backup);
     let restores = std::env::var("RESTORES").map_or(3, |count| count.parse().unwrap());
-    let mut cuts: Vec<Value> = (1..restores).map(|_| cut(&daemon, dir.path(), &[]).unwrap()).collect();
+    let mut cuts: Vec<Value> =
+        (1..restores).map(|_| cut(&daemon, dir.path(), &[]).unwrap()).collect();
     stop.store(true, Ordering::Relaxed);
     load.join_all().await;
-    // The last cut is taken of idle servers, by a restarted daemon that has only its transaction log.
+    // The last cut is taken of idle servers, by a restarted daemon that has only its transaction
+    // log.
     daemon.kill();
     daemon.start();
     daemon.until_ready().await;
@@ -107,7 +115,8 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
     for cut in &cuts {
         let restore = async |shard: usize, name: &str| {
             let settings = file(cut, &format!("{name}.conf"));
-            let server = Postgres::recover(backups[shard].path(), archives[shard].path(), &settings).await;
+            let server =
+                Postgres::recover(backups[shard].path(), archives[shard].path(), &settings).await;
             if let Some(other) = cuts.iter().find(|other| *other != cut) {
                 server.psql("postgres", &file(other, &format!("{name}.sql"))).unwrap_err();
             }
@@ -131,11 +140,15 @@ async fn databases_of_one_server_share_a_position_also_in_atomic_commit_order() 
     // Transactions on tables that are not replicated are restored atomically too.
     execute(
         &sessions[1],
-        "DROP PUBLICATION untorn; CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR TABLE t",
+        "DROP PUBLICATION untorn; CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn \
+         FOR TABLE t",
     )
     .await;
-    let sources = source_tablet("a", &server.url("postgres")) + &source_tablet("b", &server.url("second"));
-    let mut daemon = Daemon::new(&format!("[replica]\nrelease = 'atomic'\n[source]\nkind = 'postgres'\n{sources}"));
+    let sources =
+        source_tablet("a", &server.url("postgres")) + &source_tablet("b", &server.url("second"));
+    let mut daemon = Daemon::new(&format!(
+        "[replica]\nrelease = 'atomic'\n[source]\nkind = 'postgres'\n{sources}"
+    ));
     daemon.start();
     daemon.until_ready().await;
     let backup = server.base_backup();
@@ -145,13 +158,22 @@ async fn databases_of_one_server_share_a_position_also_in_atomic_commit_order() 
     assert_eq!(cut["servers"][0]["position"], cut["servers"][1]["position"]);
     assert_eq!(cut["servers"][1]["commit"], json!(["__pgdog_2pc_x_1"]));
 
-    let mut restored = Postgres::recover(backup.path(), archive.path(), &file(&cut, "a.conf")).await;
+    let mut restored =
+        Postgres::recover(backup.path(), archive.path(), &file(&cut, "a.conf")).await;
     restored.restart().await;
-    assert!(restored.psql("second", &file(&cut, "a.sql")).unwrap_err().contains("another server or database"));
+    assert!(
+        restored
+            .psql("second", &file(&cut, "a.sql"))
+            .unwrap_err()
+            .contains("another server or database")
+    );
     for (database, script) in [("postgres", "a.sql"), ("second", "b.sql"), ("second", "b.sql")] {
         restored.psql(database, &file(&cut, script)).unwrap();
     }
-    assert_eq!((balances(&restored, "postgres").await[0], balances(&restored, "second").await[0]), (-1, 1));
+    assert_eq!(
+        (balances(&restored, "postgres").await[0], balances(&restored, "second").await[0]),
+        (-1, 1)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,7 +188,8 @@ async fn a_cut_is_not_saved_unless_its_wal_is_archived() {
     let refused = async |why: &str| {
         daemon
             .until(why, || {
-                Some(cut(&daemon, dir.path(), &["--timeout", "1s"]).unwrap_err()).filter(|error| error.contains(why))
+                Some(cut(&daemon, dir.path(), &["--timeout", "1s"]).unwrap_err())
+                    .filter(|error| error.contains(why))
             })
             .await
     };

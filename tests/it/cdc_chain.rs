@@ -1,6 +1,7 @@
-//! A replica of PostgreSQL on a tablet server is the source of a second replica, which starts when the WAL no longer has its rows.
+//! A replica of PostgreSQL on a tablet server is the source of a second replica, which starts when
+//! the WAL no longer has its rows.
 
-use crate::cdc_source::{cause, balanced_rows, output_text};
+use crate::cdc_source::{balanced_rows, cause, output_text};
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
 use std::process::Command;
@@ -8,7 +9,8 @@ use std::process::Command;
 const TOTAL: i64 = 5_000_000;
 
 fn rows(daemon: &Daemon, table: &str) -> Option<Vec<String>> {
-    let mut rows: Vec<_> = daemon.scan(table, "safe", "csv").ok()?.lines().map(str::to_owned).collect();
+    let mut rows: Vec<_> =
+        daemon.scan(table, "safe", "csv").ok()?.lines().map(str::to_owned).collect();
     rows.sort();
     Some(rows)
 }
@@ -17,12 +19,21 @@ fn rows(daemon: &Daemon, table: &str) -> Option<Vec<String>> {
 async fn until_equal(server: &Postgres, daemon: &Daemon, table: &str) {
     let mut expected = server.execute(&format!("SELECT id || ',' || balance FROM {table}")).await;
     expected.sort();
-    daemon.until(table, || balanced_rows(daemon, TOTAL).and(rows(daemon, table)).filter(|rows| *rows == expected)).await;
+    daemon
+        .until(table, || {
+            balanced_rows(daemon, TOTAL).and(rows(daemon, table)).filter(|rows| *rows == expected)
+        })
+        .await;
 }
 
 async fn transfer(server: &Postgres, from: u32) {
-    let assignment = format!("balance + (id % 2 * 2 - 1) * {from} WHERE id BETWEEN {from} AND {from} + 19");
-    server.execute(&format!("UPDATE accounts SET balance = {assignment}; INSERT INTO lines VALUES (1, 1)")).await;
+    let assignment =
+        format!("balance + (id % 2 * 2 - 1) * {from} WHERE id BETWEEN {from} AND {from} + 19");
+    server
+        .execute(&format!(
+            "UPDATE accounts SET balance = {assignment}; INSERT INTO lines VALUES (1, 1)"
+        ))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,7 +50,11 @@ async fn a_replica_is_the_next_ones_source() {
     let (mut tablets, port) = Daemon::tablets(&["r0", "r1"]);
     let entries = |side| {
         ["r0", "r1"]
-            .map(|name| format!("[[{side}.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n"))
+            .map(|name| {
+                format!(
+                    "[[{side}.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n"
+                )
+            })
             .concat()
     };
     let mut first = Daemon::new(&format!(
@@ -54,7 +69,11 @@ async fn a_replica_is_the_next_ones_source() {
 
     let mut second = Daemon::new(&format!("[source]\nkind = \"cdc\"\n{}", entries("source")));
     let checked = second.config_command(&["check", "--connect"]);
-    assert!(checked.status.success() && output_text(&checked).contains("serves copies"), "{}", output_text(&checked));
+    assert!(
+        checked.status.success() && output_text(&checked).contains("serves copies"),
+        "{}",
+        output_text(&checked)
+    );
     second.start();
     until_equal(&server, &second, "public.accounts").await;
     transfer(&server, 2).await;
@@ -69,7 +88,9 @@ async fn a_replica_is_the_next_ones_source() {
     second.until("it is copied", is_done).await;
     until_equal(&server, &second, "public.accounts").await;
 
-    server.execute("DELETE FROM lines WHERE ctid = '(0,1)'; ALTER PUBLICATION untorn ADD TABLE later").await;
+    server
+        .execute("DELETE FROM lines WHERE ctid = '(0,1)'; ALTER PUBLICATION untorn ADD TABLE later")
+        .await;
     for from in 3..30 {
         transfer(&server, from).await;
         balanced_rows(&second, TOTAL).unwrap();
@@ -80,7 +101,9 @@ async fn a_replica_is_the_next_ones_source() {
 
     tablets.kill();
     let backup = tablets.data().with_extension("backup");
-    assert!(Command::new("cp").arg("-a").args([&tablets.data(), &backup]).status().unwrap().success());
+    assert!(
+        Command::new("cp").arg("-a").args([&tablets.data(), &backup]).status().unwrap().success()
+    );
     tablets.start();
     transfer(&server, 30).await;
     until_equal(&server, &second, "public.accounts").await;

@@ -1,4 +1,5 @@
-//! CDC services written in Python that undergo splits, failovers and faults during bank transfers. Every read checks the total.
+//! CDC services written in Python that undergo splits, failovers and faults during bank transfers.
+//! Every read checks the total.
 
 use crate::support::daemon::{Daemon, free_port};
 use crate::support::python::python;
@@ -9,7 +10,8 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
 const TABLE: &str = "public.accounts";
 
-/// A Python process with a line-based protocol on its standard input and output. It is killed on drop.
+/// A Python process with a line-based protocol on its standard input and output. It is killed on
+/// drop.
 struct Service {
     process: Child,
     responses: BufReader<ChildStdout>,
@@ -18,7 +20,10 @@ struct Service {
 impl Service {
     fn start(program: &str, arguments: &str) -> Self {
         let mut command = Command::new(python("cdc").join("python"));
-        command.current_dir(env!("CARGO_MANIFEST_DIR")).arg(program).args(arguments.split_whitespace());
+        command
+            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .arg(program)
+            .args(arguments.split_whitespace());
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         Self { responses: BufReader::new(process.stdout.take().unwrap()), process }
     }
@@ -44,10 +49,15 @@ struct World {
 
 /// Returns a process's standard output followed by its standard error.
 pub fn output_text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
-/// Returns the rows at safe time if the replica is readable, and asserts that their second column adds up to `total`.
+/// Returns the rows at safe time if the replica is readable, and asserts that their second column
+/// adds up to `total`.
 pub fn balanced_rows(daemon: &Daemon, total: i64) -> Option<BTreeSet<String>> {
     let rows = daemon.scan(TABLE, "safe", "csv").ok()?;
     let balances = rows.lines().map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap());
@@ -58,18 +68,31 @@ pub fn balanced_rows(daemon: &Daemon, total: i64) -> Option<BTreeSet<String>> {
 /// Returns the first cause that contains `needle` among the streams in `state`.
 pub fn cause(status: &Value, state: &str, needle: &str) -> Option<String> {
     let streams = status["streams"].as_array()?.iter().filter(|stream| stream["state"] == state);
-    streams.filter_map(|stream| stream["cause"].as_str()).find(|cause| cause.contains(needle)).map(str::to_owned)
+    streams
+        .filter_map(|stream| stream["cause"].as_str())
+        .find(|cause| cause.contains(needle))
+        .map(str::to_owned)
 }
 
 impl World {
-    /// Starts the store but not the daemon. The second server is configured only for a store that does not list its servers.
+    /// Starts the store but not the daemon. The second server is configured only for a store that
+    /// does not list its servers.
     fn new(flaws: &str, entries: &str) -> Self {
         let (first, second) = (free_port(), free_port());
-        let more = if flaws.contains("released") { format!(", 127.0.0.1:{second}") } else { String::new() };
-        let entry = |name| format!("[[source.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{first}{more}\"\n");
+        let more = if flaws.contains("released") {
+            format!(", 127.0.0.1:{second}")
+        } else {
+            String::new()
+        };
+        let entry = |name| {
+            format!(
+                "[[source.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{first}{more}\"\n"
+            )
+        };
         let entries: String = entries.split(' ').map(entry).collect();
         let store = Service::start("tests/cdc/store.py", &format!("{first} {second} {flaws}"));
-        let mut world = Self { store, daemon: Daemon::new(&format!("[source]\nkind = \"cdc\"\n{entries}")) };
+        let mut world =
+            Self { store, daemon: Daemon::new(&format!("[source]\nkind = \"cdc\"\n{entries}")) };
         world.store("resume");
         world
     }
@@ -100,7 +123,9 @@ impl World {
     async fn until_equal(&mut self, when: &str) {
         for _ in 0..2 {
             let before = self.rows();
-            self.daemon.until(when, || self.rows().filter(|rows| Some(rows) != before.as_ref())).await;
+            self.daemon
+                .until(when, || self.rows().filter(|rows| Some(rows) != before.as_ref()))
+                .await;
         }
         self.until_rows_match(when).await;
     }
@@ -111,13 +136,20 @@ impl World {
         self.store("resume");
     }
 
-    /// Waits until the replica is readable and a stream is in `state` with a cause that contains `needle`.
+    /// Waits until the replica is readable and a stream is in `state` with a cause that contains
+    /// `needle`.
     async fn until_cause(&self, state: &str, says: &str) -> String {
-        self.daemon.until(says, || self.rows().and_then(|_| cause(&self.daemon.status()?, state, says))).await
+        self.daemon
+            .until(says, || self.rows().and_then(|_| cause(&self.daemon.status()?, state, says)))
+            .await
     }
 
     async fn until_applied(&self, name: &str) {
-        self.daemon.until(name, || self.daemon.explain(name).pop().filter(|found| found["status"] == "APPLIED")).await;
+        self.daemon
+            .until(name, || {
+                self.daemon.explain(name).pop().filter(|found| found["status"] == "APPLIED")
+            })
+            .await;
     }
 
     async fn retry_until_running(&self) {
@@ -130,7 +162,11 @@ impl World {
 
     async fn until_streams(&self, names: &str) {
         let has = |status: &Value| {
-            let streams = status["streams"].as_array().unwrap().iter().filter_map(|stream| stream["name"].as_str());
+            let streams = status["streams"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter_map(|stream| stream["name"].as_str());
             streams.collect::<BTreeSet<_>>() == names.split(' ').collect()
         };
         self.daemon.until_status(names, has).await;
@@ -149,18 +185,26 @@ async fn the_example_is_replicated_and_another_one_at_its_address_is_noticed() {
     let mut daemon = Daemon::new(&(0..6).map(|_| example.line()).skip(1).collect::<String>());
     let checked = output_text(&daemon.config_command(&["check", "--connect"]));
     assert!(
-        checked.contains("odd: ") && checked.contains("serves copies") && checked.contains("no faults"),
+        checked.contains("odd: ")
+            && checked.contains("serves copies")
+            && checked.contains("no faults"),
         "{checked}"
     );
     daemon.start();
     let first = daemon.until("rows", || balanced_rows(&daemon, 100_000)).await;
-    daemon.until("money moves", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first)).await;
+    daemon
+        .until("money moves", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first))
+        .await;
     drop(example);
     let _another = Service::start("examples/cdc_service.py", &port);
     daemon.until("it stops", || cause(&daemon.status()?, "stopped", "has another history")).await;
     let last = balanced_rows(&daemon, 100_000).unwrap();
     assert!(daemon.admin_command(&["recopy", "--server", "even"]).status.success());
-    daemon.until("it goes on", || Some(balanced_rows(&daemon, 100_000).unwrap()).filter(|rows| *rows != last)).await;
+    daemon
+        .until("it goes on", || {
+            Some(balanced_rows(&daemon, 100_000).unwrap()).filter(|rows| *rows != last)
+        })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,12 +240,18 @@ async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
     world.store("slow_copies 0.5");
     world.untorn("recopy --server b");
     let (before, time) = (world.rows().unwrap(), world.daemon.safe_time());
-    world.daemon.until("readers are served", || (world.rows().unwrap() != before).then_some(())).await;
+    world
+        .daemon
+        .until("readers are served", || (world.rows().unwrap() != before).then_some(()))
+        .await;
     world.until_equal("restored").await;
     world.until_streams("a b c").await;
     let past = world.daemon.scan(TABLE, &time, "csv").unwrap();
     assert_eq!(past.lines().map(str::to_owned).collect::<BTreeSet<_>>(), before);
-    let gap = world.daemon.scan(TABLE, &(time.parse::<u64>().unwrap() + 1).to_string(), "csv").unwrap_err();
+    let gap = world
+        .daemon
+        .scan(TABLE, &(time.parse::<u64>().unwrap() + 1).to_string(), "csv")
+        .unwrap_err();
     assert!(gap.contains("has no state of"), "{gap}");
     assert_eq!(world.store("kept_for"), "1", "one reader, over tablets and generations");
 }
@@ -237,7 +287,10 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
     world.until_applied(&half).await;
     world.store("hang");
     world.until_cause("stopped", "it is committed already").await;
-    assert!(!world.daemon.admin_command(&["skip", &half]).status.success(), "half of it would be shown");
+    assert!(
+        !world.daemon.admin_command(&["skip", &half]).status.success(),
+        "half of it would be shown"
+    );
     world.store("repair");
     world.untorn("recopy --server a");
     world.until_equal("a Commit record that left out a tablet").await;
@@ -253,8 +306,9 @@ async fn a_garbage_collected_log_is_rejoined_despite_kills_and_splits() {
     world.daemon.start();
     world.until_cause("stopped", "untorn recopy --server").await;
     world.untorn("recopy --server b");
-    let copies =
-        |status: &Value| status["streams"].as_array().unwrap().iter().any(|s| s["copy"]["rows"].as_u64() > Some(0));
+    let copies = |status: &Value| {
+        status["streams"].as_array().unwrap().iter().any(|s| s["copy"]["rows"].as_u64() > Some(0))
+    };
     world.daemon.until_status("rows come", copies).await;
     world.store("split b b1,b2");
     world.daemon.kill();
@@ -271,14 +325,26 @@ async fn a_table_is_recopied_while_its_streams_run() {
     world.until_equal("split").await;
     world.untorn("recopy --table public.accounts");
     world.store("split b,c m");
-    let is_done = |status: &Value| status["streams"].as_array().unwrap().iter().all(|s| s["copy"]["state"] == "done");
-    world.daemon.until("it is copied", || world.rows().map(|_| world.daemon.status().filter(is_done)).unwrap()).await;
+    let is_done = |status: &Value| {
+        status["streams"].as_array().unwrap().iter().all(|s| s["copy"]["state"] == "done")
+    };
+    world
+        .daemon
+        .until("it is copied", || {
+            world.rows().map(|_| world.daemon.status().filter(is_done)).unwrap()
+        })
+        .await;
     world.until_equal("copied under load").await;
 
     world.store("pause");
     world.store("load");
     let loaded: u64 = world.store("now").parse().unwrap();
-    world.daemon.until("safe time", || (world.daemon.safe_time().parse::<u64>().ok()? > loaded).then_some(())).await;
+    world
+        .daemon
+        .until("safe time", || {
+            (world.daemon.safe_time().parse::<u64>().ok()? > loaded).then_some(())
+        })
+        .await;
     world.untorn("recopy --table public.accounts");
     world.until_rows_match("rows that no record carried").await;
     world.store("pause");
@@ -289,7 +355,8 @@ async fn a_table_is_recopied_while_its_streams_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_resume_after_the_service_corrects_its_records() {
     let mut world = World::running("released", "a b c").await;
-    // The wrong Commit record conflicts with the Applying record: whichever arrives second is rejected.
+    // The wrong Commit record conflicts with the Applying record: whichever arrives second is
+    // rejected.
     for later in ["b", "c"] {
         world.store(&format!("hang {later}"));
         let name = world.store("spoil count");
@@ -317,7 +384,10 @@ async fn streams_resume_after_the_service_corrects_its_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
     let mut world = World::running("", "a").await;
-    assert!(!world.daemon.admin_command(&["skip", "t1"]).status.success(), "nothing is wrong with it");
+    assert!(
+        !world.daemon.admin_command(&["skip", "t1"]).status.success(),
+        "nothing is wrong with it"
+    );
     for how in ["count", "clock", "future", "key", "no-applying"] {
         world.store("pause");
         // Delay c, so that the daemon first learns what the transaction wrote.
@@ -326,16 +396,23 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
         let spoiled: u64 = world.store("now").parse().unwrap();
         world
             .daemon
-            .until("a's part", || world.daemon.explain(&name).pop().filter(|e| e["involved"][0]["tablet"] == "a"))
+            .until("a's part", || {
+                world.daemon.explain(&name).pop().filter(|e| e["involved"][0]["tablet"] == "a")
+            })
             .await;
         world.store("hang");
         world.until_cause("stopped", &format!("untorn skip {name}")).await;
         let skipped = world.untorn(&format!("skip {name}"));
         assert!(skipped.contains("left out at a: 1 write"), "{how}: {skipped}");
-        let advances = || world.rows().filter(|_| world.daemon.safe_time().parse::<u64>().unwrap() > spoiled);
+        let advances =
+            || world.rows().filter(|_| world.daemon.safe_time().parse::<u64>().unwrap() > spoiled);
         world.daemon.until(how, advances).await;
         assert!(world.untorn("status").contains(&format!("transaction {name} was given up")));
-        assert!(world.daemon.log().contains(&format!("{name}; left out at a")), "{}", world.daemon.log());
+        assert!(
+            world.daemon.log().contains(&format!("{name}; left out at a")),
+            "{}",
+            world.daemon.log()
+        );
         world.untorn("recopy --table public.accounts");
         world.until_rows_match(how).await;
         assert!(!world.untorn("status").contains("given up"));
@@ -343,7 +420,9 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
     world.store("spoil unknown-row");
     world
         .daemon
-        .until("it stops", || cause(&world.daemon.status()?, "stopped", "unchanged columns of row (999)"))
+        .until("it stops", || {
+            cause(&world.daemon.status()?, "stopped", "unchanged columns of row (999)")
+        })
         .await;
     world.untorn("recopy --server b");
     world.until_equal("a row that was never sent").await;
@@ -358,7 +437,12 @@ async fn a_tablet_that_the_copy_missed_stops_its_stream() {
     world.daemon.start();
     world.daemon.until_ready().await;
     world.store("reveal");
-    world.daemon.until("it says so", || cause(&world.daemon.status()?, "stopped", "the replica lacks its rows")).await;
+    world
+        .daemon
+        .until("it says so", || {
+            cause(&world.daemon.status()?, "stopped", "the replica lacks its rows")
+        })
+        .await;
     let rows = || world.daemon.scan(TABLE, "safe", "csv").ok().map(|rows| rows.lines().count());
     let lacking = rows();
     world.untorn("recopy --server c");
@@ -371,7 +455,10 @@ async fn a_tablet_that_the_copy_missed_stops_its_stream() {
 async fn check_names_the_usual_mistakes() {
     let mut correct = World::new("", "a");
     let (passes, output) = correct.check();
-    assert!(passes && output.contains("c: ") && output.contains(" Write; public.accounts; SafeTime "), "{output}");
+    assert!(
+        passes && output.contains("c: ") && output.contains(" Write; public.accounts; SafeTime "),
+        "{output}"
+    );
     assert_eq!(correct.store("kept_for"), "0");
     drop(correct);
     for (flaws, entries, command, passes, expected) in [

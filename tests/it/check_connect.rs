@@ -1,6 +1,7 @@
-//! `untorn check --connect` against real servers: it reports all errors at once, and the SQL that it prints fixes them verbatim.
+//! `untorn check --connect` against real servers: it reports all errors at once, and the SQL that
+//! it prints fixes them verbatim.
 
-use crate::support::daemon::{isolate_in, binary, source_tablet};
+use crate::support::daemon::{binary, isolate_in, source_tablet};
 use crate::support::postgres::{Postgres, execute};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -8,7 +9,10 @@ use tempfile::TempDir;
 /// Writes a configuration with these source tablets into a new temporary directory.
 fn configuration(keys: &str, tablets: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let text = format!("data_dir = {:?}\n[source]\nkind = \"postgres\"\n{keys}{tablets}", dir.path().join("data"));
+    let text = format!(
+        "data_dir = {:?}\n[source]\nkind = \"postgres\"\n{keys}{tablets}",
+        dir.path().join("data")
+    );
     std::fs::write(dir.path().join("untorn.toml"), text).unwrap();
     dir
 }
@@ -16,7 +20,9 @@ fn configuration(keys: &str, tablets: &str) -> TempDir {
 /// Runs `check --connect` and returns its exit code and JSON report.
 fn check(dir: &TempDir) -> (i32, Value) {
     let mut command = binary();
-    command.args(["check", "--connect", "--format", "json", "--config"]).arg(dir.path().join("untorn.toml"));
+    command
+        .args(["check", "--connect", "--format", "json", "--config"])
+        .arg(dir.path().join("untorn.toml"));
     isolate_in(&mut command, dir.path());
     let output = tokio::task::block_in_place(|| command.output()).unwrap();
     let report = serde_json::from_slice(&output.stdout);
@@ -39,9 +45,11 @@ async fn run_fixes(server: &Postgres, report: &Value, list: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sql_that_check_prints_fixes_a_server_verbatim() {
-    // The settings go into the configuration file, because ALTER SYSTEM cannot override the command line.
+    // The settings go into the configuration file, because ALTER SYSTEM cannot override the command
+    // line.
     let mut server = Postgres::start_plain(&["max_connections=20"]).await;
-    let settings = "ALTER SYSTEM SET wal_level = 'replica'; ALTER SYSTEM SET max_prepared_transactions = 0;
+    let settings =
+        "ALTER SYSTEM SET wal_level = 'replica'; ALTER SYSTEM SET max_prepared_transactions = 0;
         ALTER SYSTEM SET max_replication_slots = 1; ALTER SYSTEM SET max_wal_senders = 1;
         ALTER SYSTEM SET fsync = off";
     let session = server.connect().await;
@@ -84,30 +92,48 @@ async fn the_sql_that_check_prints_fixes_a_server_verbatim() {
     let tables = entries(&report, "faults", "sql");
     assert_eq!(tables.len(), 6, "five tables cannot be read, and one hides its rows: {report}");
     run_fixes(&server, &report, "faults").await;
-    assert_eq!(entries(&report, "warnings", "sql").len(), 3, "three tables have no identity: {report}");
+    assert_eq!(
+        entries(&report, "warnings", "sql").len(),
+        3,
+        "three tables have no identity: {report}"
+    );
     run_fixes(&server, &report, "warnings").await;
     let session = server.connect().await;
-    execute(&session, "BEGIN; INSERT INTO orders VALUES (1); PREPARE TRANSACTION 'it''s lost'").await;
+    execute(&session, "BEGIN; INSERT INTO orders VALUES (1); PREPARE TRANSACTION 'it''s lost'")
+        .await;
 
     let (code, report) = check(&dir);
     assert_eq!((code, entries(&report, "faults", "what")), (0, vec![]), "{report}");
     let warned = entries(&report, "warnings", "what").concat();
-    assert!(warned.contains("prepared transaction \"it's lost\" of database \"postgres\""), "{report}");
+    assert!(
+        warned.contains("prepared transaction \"it's lost\" of database \"postgres\""),
+        "{report}"
+    );
     run_fixes(&server, &report, "warnings").await;
 
     let (code, report) = check(&dir);
     assert_eq!((code, &report["ok"]), (0, &Value::Bool(true)));
-    assert_eq!((entries(&report, "faults", "what"), entries(&report, "warnings", "what")), (vec![], vec![]), "clean");
+    assert_eq!(
+        (entries(&report, "faults", "what"), entries(&report, "warnings", "what")),
+        (vec![], vec![]),
+        "clean"
+    );
     let summary = report["servers"][0].as_str().unwrap();
     assert!(
-        summary.contains("publishes 5 tables: \"public\".\"orders\", ") && summary.contains("does not exist yet"),
+        summary.contains("publishes 5 tables: \"public\".\"orders\", ")
+            && summary.contains("does not exist yet"),
         "{summary}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn misconfigured_slots_and_servers_are_reported() {
-    let server = Postgres::start_with(&["max_slot_wal_keep_size=2MB", "min_wal_size=32MB", "max_wal_size=32MB"]).await;
+    let server = Postgres::start_with(&[
+        "max_slot_wal_keep_size=2MB",
+        "min_wal_size=32MB",
+        "max_wal_size=32MB",
+    ])
+    .await;
     server.execute("CREATE TABLE t (id int PRIMARY KEY, body text); CREATE PUBLICATION untorn FOR ALL TABLES").await;
     server.execute("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader").await;
     let url = server.url("postgres").replace("postgres@", "reader@");
@@ -115,11 +141,16 @@ async fn misconfigured_slots_and_servers_are_reported() {
     let (code, report) = check(&configuration("", &two));
     assert_eq!(code, 64);
     let what = entries(&report, "faults", "what");
-    assert!(what.len() == 1 && what[0].starts_with("this is the same database as \"shard-a\"'s"), "{report}");
+    assert!(
+        what.len() == 1 && what[0].starts_with("this is the same database as \"shard-a\"'s"),
+        "{report}"
+    );
     assert_eq!(report["faults"][0]["key"], "source.tablets[1].url");
 
     let slot = |name: &str, plugin: &str, two_phase: bool| {
-        format!("SELECT pg_create_logical_replication_slot('{name}', '{plugin}', false, {two_phase})")
+        format!(
+            "SELECT pg_create_logical_replication_slot('{name}', '{plugin}', false, {two_phase})"
+        )
     };
     server.execute("CREATE DATABASE other").await;
     let other = server.connect_to("other").await;
@@ -127,21 +158,35 @@ async fn misconfigured_slots_and_servers_are_reported() {
     server.execute(&slot("shard_b", "pgoutput", false)).await;
     server.execute(&slot("shard_c", "pgoutput", true)).await;
     // Write WAL until the slot exceeds `max_slot_wal_keep_size`.
-    while server.execute("SELECT wal_status FROM pg_replication_slots WHERE slot_name = 'shard_c'").await != ["lost"] {
+    while server
+        .execute("SELECT wal_status FROM pg_replication_slots WHERE slot_name = 'shard_c'")
+        .await
+        != ["lost"]
+    {
         server
-            .execute("SELECT pg_switch_wal(); CREATE TABLE IF NOT EXISTS noise (a int); INSERT INTO noise VALUES (1)")
+            .execute(
+                "SELECT pg_switch_wal(); CREATE TABLE IF NOT EXISTS noise (a int); INSERT INTO \
+                 noise VALUES (1)",
+            )
             .await;
         server.execute("CHECKPOINT").await;
     }
-    let tablets: String = ["shard-a", "shard-b", "shard-c"].map(|name| source_tablet(name, &url)).concat();
+    let tablets: String =
+        ["shard-a", "shard-b", "shard-c"].map(|name| source_tablet(name, &url)).concat();
     let (code, report) = check(&configuration("", &tablets));
     assert_eq!(code, 64);
     let what = entries(&report, "faults", "what");
     let assert_error = |tablet: &str, error: &str| {
-        assert!(what.iter().any(|what| what.starts_with(tablet) && what.contains(error)), "{tablet} {error}: {report}");
+        assert!(
+            what.iter().any(|what| what.starts_with(tablet) && what.contains(error)),
+            "{tablet} {error}: {report}"
+        );
     };
     assert_error("shard-a", "slot \"shard_a\" belongs to database \"other\"");
     assert_error("shard-b", "slot \"shard_b\" was not created by untorn");
     assert_error("shard-c", "slot \"shard_c\" is lost");
-    assert!(entries(&report, "faults", "sql").contains(&"SELECT pg_drop_replication_slot('shard_c');".to_owned()));
+    assert!(
+        entries(&report, "faults", "sql")
+            .contains(&"SELECT pg_drop_replication_slot('shard_c');".to_owned())
+    );
 }

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant, SystemTime};
 fn check(mut command: Command, dir: &Path, data_dir: &Path, admin: u16) -> (i32, String) {
     let metrics = free_port();
     let text = format!(
-        "data_dir = {data_dir:?}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n"
+        "data_dir = {data_dir:?}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \
+         \"127.0.0.1:{metrics}\"\n"
     );
     let file = dir.join("untorn.toml");
     std::fs::write(&file, text).unwrap();
@@ -31,7 +32,11 @@ fn files(dir: &Path) -> Vec<(String, u64, SystemTime)> {
         .flat_map(|path| {
             let metadata = path.metadata().unwrap();
             let children = if metadata.is_dir() { files(&path) } else { Vec::new() };
-            [vec![(path.display().to_string(), metadata.len(), metadata.modified().unwrap())], children].concat()
+            [
+                vec![(path.display().to_string(), metadata.len(), metadata.modified().unwrap())],
+                children,
+            ]
+            .concat()
         })
         .collect();
     found.sort();
@@ -49,10 +54,16 @@ fn a_directory_or_port_that_run_could_not_use_is_an_error() {
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     std::fs::write(here.join("file"), "").unwrap();
-    let (code, output) = check(binary(), here, &here.join("file"), taken.local_addr().unwrap().port());
+    let (code, output) =
+        check(binary(), here, &here.join("file"), taken.local_addr().unwrap().port());
     assert_eq!(code, 64, "{output}");
-    let line = |key: &str, what: &str| output.lines().any(|line| line.starts_with(key) && line.contains(what));
-    assert!(line("data_dir: ", "is a file") && line("admin.listen: ", "in use"), "both at once: {output}");
+    let line = |key: &str, what: &str| {
+        output.lines().any(|line| line.starts_with(key) && line.contains(what))
+    };
+    assert!(
+        line("data_dir: ", "is a file") && line("admin.listen: ", "in use"),
+        "both at once: {output}"
+    );
 
     // Root can write anywhere, so the check runs as another user.
     let read_only = here.join("closed");
@@ -77,7 +88,10 @@ async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_i
     let (code, output) = code_and_text(&daemon.config_command(&["check"]));
     assert!(code == 0 && output.contains("untorn runs with this data folder"), "{output}");
     let (code, output) = code_and_text(&daemon.with_same_data_dir("").config_command(&["check"]));
-    assert!(code == 64 && output.contains("data_dir: ") && output.contains("is in use by untorn"), "{output}");
+    assert!(
+        code == 64 && output.contains("data_dir: ") && output.contains("is in use by untorn"),
+        "{output}"
+    );
     assert!(daemon.terminate().success());
 
     let before = files(&daemon.data());
@@ -85,7 +99,10 @@ async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_i
     assert_eq!(code, 0, "{output}");
     daemon.reconfigure("[replica]\ntablet_count = 2\n");
     let (code, output) = code_and_text(&daemon.config_command(&["check"]));
-    assert!(code == 64 && output.contains("replica: ") && output.contains("3 replica tablets"), "{output}");
+    assert!(
+        code == 64 && output.contains("replica: ") && output.contains("3 replica tablets"),
+        "{output}"
+    );
     assert_eq!(files(&daemon.data()), before, "it only looks");
     daemon.start();
     assert_eq!(daemon.until_exit().await.code(), Some(64), "run says the same");
@@ -96,11 +113,14 @@ async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_i
     assert!(code == 64 && output.contains("data_dir: ") && output.contains("witness"), "{output}");
 }
 
-/// A user who starts untorn in a new directory is first pointed to the existing one, and only then to dropping its slots.
+/// A user who starts untorn in a new directory is first pointed to the existing one, and only then
+/// to dropping its slots.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_of_another_data_directory_is_left_alone() {
     let server = Postgres::start().await;
-    server.execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    server
+        .execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     let servers = [server];
     let mut first = Daemon::new(&source_of(&servers));
     first.start();
@@ -110,20 +130,24 @@ async fn a_slot_of_another_data_directory_is_left_alone() {
     let mut second = Daemon::new(&source_of(&servers));
     let dir = second.data().display().to_string();
     let advises_keeping = |output: &str| {
-        let [elsewhere, drop] = ["start untorn where its data is", "untorn source drop"].map(|part| output.find(part));
+        let [elsewhere, drop] =
+            ["start untorn where its data is", "untorn source drop"].map(|part| output.find(part));
         output.contains(&dir) && elsewhere.is_some() && elsewhere < drop
     };
     let (code, output) = code_and_text(&second.config_command(&["check", "--connect"]));
     assert!(code == 64 && advises_keeping(&output), "{output}");
     second.start();
-    let stopped = |status: &serde_json::Value| status["streams"][0]["cause"].as_str().is_some_and(advises_keeping);
+    let stopped = |status: &serde_json::Value| {
+        status["streams"][0]["cause"].as_str().is_some_and(advises_keeping)
+    };
     second.until_status("it says whose the slot is", stopped).await;
 
     let (code, output) = code_and_text(&first.config_command(&["check", "--connect"]));
     assert_eq!(code, 0, "its own slot: {output}");
 }
 
-/// A table without its GRANT: the status includes the statement, and `retry` copies the table at once.
+/// A table without its GRANT: the status includes the statement, and `retry` copies the table at
+/// once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_grant_is_reported_and_retried_at_once() {
     let server = Postgres::start().await;
@@ -135,26 +159,39 @@ async fn a_missing_grant_is_reported_and_retried_at_once() {
         .await;
     let url = server.url("postgres");
     let servers = [server];
-    let mut daemon = Daemon::new(&source_of(&servers).replace(&url, &url.replace("postgres@", "reader@")));
+    let mut daemon =
+        Daemon::new(&source_of(&servers).replace(&url, &url.replace("postgres@", "reader@")));
     daemon.start();
     daemon.until_ready().await;
     servers[0]
-        .execute("CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (7); ALTER PUBLICATION untorn ADD TABLE late")
+        .execute(
+            "CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (7); ALTER \
+             PUBLICATION untorn ADD TABLE late",
+        )
         .await;
     let grant = "GRANT SELECT ON \"public\".\"late\" TO \"reader\";";
     let suggests_grant = |status: &serde_json::Value| {
         status["streams"][0]["copy"]["cause"].as_str().is_some_and(|cause| cause.contains(grant))
     };
-    let replication = &daemon.until_status("it says what to run", suggests_grant).await["replication"];
+    let replication =
+        &daemon.until_status("it says what to run", suggests_grant).await["replication"];
     assert_eq!(replication["headline"], "replication degraded: 1 of 1 stream cannot copy a table");
     assert_eq!(replication["troubles"][0]["sql"], grant);
-    assert!(daemon.log().contains(&grant.replace('"', "\\\"")) || daemon.log().contains(grant), "{}", daemon.log());
+    assert!(
+        daemon.log().contains(&grant.replace('"', "\\\"")) || daemon.log().contains(grant),
+        "{}",
+        daemon.log()
+    );
 
     servers[0].execute(grant).await;
     let granted = Instant::now();
     let (code, output) = code_and_text(&daemon.admin_command(&["retry"]));
     assert!(code == 0 && output.contains("shard-a") && output.contains("public.late"), "{output}");
-    daemon.until("its rows", || daemon.scan("public.late", "safe", "csv").ok().filter(|rows| rows == "7\n")).await;
+    daemon
+        .until("its rows", || {
+            daemon.scan("public.late", "safe", "csv").ok().filter(|rows| rows == "7\n")
+        })
+        .await;
     let took = granted.elapsed();
     assert!(took < Duration::from_secs(10), "without it, half a minute: {took:?}");
 }
@@ -162,7 +199,8 @@ async fn a_missing_grant_is_reported_and_retried_at_once() {
 /// A new source table with a PostgreSQL replica, where every setup step was omitted.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_new_table_lacks_is_reported_promptly_and_once_and_costs_no_slot() {
-    let (servers, replica) = ([Postgres::start().await, Postgres::start().await], Postgres::start().await);
+    let (servers, replica) =
+        ([Postgres::start().await, Postgres::start().await], Postgres::start().await);
     let table = "CREATE TABLE t (id int PRIMARY KEY)";
     replica.execute(table).await;
     for server in &servers {
@@ -170,8 +208,11 @@ async fn what_a_new_table_lacks_is_reported_promptly_and_once_and_costs_no_slot(
         server.execute("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader").await;
         server.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     }
-    let (source, url) = (source_of(&servers).replace("postgres@", "reader@"), replica.url("postgres"));
-    let replica = format!("[replica]\nkind = 'postgres'\n[[replica.servers]]\nname = 'reports'\nurl = '{url}'\n");
+    let (source, url) =
+        (source_of(&servers).replace("postgres@", "reader@"), replica.url("postgres"));
+    let replica = format!(
+        "[replica]\nkind = 'postgres'\n[[replica.servers]]\nname = 'reports'\nurl = '{url}'\n"
+    );
     let mut daemon = Daemon::new(&format!("{source}{replica}"));
     daemon.start();
     daemon.until_ready().await;

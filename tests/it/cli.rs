@@ -1,6 +1,6 @@
 //! The binary as scripts use it: exit codes, and what goes to standard output and standard error.
 
-use super::support::daemon::{Daemon, isolate_in, binary};
+use super::support::daemon::{Daemon, binary, isolate_in};
 use std::process::{Command, Output};
 
 fn untorn(args: &[&str]) -> Output {
@@ -22,7 +22,9 @@ fn text(bytes: &[u8]) -> &str {
 
 #[test]
 fn usage_exits_2() {
-    for args in [&["nonsense"][..], &["scan"], &["explain"], &["scan", "--table", "t", "--at", "noon"], &[]] {
+    for args in
+        [&["nonsense"][..], &["scan"], &["explain"], &["scan", "--table", "t", "--at", "noon"], &[]]
+    {
         assert_eq!(code(&untorn(args)), 2, "{args:?}");
     }
     assert_eq!(code(&untorn(&["--version"])), 0);
@@ -33,7 +35,11 @@ fn usage_exits_2() {
 fn an_invalid_configuration_exits_64_and_reports_all_errors() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("untorn.toml");
-    std::fs::write(&file, "memory_budget = 5\n[log]\nkind = \"paper\"\n[admin]\nlisten = \"0.0.0.0:1\"\n").unwrap();
+    std::fs::write(
+        &file,
+        "memory_budget = 5\n[log]\nkind = \"paper\"\n[admin]\nlisten = \"0.0.0.0:1\"\n",
+    )
+    .unwrap();
     let output = untorn(&["check", "--config", file.to_str().unwrap()]);
     assert_eq!(code(&output), 64);
     assert!(output.stdout.is_empty());
@@ -55,7 +61,8 @@ fn the_sample_configuration_is_good() {
     assert_eq!((code(&output), text(&output.stderr)), (0, ""));
     assert_eq!(
         text(&output.stdout),
-        "no faults: 2 streams, 2 of them pulled here, into 3 embedded tablets; the transaction leader is here\n"
+        "no faults: 2 streams, 2 of them pulled here, into 3 embedded tablets; the transaction \
+         leader is here\n"
     );
 }
 
@@ -67,12 +74,17 @@ fn the_binary_includes_its_sample_its_manual_and_completions() {
     let mut check = binary();
     isolate_in(check.arg("check").current_dir(dir.path()), dir.path());
     let checked = check.output().unwrap();
-    assert_eq!((code(&checked), text(&checked.stderr)), (0, ""), "the file is found where it is usual");
+    assert_eq!(
+        (code(&checked), text(&checked.stderr)),
+        (0, ""),
+        "the file is found where it is usual"
+    );
     let manual = untorn(&["man"]).stdout;
     let completions = ["bash", "zsh", "fish"].map(|shell| untorn(&["completions", shell]).stdout);
     for command in ["status", "explain", "recopy", "log\\-level"] {
         assert!(
-            text(&manual).contains(&format!(".SS untorn {command}")) || text(&manual).contains(command),
+            text(&manual).contains(&format!(".SS untorn {command}"))
+                || text(&manual).contains(command),
             "{command}"
         );
     }
@@ -85,8 +97,9 @@ fn the_binary_includes_its_sample_its_manual_and_completions() {
 fn unreachable_servers_are_reported_under_their_keys() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("untorn.toml");
-    let config = "data_dir = \"d\"\n[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \"http://127.0.0.1:1\"\n\
-                  [replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \"http://127.0.0.1:1\"\n";
+    let config = "data_dir = \"d\"\n[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \
+         \"http://127.0.0.1:1\"\n[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\n\
+         url = \"http://127.0.0.1:1\"\n";
     std::fs::write(&file, config).unwrap();
     let check = |arguments: &[&str]| {
         let mut command = binary();
@@ -98,7 +111,10 @@ fn unreachable_servers_are_reported_under_their_keys() {
     assert_eq!(code(&output), 64);
     let stderr = text(&output.stderr);
     for key in ["source.tablets[0].url: ", "replica.tablets[0].url: "] {
-        assert!(stderr.lines().any(|line| line.starts_with(key) && line.contains("Connection refused")), "{stderr}");
+        assert!(
+            stderr.lines().any(|line| line.starts_with(key) && line.contains("Connection refused")),
+            "{stderr}"
+        );
     }
 }
 
@@ -109,7 +125,10 @@ fn no_daemon_exits_1_with_nothing_on_standard_output() {
         let output = untorn(&[command, &admin].concat());
         assert_eq!(code(&output), 1, "{command:?}");
         assert!(output.stdout.is_empty());
-        assert!(text(&output.stderr).starts_with("no daemon answers at http://127.0.0.1:1"), "{output:?}");
+        assert!(
+            text(&output.stderr).starts_with("no daemon answers at http://127.0.0.1:1"),
+            "{output:?}"
+        );
     }
 }
 

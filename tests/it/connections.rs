@@ -36,9 +36,9 @@ impl Pooler {
         let users = dir.path().join("users");
         std::fs::write(&users, "\"postgres\" \"\"\n").unwrap();
         let text = format!(
-            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
-             auth_type = trust\nauth_file = {}\npool_mode = {mode}\nunix_socket_dir =\n\
-             ignore_startup_parameters = options,extra_float_digits\n",
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
+             listen_port = {port}\nauth_type = trust\nauth_file = {}\npool_mode = {mode}\n\
+             unix_socket_dir =\nignore_startup_parameters = options,extra_float_digits\n",
             server.port(),
             users.display()
         );
@@ -47,7 +47,11 @@ impl Pooler {
         // It refuses to run as root.
         let mut command = Command::new("setpriv");
         command.args(["--reuid", "nobody", "--regid", "nogroup", "--clear-groups", "pgbouncer"]);
-        if std::fs::metadata("/proc/self").map(|metadata| std::os::unix::fs::MetadataExt::uid(&metadata)).unwrap() != 0 {
+        if std::fs::metadata("/proc/self")
+            .map(|metadata| std::os::unix::fs::MetadataExt::uid(&metadata))
+            .unwrap()
+            != 0
+        {
             command = Command::new("pgbouncer");
         }
         let process = command.arg(&config).stderr(Stdio::null()).spawn();
@@ -73,16 +77,19 @@ impl Drop for Pooler {
     }
 }
 
-/// untorn's session settings must not leak to a pooler's other clients: their foreign keys and triggers would be disabled.
+/// untorn's session settings must not leak to a pooler's other clients: their foreign keys and
+/// triggers would be disabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pooler_that_shares_sessions_is_refused_with_an_explicit_error() {
     let source = [Postgres::start().await];
     let replica = Postgres::start().await;
-    let tables = "CREATE TABLE events (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES";
+    let tables =
+        "CREATE TABLE events (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES";
     source[0].execute(&format!("{tables}; INSERT INTO events VALUES (1)")).await;
     replica.execute(tables).await;
     let into = |pooler: &Pooler| {
-        let replica = format!("[[replica.tablets]]\nname = \"reports\"\nurl = \"{}\"\n", pooler.url());
+        let replica =
+            format!("[[replica.tablets]]\nname = \"reports\"\nurl = \"{}\"\n", pooler.url());
         format!("{}[replica]\nkind = \"postgres\"\n{replica}", source_of(&source))
     };
     for mode in ["transaction", "statement"] {
@@ -94,7 +101,8 @@ async fn a_pooler_that_shares_sessions_is_refused_with_an_explicit_error() {
         daemon.start();
         let named = |status: &serde_json::Value| status.to_string().contains("connection pooler");
         daemon.until_status("the pooler is named", named).await;
-        let (other_client, connection) = tokio_postgres::connect(&pooler.url(), tokio_postgres::NoTls).await.unwrap();
+        let (other_client, connection) =
+            tokio_postgres::connect(&pooler.url(), tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         let set = execute(&other_client, "SHOW session_replication_role").await;
         assert_eq!(set, ["origin"], "what untorn sets reaches others");
@@ -109,7 +117,9 @@ async fn a_pooler_that_shares_sessions_is_refused_with_an_explicit_error() {
     let error = connect(&source.url()).await.unwrap_err();
     assert!(error.contains("connection pooler"), "{error}");
     let target = Target::parse("a", &source.url(), None).unwrap();
-    for error in [target.session().await.err().unwrap(), target.replication(TIMEOUT).await.err().unwrap()] {
+    for error in
+        [target.session().await.err().unwrap(), target.replication(TIMEOUT).await.err().unwrap()]
+    {
         assert!(error.to_string().contains("write its own address"), "{error}");
     }
 }
@@ -121,18 +131,34 @@ impl Certificates {
     fn new() -> Self {
         let certs = Self(tempfile::tempdir().unwrap());
         // A self-signed certificate.
-        certs.openssl("req -new -x509 -days 3650 -nodes -out self.crt -keyout self.key -subj /CN=localhost");
-        certs.openssl("req -new -x509 -days 3650 -nodes -out root.crt -keyout root.key -subj /CN=root");
+        certs.openssl(
+            "req -new -x509 -days 3650 -nodes -out self.crt -keyout self.key -subj /CN=localhost",
+        );
+        certs.openssl(
+            "req -new -x509 -days 3650 -nodes -out root.crt -keyout root.key -subj /CN=root",
+        );
         certs.openssl("req -new -nodes -out between.csr -keyout between.key -subj /CN=between");
-        std::fs::write(certs.file("ca.cnf"), "basicConstraints = critical, CA:true\nkeyUsage = keyCertSign\n").unwrap();
-        certs.openssl("x509 -req -in between.csr -days 3650 -extfile ca.cnf -CA root.crt -CAkey root.key -CAcreateserial -out between.crt");
+        std::fs::write(
+            certs.file("ca.cnf"),
+            "basicConstraints = critical, CA:true\nkeyUsage = keyCertSign\n",
+        )
+        .unwrap();
+        certs.openssl(
+            "x509 -req -in between.csr -days 3650 -extfile ca.cnf -CA root.crt -CAkey root.key \
+             -CAcreateserial -out between.crt",
+        );
         // Certificates without extensions are X.509 version 1.
-        for (name, common_name, issuer) in
-            [("old", "localhost", "root"), ("below", "localhost", "between"), ("other", "db.example", "root")]
-        {
-            certs.openssl(&format!("req -new -nodes -out {name}.csr -keyout {name}.key -subj /CN={common_name}"));
+        for (name, common_name, issuer) in [
+            ("old", "localhost", "root"),
+            ("below", "localhost", "between"),
+            ("other", "db.example", "root"),
+        ] {
             certs.openssl(&format!(
-                "x509 -req -in {name}.csr -days 3650 -CA {issuer}.crt -CAkey {issuer}.key -CAcreateserial -out {name}.crt"
+                "req -new -nodes -out {name}.csr -keyout {name}.key -subj /CN={common_name}"
+            ));
+            certs.openssl(&format!(
+                "x509 -req -in {name}.csr -days 3650 -CA {issuer}.crt -CAkey {issuer}.key \
+                 -CAcreateserial -out {name}.crt"
             ));
         }
         certs
@@ -158,7 +184,8 @@ async fn certificates_that_libpq_trusts_are_trusted() {
     let certs = Certificates::new();
     let server = Postgres::start().await;
     let port = server.port();
-    let url = |host: &str, params: &str| format!("postgres://postgres@{host}:{port}/postgres?{params}");
+    let url =
+        |host: &str, params: &str| format!("postgres://postgres@{host}:{port}/postgres?{params}");
     let root = |name: &str| format!("&sslrootcert={}", certs.file(name).display());
     for (chain, key, trusted) in [
         (&["self.crt"][..], "self.key", "self.crt"),
@@ -168,22 +195,34 @@ async fn certificates_that_libpq_trusts_are_trusted() {
         server.offer_tls(&certs.text(chain), &certs.text(&[key])).await;
         // The server reloads its certificate asynchronously.
         let deadline = Instant::now() + TIMEOUT;
-        while let Err(error) = connect(&url("localhost", &format!("sslmode=verify-full{}", root(trusted)))).await {
+        while let Err(error) =
+            connect(&url("localhost", &format!("sslmode=verify-full{}", root(trusted)))).await
+        {
             assert!(Instant::now() < deadline, "{chain:?}: {error}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         for (host, params) in [
             ("localhost", String::new()),
             ("localhost", "sslmode=require&channel_binding=require".to_owned()),
-            ("127.0.0.1", format!("sslmode=verify-ca{}&ssl_max_protocol_version=TLSv1.2", root(trusted))),
+            (
+                "127.0.0.1",
+                format!("sslmode=verify-ca{}&ssl_max_protocol_version=TLSv1.2", root(trusted)),
+            ),
         ] {
             // Channel binding requires password authentication.
             let connected = connect(&url(host, &params)).await;
-            assert_eq!(connected.is_ok(), !params.contains("channel_binding"), "{chain:?} {params}: {connected:?}");
+            assert_eq!(
+                connected.is_ok(),
+                !params.contains("channel_binding"),
+                "{chain:?} {params}: {connected:?}"
+            );
         }
-        let wrong_ca = connect(&url("localhost", &format!("sslmode=verify-ca{}", root("other.crt")))).await;
+        let wrong_ca =
+            connect(&url("localhost", &format!("sslmode=verify-ca{}", root("other.crt")))).await;
         assert!(wrong_ca.is_err(), "{chain:?} leads to no such authority");
-        let name = connect(&url("127.0.0.1", &format!("sslmode=verify-full{}", root(trusted)))).await.unwrap_err();
+        let name = connect(&url("127.0.0.1", &format!("sslmode=verify-full{}", root(trusted))))
+            .await
+            .unwrap_err();
         assert!(name.contains("not valid for name"), "{chain:?}: {name}");
     }
 
@@ -191,7 +230,9 @@ async fn certificates_that_libpq_trusts_are_trusted() {
     server.execute("CREATE ROLE reader LOGIN REPLICATION PASSWORD 'x y'").await;
     server.require_passwords().await;
     let bound = |password: &str| {
-        format!("postgres://reader:{password}@localhost:{port}/postgres?sslmode=require&channel_binding=require")
+        format!(
+            "postgres://reader:{password}@localhost:{port}/postgres?sslmode=require&channel_binding=require"
+        )
     };
     connect(&bound("x%20y")).await.unwrap();
     assert!(connect(&bound("xy")).await.unwrap_err().contains("password authentication failed"));
@@ -200,7 +241,8 @@ async fn certificates_that_libpq_trusts_are_trusted() {
 /// Replaces `pg_hba.conf` and waits for the server to reload it.
 async fn set_hba_rules(server: &Postgres, rules: &str) {
     let file = server.socket_dir().join("data/pg_hba.conf");
-    std::fs::write(file, format!("local all postgres trust\nhost all postgres all trust\n{rules}")).unwrap();
+    std::fs::write(file, format!("local all postgres trust\nhost all postgres all trust\n{rules}"))
+        .unwrap();
     server.execute("SELECT pg_reload_conf()").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
 }
@@ -219,9 +261,10 @@ async fn a_login_is_found_where_libpq_finds_it() {
             password.replace('\'', "''")
         ))
         .await;
-    let hba = "hostssl all plain all reject\nhost all plain all trust\nhostssl replication plain all reject\n\
-                 host replication plain all trust\nlocal all all scram-sha-256\nhost all all all scram-sha-256\n\
-                 host replication all all scram-sha-256\nlocal replication all scram-sha-256\n";
+    let hba = "hostssl all plain all reject\nhost all plain all trust\nhostssl replication plain all \
+         reject\nhost replication plain all trust\nlocal all all scram-sha-256\nhost all all all \
+         scram-sha-256\nhost replication all all scram-sha-256\nlocal replication all \
+         scram-sha-256\n";
     set_hba_rules(&server, hba).await;
     let port = server.port();
 
@@ -231,17 +274,23 @@ async fn a_login_is_found_where_libpq_finds_it() {
         out
     });
     connect(&format!("postgres://reader:{encoded}@127.0.0.1:{port}/postgres")).await.unwrap();
-    connect(&format!("postgres://reader:a:b\\c ?#%25%2F%40&=+'\"é@127.0.0.1:{port}/postgres")).await.unwrap();
+    connect(&format!("postgres://reader:a:b\\c ?#%25%2F%40&=+'\"é@127.0.0.1:{port}/postgres"))
+        .await
+        .unwrap();
 
     // `prefer` falls back to plaintext if `pg_hba.conf` rejects TLS connections.
     connect(&format!("postgres://plain@127.0.0.1:{port}/postgres")).await.unwrap();
     connect(&format!("postgres://plain@127.0.0.1:{port}/postgres?sslmode=allow")).await.unwrap();
-    let error = connect(&format!("postgres://plain@127.0.0.1:{port}/postgres?sslmode=require")).await.unwrap_err();
+    let error = connect(&format!("postgres://plain@127.0.0.1:{port}/postgres?sslmode=require"))
+        .await
+        .unwrap_err();
     assert!(error.contains("pg_hba.conf"), "{error}");
 
     // Among several hosts the primary is chosen, even if the role is read-only by default.
     let hosts = format!("127.0.0.1:{},127.0.0.1:{port}", standby.port());
-    connect(&format!("postgres://plain@{hosts}/postgres?target_session_attrs=primary")).await.unwrap();
+    connect(&format!("postgres://plain@{hosts}/postgres?target_session_attrs=primary"))
+        .await
+        .unwrap();
     let both = format!("127.0.0.1:{0},127.0.0.1:{0}", standby.port());
     let error = connect(&format!("postgres://postgres@{both}/postgres")).await.unwrap_err();
     assert!(error.contains("no host takes writes") && error.contains("a standby"), "{error}");
@@ -249,7 +298,9 @@ async fn a_login_is_found_where_libpq_finds_it() {
     // The password file is searched for each host, and for a socket by its directory.
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("pass");
-    let line = |host: &str| format!("{host}:{port}:*:reader:{}\n", password.replace('\\', "\\\\").replace(':', "\\:"));
+    let line = |host: &str| {
+        format!("{host}:{port}:*:reader:{}\n", password.replace('\\', "\\\\").replace(':', "\\:"))
+    };
     let socket = server.socket_dir().to_str().unwrap().to_owned();
     let write = |mode: u32| {
         std::fs::write(&file, line("127.0.0.1") + &line(&socket)).unwrap();
@@ -257,19 +308,27 @@ async fn a_login_is_found_where_libpq_finds_it() {
     };
     write(0o600);
     let passfile = format!("passfile={}", file.display());
-    connect(&format!("postgres://reader@127.0.0.1:1,127.0.0.1:{port}/postgres?{passfile}")).await.unwrap();
-    connect(&format!("postgres://reader@/postgres?host={socket}&port={port}&{passfile}")).await.unwrap();
+    connect(&format!("postgres://reader@127.0.0.1:1,127.0.0.1:{port}/postgres?{passfile}"))
+        .await
+        .unwrap();
+    connect(&format!("postgres://reader@/postgres?host={socket}&port={port}&{passfile}"))
+        .await
+        .unwrap();
     write(0o644);
-    let error = connect(&format!("postgres://reader@127.0.0.1:{port}/postgres?{passfile}")).await.unwrap_err();
+    let error = connect(&format!("postgres://reader@127.0.0.1:{port}/postgres?{passfile}"))
+        .await
+        .unwrap_err();
     assert!(error.contains("chmod 600"), "{error}");
 
     // The environment supplies the other parameters, and the password never appears in the output.
     let services = dir.path().join("services");
-    std::fs::write(&services, format!("[shop]\nhost=127.0.0.1\nport={port}\ndbname=postgres\n")).unwrap();
+    std::fs::write(&services, format!("[shop]\nhost=127.0.0.1\nport={port}\ndbname=postgres\n"))
+        .unwrap();
     server.execute("CREATE PUBLICATION untorn").await;
     let checked = |password: &str| {
         let text = "data_dir = \"d\"\n[source]\nkind = \"postgres\"\n[[source.tablets]]\nname = \"a\"\n\
-                    url = \"postgres://reader@/?service=shop\"\npublication = \"untorn\"\nslot = \"a\"\n";
+             url = \"postgres://reader@/?service=shop\"\npublication = \"untorn\"\nslot = \"a\"\n\
+             ";
         let config = dir.path().join("untorn.toml");
         std::fs::write(&config, text).unwrap();
         check(&config, &services, password)
@@ -277,12 +336,18 @@ async fn a_login_is_found_where_libpq_finds_it() {
     let output = checked(password);
     assert!(output.contains("no faults"), "{output}");
     let output = checked("wr0ng");
-    assert!(output.contains("password authentication failed") && !output.contains("wr0ng"), "{output}");
+    assert!(
+        output.contains("password authentication failed") && !output.contains("wr0ng"),
+        "{output}"
+    );
 }
 
 fn check(config: &Path, services: &Path, password: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
-    isolate_in(command.args(["check", "--connect", "--config"]).arg(config), config.parent().unwrap());
+    isolate_in(
+        command.args(["check", "--connect", "--config"]).arg(config),
+        config.parent().unwrap(),
+    );
     command.env("PGSERVICEFILE", services).env("PGPASSWORD", password);
     let output = tokio::task::block_in_place(|| command.output().unwrap());
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
@@ -333,7 +398,8 @@ async fn no_default_reaches_a_session() {
         let expected = if name == "lock_timeout" { "1min" } else { expected };
         assert_eq!(streamed, [Some(expected.to_owned())], "{name}");
     }
-    // A replica's triggers and indexes may need the role's `search_path`. Names from a source are always schema-qualified.
+    // A replica's triggers and indexes may need the role's `search_path`. Names from a source are
+    // always schema-qualified.
     assert_eq!(sql.text("SHOW search_path").await.unwrap().as_deref(), Some("nowhere"));
     assert_eq!(source.text("SHOW search_path").await.unwrap().as_deref(), Some(""));
     assert_eq!(replication.command("SHOW search_path").await.unwrap(), [Some(String::new())]);

@@ -22,7 +22,8 @@ async fn connect(port: u16) -> Client {
 
 async fn console(sections: &str, keys: &str) -> (Daemon, u16) {
     let port = free_port();
-    let mut daemon = Daemon::new(&format!("{sections}[console]\nlisten = '127.0.0.1:{port}'\n{keys}"));
+    let mut daemon =
+        Daemon::new(&format!("{sections}[console]\nlisten = '127.0.0.1:{port}'\n{keys}"));
     daemon.start();
     daemon.until_ready().await;
     (daemon, port)
@@ -32,7 +33,9 @@ impl Both {
     async fn start() -> Self {
         let source = Postgres::start().await;
         source.execute(include_str!("console_sql/rows.sql")).await;
-        source.execute("CREATE PUBLICATION untorn FOR TABLES IN SCHEMA public; CREATE SCHEMA local").await;
+        source
+            .execute("CREATE PUBLICATION untorn FOR TABLES IN SCHEMA public; CREATE SCHEMA local")
+            .await;
         let (daemon, port) = console(&source_of(std::slice::from_ref(&source)), "").await;
         Self { source, daemon, port }
     }
@@ -44,10 +47,16 @@ impl Both {
         execute(&ours, setting).await;
         let mut differences = Vec::new();
         for statement in statements_of(statements) {
-            let (expected, found) = (result_lines(&theirs, &statement).await, result_lines(&ours, &statement).await);
-            let first = (0..expected.len().max(found.len())).find(|line| expected.get(*line) != found.get(*line));
+            let (expected, found) =
+                (result_lines(&theirs, &statement).await, result_lines(&ours, &statement).await);
+            let first = (0..expected.len().max(found.len()))
+                .find(|line| expected.get(*line) != found.get(*line));
             differences.extend(first.map(|line| {
-                format!("{statement}\n  PostgreSQL: {:?}\n  untorn:     {:?}", expected.get(line), found.get(line))
+                format!(
+                    "{statement}\n  PostgreSQL: {:?}\n  untorn:     {:?}",
+                    expected.get(line),
+                    found.get(line)
+                )
             }));
         }
         assert!(differences.is_empty(), "after {setting}:\n{}", differences.join("\n"));
@@ -80,14 +89,17 @@ async fn result_lines(client: &Client, statement: &str) -> Vec<String> {
     };
     // The console reports the source's user-defined types as `text`.
     let builtin = |ty: &Type| Type::from_oid(ty.oid()).unwrap_or(Type::TEXT);
-    let columns: Vec<_> = prepared.columns().iter().map(|column| (column.name(), builtin(column.type_()))).collect();
+    let columns: Vec<_> =
+        prepared.columns().iter().map(|column| (column.name(), builtin(column.type_()))).collect();
     let description = format!("{:?} {columns:?}", prepared.params());
     let messages = match prepared.params() {
         [] => client.simple_query(statement).await,
         _ => Ok(Vec::new()),
     };
     let line = |message| match message {
-        SimpleQueryMessage::Row(row) => Some(format!("{:?}", (0..row.len()).map(|at| row.get(at)).collect::<Vec<_>>())),
+        SimpleQueryMessage::Row(row) => {
+            Some(format!("{:?}", (0..row.len()).map(|at| row.get(at)).collect::<Vec<_>>()))
+        }
         SimpleQueryMessage::CommandComplete(count) => Some(format!("{count} rows")),
         _ => None,
     };
@@ -103,7 +115,9 @@ async fn result_lines(client: &Client, statement: &str) -> Vec<String> {
 
 fn psql(port: u16, commands: &[&str]) -> String {
     let mut psql = Command::new(program("psql"));
-    psql.env_clear().arg("-Xw").arg(format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"));
+    psql.env_clear()
+        .arg("-Xw")
+        .arg(format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"));
     let output = psql.args(commands.iter().flat_map(|command| ["-c", command])).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     String::from_utf8(output.stdout).unwrap()
@@ -115,7 +129,8 @@ async fn queries_answer_as_postgresql_does_or_are_refused() {
     both.compare("SET TimeZone = 'UTC'", include_str!("console_sql/values.sql")).await;
     both.compare("SET TimeZone = 'UTC'", include_str!("console_sql/queries.sql")).await;
     for zone in ["UTC", "Europe/Berlin", "America/St_Johns"] {
-        both.compare(&format!("SET TimeZone = '{zone}'"), include_str!("console_sql/zones.sql")).await;
+        both.compare(&format!("SET TimeZone = '{zone}'"), include_str!("console_sql/zones.sql"))
+            .await;
     }
     let ours = connect(both.port).await;
     for statement in statements_of(include_str!("console_sql/refused.sql")) {
@@ -130,19 +145,38 @@ async fn tools_see_the_catalog_of_a_postgresql_server() {
     both.source.execute("DROP PUBLICATION untorn").await;
     let same = ["\\d", "\\dt", "\\di", "\\d accounts", "\\d pairs", "\\d times", "\\d pairs_pkey"];
     assert_eq!(psql(both.port, &same), psql(both.source.port(), &same));
-    let others = ["\\dn", "\\l", "\\dv untorn.*", "\\d untorn.streams", "\\d+ others", "\\dt+", "\\du", "\\df", "\\dx"];
+    let others = [
+        "\\dn",
+        "\\l",
+        "\\dv untorn.*",
+        "\\d untorn.streams",
+        "\\d+ others",
+        "\\dt+",
+        "\\du",
+        "\\df",
+        "\\dx",
+    ];
     let output = psql(both.port, &others);
-    assert!(["local ", "UTF8", "streams", "mood", "int4range"].iter().all(|word| output.contains(word)), "{output}");
+    assert!(
+        ["local ", "UTF8", "streams", "mood", "int4range"].iter().all(|word| output.contains(word)),
+        "{output}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_do_what_they_do_in_postgresql_but_to_replicated_tables() {
     let both = Both::start().await;
-    both.compare("SET search_path = local, public; SET TimeZone = 'UTC'", include_str!("console_sql/writes.sql")).await;
+    both.compare(
+        "SET search_path = local, public; SET TimeZone = 'UTC'",
+        include_str!("console_sql/writes.sql"),
+    )
+    .await;
     let ours = connect(both.port).await;
-    for statement in
-        ["DELETE FROM accounts WHERE false", "UPDATE accounts SET id = 0 WHERE id = -1", "DROP TABLE accounts"]
-    {
+    for statement in [
+        "DELETE FROM accounts WHERE false",
+        "UPDATE accounts SET id = 0 WHERE id = -1",
+        "DROP TABLE accounts",
+    ] {
         assert_eq!(failure(&ours, statement).await, "25006", "{statement}");
     }
     assert_eq!(failure(&ours, "DELETE FROM untorn.streams").await, "42809");
@@ -156,12 +190,16 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
     let by_key = ours.prepare("SELECT owner FROM accounts WHERE id = $1").await.unwrap();
     assert_eq!(ours.query_one(&by_key, &[&98_i64]).await.unwrap().get::<_, &str>(0), "owner 1");
     assert!(ours.query(&by_key, &[&None::<i64>]).await.unwrap().is_empty());
-    let among = ours.query("SELECT id FROM accounts WHERE id = ANY ($1)", &[&vec![1_i64, 2, 0]]).await.unwrap();
+    let among = ours
+        .query("SELECT id FROM accounts WHERE id = ANY ($1)", &[&vec![1_i64, 2, 0]])
+        .await
+        .unwrap();
     assert_eq!(among.len(), 2);
 
     execute(&ours, "CREATE TABLE mine (a int)").await;
     let all = ours.prepare("SELECT * FROM mine").await.unwrap();
-    for statement in ["DROP TABLE mine", "CREATE TABLE mine (a int)", "INSERT INTO mine VALUES (7)"] {
+    for statement in ["DROP TABLE mine", "CREATE TABLE mine (a int)", "INSERT INTO mine VALUES (7)"]
+    {
         execute(&ours, statement).await;
     }
     assert_eq!(ours.query_one(&all, &[]).await.unwrap().get::<_, i32>(0), 7);
@@ -169,15 +207,24 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
     assert_eq!(code(&ours.query(&all, &[]).await.unwrap_err()), "42P01");
     execute(&ours, "CREATE TABLE mine (a text)").await;
     let stale = ours.query(&all, &[]).await.unwrap_err();
-    assert_eq!((&*code(&stale), stale.as_db_error().unwrap().routine()), ("0A000", Some("RevalidateCachedQuery")));
+    assert_eq!(
+        (&*code(&stale), stale.as_db_error().unwrap().routine()),
+        ("0A000", Some("RevalidateCachedQuery"))
+    );
 
     let before = both.daemon.safe_time();
     both.source.execute("DELETE FROM pairs").await;
     both.daemon
-        .until("the rows are gone", || psql(both.port, &["TABLE pairs"]).contains("(0 rows)").then_some(()))
+        .until("the rows are gone", || {
+            psql(both.port, &["TABLE pairs"]).contains("(0 rows)").then_some(())
+        })
         .await;
     assert_eq!(execute(&ours, &format!("SELECT count(*) FROM pairs AS OF {before}")).await, ["3"]);
-    assert_eq!(execute(&ours, &format!("SELECT b FROM pairs WHERE a = 2 AND b = 'x' AS OF '{before}'")).await, ["x"]);
+    assert_eq!(
+        execute(&ours, &format!("SELECT b FROM pairs WHERE a = 2 AND b = 'x' AS OF '{before}'"))
+            .await,
+        ["x"]
+    );
     assert_eq!(failure(&ours, "TABLE pairs AS OF 'soon'").await, "22007");
 }
 
@@ -185,8 +232,11 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
 async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
     let ours = connect(port).await;
-    let nested = |open: &str, close: &str, times| format!("SELECT {}1{}", open.repeat(times), close.repeat(times));
-    let doubling: String = (1..40).map(|n| format!(", t{n} AS (TABLE t{0} UNION ALL TABLE t{0})", n - 1)).collect();
+    let nested = |open: &str, close: &str, times| {
+        format!("SELECT {}1{}", open.repeat(times), close.repeat(times))
+    };
+    let doubling: String =
+        (1..40).map(|n| format!(", t{n} AS (TABLE t{0} UNION ALL TABLE t{0})", n - 1)).collect();
     for statement in [
         nested("(", ")", 100_000),
         nested("", " + 1", 100_000),
@@ -199,7 +249,9 @@ async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     ] {
         assert_eq!(failure(&ours, &statement).await, "54001", "{}", &statement[..40]);
     }
-    for statement in [nested("abs(", ")", 490), nested("(SELECT ", ")", 120), nested("", " UNION SELECT 1", 450)] {
+    for statement in
+        [nested("abs(", ")", 490), nested("(SELECT ", ")", 120), nested("", " UNION SELECT 1", 450)]
+    {
         assert_eq!(execute(&ours, &statement).await, ["1"], "{}", &statement[..40]);
     }
     let wide = "(SELECT n, repeat('x', 2000) || n AS t FROM generate_series(1, 30000) n)";
@@ -216,7 +268,8 @@ async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     }
     assert_eq!(failure(&ours, "SELECT repeat('x', 2000000000)").await, "54000");
     // All of the memory is free again.
-    let fitting = format!("SELECT count(*) FROM (SELECT * FROM {wide} w WHERE n <= 1500 ORDER BY t) sorted");
+    let fitting =
+        format!("SELECT count(*) FROM (SELECT * FROM {wide} w WHERE n <= 1500 ORDER BY t) sorted");
     assert_eq!(execute(&ours, &fitting).await, ["1500"]);
 }
 
@@ -228,12 +281,17 @@ async fn a_query_that_never_ends_ends_with_its_statement() {
     for statement in [
         "SELECT count(*) FROM generate_series(1, 9000000000000000000)",
         "WITH RECURSIVE t (n) AS (SELECT 1 UNION ALL SELECT n FROM t) SELECT max(n) FROM t",
-        "SELECT count(*) FROM generate_series(1, 3000) a, generate_series(1, 9000000000) b WHERE a + b < 0",
+        "SELECT count(*) FROM generate_series(1, 3000) a, generate_series(1, 9000000000) b WHERE \
+         a + b < 0",
         "SELECT repeat('a', 3000000) LIKE '%' || repeat('a', 1000000) || 'b'",
     ] {
         assert_eq!(failure(&ours, statement).await, "57014", "{statement}");
     }
-    daemon.until("no thread runs a query", || (!daemon.threads().contains(&"query".to_owned())).then_some(())).await;
+    daemon
+        .until("no thread runs a query", || {
+            (!daemon.threads().contains(&"query".to_owned())).then_some(())
+        })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,7 +304,11 @@ async fn no_sequence_value_is_issued_twice_across_kills() {
             let (client, mut ids) = (connect(port).await, Vec::new());
             for end in ["COMMIT", "ROLLBACK"].repeat(20) {
                 ids.extend(
-                    execute(&client, &format!("BEGIN; INSERT INTO notes DEFAULT VALUES RETURNING id; {end}")).await,
+                    execute(
+                        &client,
+                        &format!("BEGIN; INSERT INTO notes DEFAULT VALUES RETURNING id; {end}"),
+                    )
+                    .await,
                 );
             }
             ids

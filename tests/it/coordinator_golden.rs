@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 use untorn::coordinator::{
-    ApplyingFact, CommitOrder, CopyState, Entry, Fact, Fence, InvolvedStream, Involvement, Item, MappedTablet, Outcome,
-    PublishedColumn, PublishedTable, JointCommitId, Report, TabletMap,
+    ApplyingFact, CommitOrder, CopyState, Entry, Fact, Fence, InvolvedStream, Involvement, Item,
+    JointCommitId, MappedTablet, Outcome, PublishedColumn, PublishedTable, Report, TabletMap,
 };
 use untorn::record::{
-    BranchId, Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
-    TableId, TransactionId,
+    BranchId, Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
+    SourceTransactionId, TableId, TransactionId,
 };
 
 const STREAM: SourceTabletId = SourceTabletId(1);
@@ -31,8 +31,19 @@ fn facts() -> Vec<Fact> {
         InvolvedStream { stream: STREAM, records: Some(5) },
         InvolvedStream { stream: SourceTabletId(0), records: None },
     ];
-    let commit = |branch, involved| Fact::Commit { transaction: source(), branch, at: at(6), time: time(7), involved };
-    let applying = ApplyingFact { at: at(8), records: Some(9), prepared_at: time(10), label: Some("label".into()) };
+    let commit = |branch, involved| Fact::Commit {
+        transaction: source(),
+        branch,
+        at: at(6),
+        time: time(7),
+        involved,
+    };
+    let applying = ApplyingFact {
+        at: at(8),
+        records: Some(9),
+        prepared_at: time(10),
+        label: Some("label".into()),
+    };
     let branch = |applying| Fact::Branch {
         transaction: source(),
         opened: at(11),
@@ -65,18 +76,30 @@ fn items() -> Vec<Item> {
     let column = Column { name: "id".into(), type_name: "int8".into(), key: true };
     let table = || "public.t".to_owned();
     let published = PublishedColumn { number: 1, name: "id".into(), type_id: 20, filled: true };
-    let fence = Fence { before: vec![(STREAM, at(46))], prepared: vec![], positions: vec![(STREAM, at(47))] };
+    let fence = Fence {
+        before: vec![(STREAM, at(46))],
+        prepared: vec![],
+        positions: vec![(STREAM, at(47))],
+    };
     let release = JointCommitId { epoch: Epoch(56), number: 57 };
     vec![
         Item::Opened { epoch: Epoch(20), owner: "owner".into(), clock_skew_micros: 500_000 },
         Item::Created { release: CommitOrder::CommonClock },
         Item::Created { release: CommitOrder::Ordered },
         Item::Created { release: CommitOrder::Atomic },
-        Item::Map(TabletMap { version: 1, tablets: vec![tablet(TABLET, None), tablet(TABLET, Some(vec![0, 255]))] }),
+        Item::Map(TabletMap {
+            version: 1,
+            tablets: vec![tablet(TABLET, None), tablet(TABLET, Some(vec![0, 255]))],
+        }),
         Item::StreamJoined { stream: STREAM, name: "shard-a".into(), at: time(21) },
         Item::StreamLeft { stream: STREAM },
         Item::PullerOpened { stream: STREAM, epoch: Epoch(22) },
-        Item::Table { table: TableId(23), name: "public.t".into(), version: 24, columns: vec![column] },
+        Item::Table {
+            table: TableId(23),
+            name: "public.t".into(),
+            version: 24,
+            columns: vec![column],
+        },
         Item::Slot { stream: STREAM, start: at(25), identity: "system".into() },
         copy(CopyState::Pending),
         copy(CopyState::Running { base: time(1), snapshot: at(26) }),
@@ -127,13 +150,16 @@ fn golden(name: &str) -> (std::path::PathBuf, Vec<u8>) {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     let digits = std::fs::read(&path).unwrap_or_default();
     let digits: Vec<u8> = digits.into_iter().filter(u8::is_ascii_hexdigit).collect();
-    let bytes = digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap());
+    let bytes = digits
+        .chunks(2)
+        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap());
     (path, bytes.collect())
 }
 
 #[test]
 fn the_bytes_of_an_entry_stay() {
-    let entry = Entry { epoch: Epoch(43), position: LogPosition(44), time: time(45), items: items() };
+    let entry =
+        Entry { epoch: Epoch(43), position: LogPosition(44), time: time(45), items: items() };
     let bytes = entry.encode().unwrap();
     let (path, expected) = golden("entry-4.hex");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -145,7 +171,10 @@ fn the_bytes_of_an_entry_stay() {
         std::fs::write(path, &hex).unwrap();
         return;
     }
-    assert_eq!(bytes, expected, "the format changed: logs that were written cannot be read any more");
+    assert_eq!(
+        bytes, expected,
+        "the format changed: logs that were written cannot be read any more"
+    );
     assert_eq!(Entry::decode(&expected).unwrap(), entry);
 }
 

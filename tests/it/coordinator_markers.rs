@@ -1,12 +1,17 @@
-//! Runs random histories of marked transactions through the coordinator and checks the definition: a transaction is decided exactly when all that it depends on has arrived, whether through its rows or its markers, directly or transitively.
+//! Runs random histories of marked transactions through the coordinator and checks the definition:
+//! a transaction is decided exactly when all that it depends on has arrived, whether through its
+//! rows or its markers, directly or transitively.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn::coordinator::{
-    ApplyingFact, CommitOrder, Coordinator, Fact, Fence, Involvement, Outcome, Report, Settings, invariants,
+    ApplyingFact, CommitOrder, Coordinator, Fact, Fence, Involvement, Outcome, Report, Settings,
+    invariants,
 };
-use untorn::record::{BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
+use untorn::record::{
+    BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const NOW: HybridTime = HybridTime::from_micros(1);
@@ -15,7 +20,8 @@ const NOW: HybridTime = HybridTime::from_micros(1);
 #[derive(Default)]
 struct Local {
     stream: usize,
-    /// The earlier transactions that wrote the same rows. `None` means all earlier ones of its stream.
+    /// The earlier transactions that wrote the same rows. `None` means all earlier ones of its
+    /// stream.
     after: Option<Vec<usize>>,
     markers: Vec<Marker>,
     needs: BTreeSet<usize>,
@@ -36,16 +42,22 @@ impl Leader {
         let snapshot = before.map(|before| before.0.snapshot().unwrap());
         let settings = Settings { commit_order: CommitOrder::Atomic, ..Settings::default() };
         let mut machine =
-            Coordinator::restore(settings, snapshot.as_ref().map(|(at, bytes)| (*at, &bytes[..]))).unwrap();
+            Coordinator::restore(settings, snapshot.as_ref().map(|(at, bytes)| (*at, &bytes[..])))
+                .unwrap();
         machine.handle_opened(NOW, Epoch(1), "leader", &[("r0".into(), None)]).unwrap();
         if snapshot.is_none() {
             machine.handle_configured(NOW, &NAMES);
             let positions = Vec::from_iter(NAMES.map(|name| {
                 let opened = machine.handle_open_stream(NOW, name).unwrap().value;
-                machine.handle_slot(NOW, opened.stream, opened.puller, OpId::ZERO, name, &[]).unwrap();
+                machine
+                    .handle_slot(NOW, opened.stream, opened.puller, OpId::ZERO, name, &[])
+                    .unwrap();
                 (opened.stream, OpId::ZERO)
             }));
-            machine.handle_fence(NOW, Some(Fence { before: positions.clone(), prepared: Vec::new(), positions }));
+            machine.handle_fence(
+                NOW,
+                Some(Fence { before: positions.clone(), prepared: Vec::new(), positions }),
+            );
         }
         Self(machine)
     }
@@ -53,28 +65,49 @@ impl Leader {
     fn report(&mut self, index: usize, local: &Local) {
         let (stream, at) = (SourceTabletId(local.stream as u32), position(index));
         let after = match &local.after {
-            Some(after) => after.iter().map(|earlier| BranchId { stream, opened: position(*earlier) }).collect(),
+            Some(after) => after
+                .iter()
+                .map(|earlier| BranchId { stream, opened: position(*earlier) })
+                .collect(),
             None => vec![BranchId::every_earlier(stream)],
         };
-        let (tablets, applying) = (vec![ReplicaTabletId(0)], Some(ApplyingFact { at, ..ApplyingFact::default() }));
-        let mut facts =
-            vec![Fact::Branch { transaction: source(index), opened: at, records: 1, tablets, after, applying }];
+        let (tablets, applying) =
+            (vec![ReplicaTabletId(0)], Some(ApplyingFact { at, ..ApplyingFact::default() }));
+        let mut facts = vec![Fact::Branch {
+            transaction: source(index),
+            opened: at,
+            records: 1,
+            tablets,
+            after,
+            applying,
+        }];
         facts.extend(local.markers.iter().cloned().map(|marker| Fact::Marked {
             transaction: source(index),
             at,
             marker,
         }));
         let involved = Involvement::OnlyThisStream;
-        facts.push(Fact::Commit { transaction: source(index), branch: Some(at), at, time: NOW, involved });
+        facts.push(Fact::Commit {
+            transaction: source(index),
+            branch: Some(at),
+            at,
+            time: NOW,
+            involved,
+        });
         let follows = self.0.state().streams[local.stream].checkpoint;
         self.0
-            .handle_report(NOW, Report { stream, puller: Epoch(1), follows, upto: at, facts, ..Report::default() })
+            .handle_report(
+                NOW,
+                Report { stream, puller: Epoch(1), follows, upto: at, facts, ..Report::default() },
+            )
             .unwrap();
     }
 
     fn committed_at(&self, local: usize) -> Option<HybridTime> {
         let all = &self.0.state().transactions;
-        let Outcome::Commit(time) = all.get(all.find(&source(local))?)?.decision?.outcome else { panic!("aborted") };
+        let Outcome::Commit(time) = all.get(all.find(&source(local))?)?.decision?.outcome else {
+            panic!("aborted")
+        };
         Some(time)
     }
 }
@@ -84,11 +117,15 @@ fn history(random: &mut SmallRng) -> Vec<Local> {
     let mut all: Vec<Local> = Vec::new();
     for index in 0..40 {
         let stream = random.random_range(0..NAMES.len());
-        let written = (0..random.random_range(0..3)).map(|_| (stream, random.random_range(0..rows)));
-        let after = written.filter_map(|row| last_writer.insert(row, index)).filter(|earlier| *earlier != index);
+        let written =
+            (0..random.random_range(0..3)).map(|_| (stream, random.random_range(0..rows)));
+        let after = written
+            .filter_map(|row| last_writer.insert(row, index))
+            .filter(|earlier| *earlier != index);
         let after = Some(Vec::from_iter(after)).filter(|_| random.random_bool(0.95));
-        let needs =
-            after.clone().unwrap_or_else(|| (0..index).filter(|earlier| all[*earlier].stream == stream).collect());
+        let needs = after.clone().unwrap_or_else(|| {
+            (0..index).filter(|earlier| all[*earlier].stream == stream).collect()
+        });
         all.push(Local { stream, after, markers: Vec::new(), needs: needs.into_iter().collect() });
     }
     for id in 0..random.random_range(1..16) {
@@ -121,7 +158,9 @@ fn a_transaction_waits_for_what_it_needs_and_for_nothing_else() {
         let (mut leader, mut arrived) = (Leader::open(None), BTreeSet::new());
         while arrived.len() < history.len() {
             let stream = random.random_range(0..NAMES.len());
-            let Some(next) = (0..history.len()).find(|n| history[*n].stream == stream && arrived.insert(*n)) else {
+            let Some(next) =
+                (0..history.len()).find(|n| history[*n].stream == stream && arrived.insert(*n))
+            else {
                 continue;
             };
             leader.report(next, &history[next]);
@@ -136,8 +175,10 @@ fn a_transaction_waits_for_what_it_needs_and_for_nothing_else() {
                 );
             }
         }
-        for (local, &need) in
-            closures.iter().enumerate().flat_map(|(local, all)| all.iter().map(move |need| (local, need)))
+        for (local, &need) in closures
+            .iter()
+            .enumerate()
+            .flat_map(|(local, all)| all.iter().map(move |need| (local, need)))
         {
             let order = leader.committed_at(need).cmp(&leader.committed_at(local));
             assert!(

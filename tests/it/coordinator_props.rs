@@ -1,13 +1,17 @@
-//! Checks the coordinator against a naive model, with random source histories, random stream interleavings, entries that become durable late, crashes that lose or keep the last entries, and repeated reports. The model knows the complete history and compares transactions pairwise.
+//! Checks the coordinator against a naive model, with random source histories, random stream
+//! interleavings, entries that become durable late, crashes that lose or keep the last entries, and
+//! repeated reports. The model knows the complete history and compares transactions pairwise.
 
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, proptest};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use untorn::coordinator::{
-    Applied, ApplyingFact, CommitOrder, Coordinator, Entry, Fact, Fence, InvolvedStream, Involvement, Item, Outcome,
-    Output, Promise, ReadPoint, Refused, Report, Settings, Work, invariants,
+    Applied, ApplyingFact, CommitOrder, Coordinator, Entry, Fact, Fence, InvolvedStream,
+    Involvement, Item, Outcome, Output, Promise, ReadPoint, Refused, Report, Settings, Work,
+    invariants,
 };
 use untorn::record::{
-    BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TransactionId,
+    BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
+    SourceTransactionId, TransactionId,
 };
 
 const TABLETS: u32 = 3;
@@ -35,7 +39,8 @@ struct ModelTransaction {
     spans: BTreeMap<usize, (usize, usize)>,
 }
 
-/// What the source did and what each stream carries: for each position (1, 2, 3, …), the time it was written and its facts.
+/// What the source did and what each stream carries: for each position (1, 2, 3, …), the time it
+/// was written and its facts.
 #[derive(Clone, Debug)]
 struct History {
     commit_order: CommitOrder,
@@ -73,23 +78,26 @@ fn plans(streams: usize) -> impl Strategy<Value = Vec<Plan>> {
         0u8..4,
         prop::collection::vec(any::<u16>(), 24),
     );
-    let plan = plan.prop_map(|(streams, home, tablets, records, (commits, counts, twice), name, draws)| Plan {
-        streams,
-        home,
-        tablets,
-        records,
-        commits,
-        counts,
-        twice,
-        name,
-        draws,
-    });
+    let plan = plan.prop_map(
+        |(streams, home, tablets, records, (commits, counts, twice), name, draws)| Plan {
+            streams,
+            home,
+            tablets,
+            records,
+            commits,
+            counts,
+            twice,
+            name,
+            draws,
+        },
+    );
     prop::collection::vec(plan, 1..12)
 }
 
 impl Plan {
     fn involved(&self) -> Vec<usize> {
-        let mut involved: Vec<usize> = (0..self.streams.len()).filter(|s| self.streams[*s]).collect();
+        let mut involved: Vec<usize> =
+            (0..self.streams.len()).filter(|s| self.streams[*s]).collect();
         if involved.is_empty() {
             involved.push(self.home);
         }
@@ -97,16 +105,21 @@ impl Plan {
     }
 
     fn tablets(&self) -> Vec<ReplicaTabletId> {
-        (0..TABLETS).filter(|tablet| self.tablets & (1 << tablet) != 0).map(ReplicaTabletId).collect()
+        (0..TABLETS)
+            .filter(|tablet| self.tablets & (1 << tablet) != 0)
+            .map(ReplicaTabletId)
+            .collect()
     }
 }
 
-/// Generates the history of a source with a common clock. Each stream carries its records in any order that the protocol allows.
+/// Generates the history of a source with a common clock. Each stream carries its records in any
+/// order that the protocol allows.
 fn common_clock(plans: &[Plan], streams: usize) -> History {
     let mut transactions = vec![ModelTransaction::default(); plans.len()];
     let mut carried = vec![Vec::new(); streams];
     for (index, carries) in carried.iter_mut().enumerate() {
-        // Each transaction's remaining steps in this stream, in order. The next step is drawn at random until none is left.
+        // Each transaction's remaining steps in this stream, in order. The next step is drawn at
+        // random until none is left.
         let mut left: Vec<VecDeque<&str>> = plans.iter().map(|plan| steps(plan, index)).collect();
         let mut draw = 0;
         let mut opened: BTreeMap<usize, usize> = BTreeMap::new();
@@ -122,9 +135,12 @@ fn common_clock(plans: &[Plan], streams: usize) -> History {
                 transactions[chosen].branches.entry(branch).or_default().extend(tablets);
             }
             // Safe time is just before the earliest commit that this stream has yet to carry.
-            let undone = (0..plans.len()).filter(|t| !left[*t].is_empty() && plans[*t].commits).min();
+            let undone =
+                (0..plans.len()).filter(|t| !left[*t].is_empty() && plans[*t].commits).min();
             if draw.is_multiple_of(3) {
-                facts.push(Fact::SafeTime { time: undone.map_or(micros(10_000), |t| micros(100 + t).previous()) });
+                facts.push(Fact::SafeTime {
+                    time: undone.map_or(micros(10_000), |t| micros(100 + t).previous()),
+                });
             }
             carries.push((0, facts));
         }
@@ -182,9 +198,16 @@ fn common_clock_fact(
         "aborted" => Fact::Aborted { transaction, branch: None, at: at(position) },
         "commit" => {
             let records = plan.counts.then_some(all);
-            let involved = plan.involved().into_iter().map(|s| InvolvedStream { stream: stream(s), records });
+            let involved =
+                plan.involved().into_iter().map(|s| InvolvedStream { stream: stream(s), records });
             let involved = Involvement::Listed(involved.collect());
-            Fact::Commit { transaction, branch: None, at: at(position), time: micros(100 + chosen), involved }
+            Fact::Commit {
+                transaction,
+                branch: None,
+                at: at(position),
+                time: micros(100 + chosen),
+                involved,
+            }
         }
         step => {
             let opened = at(*opened.entry(chosen).or_insert(position));
@@ -193,13 +216,16 @@ fn common_clock_fact(
                 records: plan.counts.then_some(all),
                 ..ApplyingFact::default()
             });
-            let (records, tablets) = if applying.is_some() { (0, vec![]) } else { (plan.records, plan.tablets()) };
+            let (records, tablets) =
+                if applying.is_some() { (0, vec![]) } else { (plan.records, plan.tablets()) };
             Fact::Branch { transaction, opened, records, tablets, after: vec![], applying }
         }
     }
 }
 
-/// Generates the history of several servers without a common clock, in real-time order: two-phase and ordinary commits, rollbacks, and reused IDs. A transaction prepares all its branches before it commits any.
+/// Generates the history of several servers without a common clock, in real-time order: two-phase
+/// and ordinary commits, rollbacks, and reused IDs. A transaction prepares all its branches before
+/// it commits any.
 fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> History {
     #[derive(Clone)]
     struct Running {
@@ -223,7 +249,12 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
             let Some(plan) = next else { continue };
             waiting.pop_front();
             let prepares = plans[plan].involved();
-            running.push(Running { plan, ends: prepares.clone(), prepares, opened: BTreeMap::new() });
+            running.push(Running {
+                plan,
+                ends: prepares.clone(),
+                prepares,
+                opened: BTreeMap::new(),
+            });
             continue;
         }
         let chosen = random % running.len();
@@ -240,12 +271,25 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
         let mut facts = Vec::new();
         if prepare {
             one.opened.insert(s, position);
-            let applying = Some(ApplyingFact { at: at(position), prepared_at: micros(now), ..ApplyingFact::default() });
+            let applying = Some(ApplyingFact {
+                at: at(position),
+                prepared_at: micros(now),
+                ..ApplyingFact::default()
+            });
             let (records, tablets, opened) = (plan.records, plan.tablets(), at(position));
-            transactions[one.plan].branches.insert(BranchId { stream: stream(s), opened }, tablets.iter().copied().collect());
+            transactions[one.plan]
+                .branches
+                .insert(BranchId { stream: stream(s), opened }, tablets.iter().copied().collect());
             transactions[one.plan].spans.insert(s, (position, position));
             let transaction = transaction.clone();
-            facts.push(Fact::Branch { transaction, opened, records, tablets, after: vec![], applying });
+            facts.push(Fact::Branch {
+                transaction,
+                opened,
+                records,
+                tablets,
+                after: vec![],
+                applying,
+            });
         }
         if !prepare || ordinary {
             one.ends.retain(|end| *end != s);
@@ -255,8 +299,15 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
             }
             if plan.commits {
                 transactions[one.plan].committed.get_or_insert(micros(now));
-                let involved = if ordinary { Involvement::OnlyThisStream } else { Involvement::Discovered };
-                facts.push(Fact::Commit { transaction, branch, at: at(position), time: micros(now), involved });
+                let involved =
+                    if ordinary { Involvement::OnlyThisStream } else { Involvement::Discovered };
+                facts.push(Fact::Commit {
+                    transaction,
+                    branch,
+                    at: at(position),
+                    time: micros(now),
+                    involved,
+                });
             } else {
                 facts.push(Fact::Aborted { transaction, branch, at: at(position) });
             }
@@ -267,10 +318,20 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
         }
     }
     let starts = vec![0; streams];
-    History { commit_order, servers: carried.clone(), starts, started_at: 0, streams: carried, transactions, end: now }
+    History {
+        commit_order,
+        servers: carried.clone(),
+        starts,
+        started_at: 0,
+        streams: carried,
+        transactions,
+        end: now,
+    }
 }
 
-/// Models slots created while the servers are busy. What ended at or before a slot's start is in the copy, and a branch that was prepared before the start arrives late, at the position of its COMMIT PREPARED.
+/// Models slots created while the servers are busy. What ended at or before a slot's start is in
+/// the copy, and a branch that was prepared before the start arrives late, at the position of its
+/// COMMIT PREPARED.
 fn with_slots(mut history: History, starts: &[u8]) -> History {
     for (s, start) in starts.iter().enumerate() {
         let start = *start as usize % (history.servers[s].len() + 1);
@@ -281,7 +342,11 @@ fn with_slots(mut history: History, starts: &[u8]) -> History {
             let facts = std::mem::take(&mut history.streams[s][position - 1].1);
             let Some(Fact::Branch { opened, .. }) = facts.first() else { continue };
             let before = BranchId { stream: stream(s), opened: *opened };
-            let Some(one) = history.transactions.iter_mut().find(|one| one.branches.contains_key(&before)) else { continue };
+            let Some(one) =
+                history.transactions.iter_mut().find(|one| one.branches.contains_key(&before))
+            else {
+                continue;
+            };
             let tablets = one.branches.remove(&before).unwrap_or_default();
             let end = one.spans.get(&s).map_or(0, |(_, end)| *end);
             one.spans.remove(&s);
@@ -304,7 +369,9 @@ fn with_slots(mut history: History, starts: &[u8]) -> History {
 
 fn move_to(fact: &mut Fact, end: OpId) {
     match fact {
-        Fact::Branch { opened, applying: Some(applying), .. } => (*opened, applying.at) = (end, end),
+        Fact::Branch { opened, applying: Some(applying), .. } => {
+            (*opened, applying.at) = (end, end)
+        }
         Fact::Commit { branch, .. } => *branch = Some(end),
         _ => {}
     }
@@ -330,7 +397,8 @@ struct Run<'h> {
     round: Option<(LogPosition, usize)>,
     fence: Option<usize>,
     prepared: Vec<(SourceTabletId, Vec<SourceTransactionId>)>,
-    /// Pending queries about whether these transactions still run. They are answered after everything is delivered, when none does.
+    /// Pending queries about whether these transactions still run. They are answered after
+    /// everything is delivered, when none does.
     running: Vec<(SourceTabletId, Vec<SourceTransactionId>)>,
     /// Microseconds that passed after the history's end.
     later: usize,
@@ -344,7 +412,11 @@ struct Run<'h> {
 
 impl<'h> Run<'h> {
     fn new(history: &'h History) -> Self {
-        let settings = Settings { commit_order: history.commit_order, clock_skew_micros: 0, ..Settings::default() };
+        let settings = Settings {
+            commit_order: history.commit_order,
+            clock_skew_micros: 0,
+            ..Settings::default()
+        };
         let count = history.streams.len();
         let machine = Coordinator::restore(settings.clone(), None).unwrap();
         let mut run = Self {
@@ -395,10 +467,15 @@ impl<'h> Run<'h> {
             let opening = self.machine.handle_open_stream(now, &name).unwrap().value;
             self.pullers[s] = opening.puller;
             self.checkpoints[s] = opening.checkpoint.term as usize;
-            assert!(self.checkpoints[s] >= self.acknowledged[s], "what was acknowledged will not be sent again");
+            assert!(
+                self.checkpoints[s] >= self.acknowledged[s],
+                "what was acknowledged will not be sent again"
+            );
             if self.settings.commit_order != CommitOrder::CommonClock && opening.slot.is_none() {
                 let start = self.history.starts[s];
-                self.machine.handle_slot(now, stream(s), opening.puller, at(start), "", &[]).unwrap();
+                self.machine
+                    .handle_slot(now, stream(s), opening.puller, at(start), "", &[])
+                    .unwrap();
                 self.checkpoints[s] = start;
             }
         }
@@ -406,38 +483,62 @@ impl<'h> Run<'h> {
     }
 
     fn outputs(&mut self) {
-        // The log appends one entry at a time. Items produced in the meantime accumulate in the next entry.
+        // The log appends one entry at a time. Items produced in the meantime accumulate in the
+        // next entry.
         if self.pending.is_empty() {
             self.poll_entry();
         }
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Apply { tablet, decided } => {
-                    assert!(decided.position.0 as usize <= self.log.len(), "it left before it was durable");
+                    assert!(
+                        decided.position.0 as usize <= self.log.len(),
+                        "it left before it was durable"
+                    );
                     match decided.work {
                         Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
-                        Work::Discard { branches } => self.discarded.extend(branches.iter().map(|b| (tablet, *b))),
+                        Work::Discard { branches } => {
+                            self.discarded.extend(branches.iter().map(|b| (tablet, *b)))
+                        }
                         Work::Commit { transaction, time, branches, tablets: _ } => {
                             let initial = (decided.position, time, BTreeMap::new());
-                            let (position, known, tablets) = self.commits.entry(transaction).or_insert(initial);
-                            assert_eq!((*position, *known), (decided.position, time), "{transaction} is torn");
+                            let (position, known, tablets) =
+                                self.commits.entry(transaction).or_insert(initial);
+                            assert_eq!(
+                                (*position, *known),
+                                (decided.position, time),
+                                "{transaction} is torn"
+                            );
                             let branches: BTreeSet<BranchId> = branches.into_iter().collect();
                             let before = tablets.entry(tablet).or_insert_with(|| branches.clone());
-                            assert_eq!(*before, branches, "{transaction} is applied otherwise the second time");
+                            assert_eq!(
+                                *before, branches,
+                                "{transaction} is applied otherwise the second time"
+                            );
                         }
                     }
                 }
-                Output::TakeRound { begun_after, .. } => self.round = Some((begun_after, self.source_now)),
+                Output::TakeRound { begun_after, .. } => {
+                    self.round = Some((begun_after, self.source_now))
+                }
                 Output::TakeFence { .. } => self.fence = Some(self.source_now),
-                Output::CheckPrepared { stream, transactions } => self.prepared.push((stream, transactions)),
-                Output::CheckRunning { stream, transactions } => self.running.push((stream, transactions)),
+                Output::CheckPrepared { stream, transactions } => {
+                    self.prepared.push((stream, transactions))
+                }
+                Output::CheckRunning { stream, transactions } => {
+                    self.running.push((stream, transactions))
+                }
                 Output::Nudge { .. } => {}
             }
         }
-        self.readable_from = self.readable_from.or(self.machine.latest().map(|latest| latest.position));
+        self.readable_from =
+            self.readable_from.or(self.machine.latest().map(|latest| latest.position));
         let safe = self.machine.safe().filter(|safe| safe.time < HybridTime::MAX);
         if let (Some(before), Some(now)) = (self.safe, safe) {
-            assert!(now.time >= before.time && now.position >= before.position, "safe time went back");
+            assert!(
+                now.time >= before.time && now.position >= before.position,
+                "safe time went back"
+            );
         }
         if let Some(safe) = safe {
             self.safe = Some(safe);
@@ -461,7 +562,11 @@ impl<'h> Run<'h> {
         let from = self.checkpoints[s];
         let written = self.written(s, self.source_now);
         let upto = (from + count).min(written);
-        let facts = self.history.streams[s][from..upto].iter().flat_map(|(_, facts)| facts).cloned().collect();
+        let facts = self.history.streams[s][from..upto]
+            .iter()
+            .flat_map(|(_, facts)| facts)
+            .cloned()
+            .collect();
         let head = if keepalive && upto == written { at(upto) } else { OpId::ZERO };
         let report = Report {
             stream: stream(s),
@@ -493,7 +598,8 @@ impl<'h> Run<'h> {
             self.machine.handle_durable(position);
         }
         let durable = self.log.len() as u64;
-        let (answered, rest) = std::mem::take(&mut self.promises).into_iter().partition(|(_, p)| p.after.0 <= durable);
+        let (answered, rest) =
+            std::mem::take(&mut self.promises).into_iter().partition(|(_, p)| p.after.0 <= durable);
         self.promises = rest;
         let answered: Vec<(usize, Promise<OpId>)> = answered;
         for (s, promise) in answered {
@@ -504,14 +610,18 @@ impl<'h> Run<'h> {
     fn answer_requests(&mut self, random: usize) {
         let (count, now) = (self.checkpoints.len(), self.source_now);
         // Each server is queried at its own point in time, between the request and now.
-        let time_since = |requested_at: usize, s: usize| requested_at + (random >> s) % (now - requested_at + 1);
+        let time_since =
+            |requested_at: usize, s: usize| requested_at + (random >> s) % (now - requested_at + 1);
         if let Some((begun_after, requested_at)) = self.round.take() {
-            let positions = (0..count).map(|s| (stream(s), at(self.written(s, time_since(requested_at, s))))).collect();
+            let positions = (0..count)
+                .map(|s| (stream(s), at(self.written(s, time_since(requested_at, s)))))
+                .collect();
             self.machine.handle_round(self.now(), begun_after, Some(positions));
         }
         if let Some(requested_at) = self.fence.take() {
             let (mut before, mut positions, mut prepared) = (Vec::new(), Vec::new(), Vec::new());
-            let before_time = (0..count).map(|s| time_since(requested_at, s)).max().unwrap_or(requested_at);
+            let before_time =
+                (0..count).map(|s| time_since(requested_at, s)).max().unwrap_or(requested_at);
             for s in 0..count {
                 let read = time_since(before_time, s);
                 before.push((stream(s), at(self.written(s, before_time))));
@@ -529,7 +639,8 @@ impl<'h> Run<'h> {
         }
     }
 
-    /// Reports the queried transactions as not running. Called once every stream has delivered everything.
+    /// Reports the queried transactions as not running. Called once every stream has delivered
+    /// everything.
     fn not_running(&mut self) {
         for (stream, transactions) in std::mem::take(&mut self.running) {
             let s = stream.0 as usize;
@@ -551,7 +662,9 @@ impl<'h> Run<'h> {
     /// Returns the transactions that are prepared on a server at time `by`.
     fn prepared_on(&self, s: usize, by: usize) -> Vec<SourceTransactionId> {
         let mut prepared = Vec::new();
-        for fact in self.history.servers[s][..self.written(s, by)].iter().flat_map(|(_, facts)| facts) {
+        for fact in
+            self.history.servers[s][..self.written(s, by)].iter().flat_map(|(_, facts)| facts)
+        {
             match fact {
                 Fact::Branch { transaction, .. } => prepared.push(transaction.clone()),
                 Fact::Commit { transaction, .. } | Fact::Aborted { transaction, .. } => {
@@ -565,7 +678,10 @@ impl<'h> Run<'h> {
 
     fn applied(&mut self, tablet: u32) {
         let through = LogPosition(self.log.len() as u64);
-        self.machine.handle_applied(ReplicaTabletId(tablet), Applied { received: through, applied: through });
+        self.machine.handle_applied(
+            ReplicaTabletId(tablet),
+            Applied { received: through, applied: through },
+        );
         self.machine.handle_tick(self.now());
     }
 
@@ -610,44 +726,70 @@ impl<'h> Run<'h> {
 
     fn check(&self) {
         let transactions = &self.history.transactions;
-        let owner_of = |branch: &BranchId| transactions.iter().position(|one| one.branches.contains_key(branch));
+        let owner_of = |branch: &BranchId| {
+            transactions.iter().position(|one| one.branches.contains_key(branch))
+        };
         let mut decided: BTreeMap<usize, (LogPosition, HybridTime)> = BTreeMap::new();
         for (transaction, (position, time, tablets)) in &self.commits {
             let mut parts: BTreeMap<BranchId, BTreeSet<ReplicaTabletId>> = BTreeMap::new();
             for (tablet, branches) in tablets {
-                branches.iter().for_each(|branch| assert!(parts.entry(*branch).or_default().insert(*tablet)));
+                branches
+                    .iter()
+                    .for_each(|branch| assert!(parts.entry(*branch).or_default().insert(*tablet)));
             }
             let number = parts.keys().next().and_then(owner_of).unwrap();
             assert_eq!(parts, transactions[number].branches, "{transaction} is not whole");
-            assert!(transactions[number].committed.is_some(), "{transaction} was aborted at the source");
-            assert!(decided.insert(number, (*position, *time)).is_none(), "{transaction} is applied twice");
+            assert!(
+                transactions[number].committed.is_some(),
+                "{transaction} was aborted at the source"
+            );
+            assert!(
+                decided.insert(number, (*position, *time)).is_none(),
+                "{transaction} is applied twice"
+            );
         }
-        for (number, one) in transactions.iter().enumerate().filter(|(_, one)| !one.branches.is_empty()) {
+        for (number, one) in
+            transactions.iter().enumerate().filter(|(_, one)| !one.branches.is_empty())
+        {
             match one.committed {
                 Some(time) => {
-                    let (_, commit_time) = decided.get(&number).unwrap_or_else(|| panic!("use {number} is not decided"));
+                    let (_, commit_time) = decided
+                        .get(&number)
+                        .unwrap_or_else(|| panic!("use {number} is not decided"));
                     if self.history.commit_order == CommitOrder::CommonClock {
                         assert_eq!(*commit_time, time);
                     }
                 }
                 None => {
                     for (branch, tablets) in &one.branches {
-                        let all = tablets.iter().all(|tablet| self.discarded.contains(&(*tablet, *branch)));
-                        assert!(all, "{branch} of an aborted transaction is not discarded everywhere");
+                        let all = tablets
+                            .iter()
+                            .all(|tablet| self.discarded.contains(&(*tablet, *branch)));
+                        assert!(
+                            all,
+                            "{branch} of an aborted transaction is not discarded everywhere"
+                        );
                     }
                 }
             }
         }
         for (number, (position, _)) in &decided {
-            // Half of the transaction may be in a copy, so it must be visible at the first read point.
-            let before = transactions[*number].committed.is_some_and(|committed| committed <= micros(self.history.started_at));
-            let is_visible = self.history.commit_order == CommitOrder::CommonClock || Some(*position) <= self.readable_from;
+            // Half of the transaction may be in a copy, so it must be visible at the first read
+            // point.
+            let before = transactions[*number]
+                .committed
+                .is_some_and(|committed| committed <= micros(self.history.started_at));
+            let is_visible = self.history.commit_order == CommitOrder::CommonClock
+                || Some(*position) <= self.readable_from;
             assert!(!before || is_visible, "use {number} is not in the first cut");
         }
         for safe in &self.safe_points {
             for (position, time) in decided.values() {
                 let below = *time <= safe.time;
-                assert!(!below || *position <= safe.position, "{time:?} was not there when {safe:?} was shown");
+                assert!(
+                    !below || *position <= safe.position,
+                    "{time:?} was not there when {safe:?} was shown"
+                );
             }
         }
         if self.history.commit_order == CommitOrder::Ordered {
@@ -659,46 +801,70 @@ impl<'h> Run<'h> {
         self.check_recovery();
     }
 
-    /// Checks that T1 is ordered before T2 if, in some stream, T1's commit precedes T2's PREPARE or ordinary commit.
+    /// Checks that T1 is ordered before T2 if, in some stream, T1's commit precedes T2's PREPARE or
+    /// ordinary commit.
     fn check_order(&self, decided: &BTreeMap<usize, (LogPosition, HybridTime)>) {
         for (first, before) in decided {
             for (second, after) in decided {
-                let (one, two) = (&self.history.transactions[*first].spans, &self.history.transactions[*second].spans);
-                let precedes = one.iter().any(|(s, (_, end))| two.get(s).is_some_and(|(begin, _)| end < begin));
-                assert!(!precedes || before.1 < after.1, "use {first} precedes use {second}, and got a later time");
+                let (one, two) = (
+                    &self.history.transactions[*first].spans,
+                    &self.history.transactions[*second].spans,
+                );
+                let precedes = one
+                    .iter()
+                    .any(|(s, (_, end))| two.get(s).is_some_and(|(begin, _)| end < begin));
+                assert!(
+                    !precedes || before.1 < after.1,
+                    "use {first} precedes use {second}, and got a later time"
+                );
             }
         }
         let mut times: Vec<_> = decided.values().copied().collect();
         times.sort_unstable();
-        assert!(times.windows(2).all(|pair| pair[0].1 < pair[1].1), "times rise with the decisions");
+        assert!(
+            times.windows(2).all(|pair| pair[0].1 < pair[1].1),
+            "times rise with the decisions"
+        );
     }
 
-    /// Checks that replaying the log, from the start or from a snapshot, yields the live state, and that no transaction is decided twice.
+    /// Checks that replaying the log, from the start or from a snapshot, yields the live state, and
+    /// that no transaction is decided twice.
     fn check_recovery(&self) {
         assert!(self.pending.is_empty());
         assert_eq!(replay(&self.settings, None, &self.log).state(), self.machine.state());
         for from in (0..self.log.len()).step_by(3) {
-            let (position, bytes) = replay(&self.settings, None, &self.log[..from]).snapshot().unwrap();
+            let (position, bytes) =
+                replay(&self.settings, None, &self.log[..from]).snapshot().unwrap();
             let after = replay(&self.settings, Some((position, &bytes)), &self.log[from..]);
             assert_eq!(after.state(), self.machine.state(), "from a snapshot at {position}");
         }
         let mut decisions = BTreeSet::new();
         for item in self.log.iter().flat_map(|entry| &entry.items) {
-            if let Item::Decision { transaction, outcome: Outcome::Commit(_) | Outcome::Abort } = item {
+            if let Item::Decision { transaction, outcome: Outcome::Commit(_) | Outcome::Abort } =
+                item
+            {
                 assert!(decisions.insert(*transaction), "{transaction} is decided twice");
             }
         }
     }
 }
 
-fn replay(settings: &Settings, snapshot: Option<(LogPosition, &[u8])>, entries: &[Entry]) -> Coordinator {
+fn replay(
+    settings: &Settings,
+    snapshot: Option<(LogPosition, &[u8])>,
+    entries: &[Entry],
+) -> Coordinator {
     let mut machine = Coordinator::restore(settings.clone(), snapshot).unwrap();
     entries.iter().for_each(|entry| machine.handle_replayed(entry).unwrap());
     machine
 }
 
 fn histories() -> impl Strategy<Value = History> {
-    let commit_order = prop::sample::select(vec![CommitOrder::CommonClock, CommitOrder::Ordered, CommitOrder::Atomic]);
+    let commit_order = prop::sample::select(vec![
+        CommitOrder::CommonClock,
+        CommitOrder::Ordered,
+        CommitOrder::Atomic,
+    ]);
     (1usize..4, commit_order).prop_flat_map(|(streams, commit_order)| {
         let starts = prop::collection::vec(any::<u8>(), streams);
         let late = prop::bool::ANY;

@@ -35,11 +35,13 @@ async fn shop() -> Vec<Postgres> {
     shop
 }
 
-/// Runs two-phase inserts, updates and deletes on both servers, some on hot rows, until `stop` is set.
+/// Runs two-phase inserts, updates and deletes on both servers, some on hot rows, until `stop` is
+/// set.
 async fn trade(urls: Vec<String>, stop: Arc<AtomicBool>) {
     let mut sessions = Vec::new();
     for url in urls {
-        let (session, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+        let (session, connection) =
+            tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         sessions.push(session);
     }
@@ -65,7 +67,8 @@ async fn trade(urls: Vec<String>, stop: Arc<AtomicBool>) {
         }
         for session in &sessions {
             execute(session, &format!("COMMIT PREPARED 'trade-{n}'")).await;
-            execute(session, "UPDATE accounts SET note = 'hot ' || balance WHERE id % 100000 = 1").await;
+            execute(session, "UPDATE accounts SET note = 'hot ' || balance WHERE id % 100000 = 1")
+                .await;
         }
         // Throttle the load, because every round adds rows to verify.
         tokio::time::sleep(Duration::from_millis(30)).await;
@@ -85,8 +88,9 @@ fn differences(report: &Value) -> BTreeMap<String, Vec<String>> {
     for table in report["tables"].as_array().unwrap() {
         let lines = table["differences"].as_array().unwrap().iter().map(|difference| {
             let key = difference["key"].as_array().unwrap().iter();
-            let key: Vec<_> =
-                key.map(|key| format!("{}={}", key[0].as_str().unwrap(), key[1].as_str().unwrap())).collect();
+            let key: Vec<_> = key
+                .map(|key| format!("{}={}", key[0].as_str().unwrap(), key[1].as_str().unwrap()))
+                .collect();
             format!("{} {}", difference["kind"].as_str().unwrap(), key.join(","))
         });
         let lines: Vec<_> = lines.collect();
@@ -97,7 +101,9 @@ fn differences(report: &Value) -> BTreeMap<String, Vec<String>> {
     all
 }
 
-/// Changes a server's rows without replicating the change: logical decoding skips a table that the catalog marks as the transient heap of a rewrite. Changing the publication would not work, because untorn would notice and recopy the tables.
+/// Changes a server's rows without replicating the change: logical decoding skips a table that the
+/// catalog marks as the transient heap of a rewrite. Changing the publication would not work,
+/// because untorn would notice and recopy the tables.
 pub(crate) async fn damage(server: &Postgres, sql: &str) {
     let tables = "relkind = 'r' AND relnamespace = 'public'::regnamespace";
     let mark = |with: &str| format!("UPDATE pg_class SET relrewrite = {with} WHERE {tables};");
@@ -140,7 +146,10 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let (code, report) = verify(&daemon, &[]);
     assert_eq!((code, &report["equal"]), (1, &false.into()), "{report}");
     let expected = BTreeMap::from([
-        ("public.Odd names".to_owned(), vec!["changed it's=k\\010,n=2.5000000000000000".to_owned()]),
+        (
+            "public.Odd names".to_owned(),
+            vec!["changed it's=k\\010,n=2.5000000000000000".to_owned()],
+        ),
         (
             "public.accounts".to_owned(),
             [
@@ -159,7 +168,10 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     ]);
     assert_eq!(differences(&report), expected, "{report}");
     let changed = &report["tables"][1]["differences"][1];
-    assert_eq!((&changed["columns"], &changed["servers"]), (&vec!["note"].into(), &vec!["shard-a"].into()));
+    assert_eq!(
+        (&changed["columns"], &changed["servers"]),
+        (&vec!["note"].into(), &vec!["shard-a"].into())
+    );
 
     // An interrupted run resumes with the tables that were not found equal.
     let dir = tempfile::tempdir().unwrap();
@@ -168,16 +180,22 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let (code, first) = verify(&daemon, &[&resume[..], &["--table", "public.nothing"]].concat());
     assert_eq!(code, 0, "{first}");
     assert_eq!(verify(&daemon, &resume).0, 1);
-    shop[0].execute("UPDATE accounts SET note = 'mended' WHERE id IN (2500, 2701, 2702, 99999)").await;
+    shop[0]
+        .execute("UPDATE accounts SET note = 'mended' WHERE id IN (2500, 2701, 2702, 99999)")
+        .await;
     shop[0].execute("INSERT INTO accounts VALUES (2600, 7)").await;
     shop[1].execute("INSERT INTO accounts VALUES (102700, 7)").await;
     let (_, report) = verify(&daemon, &resume);
     assert!(!differences(&report).contains_key("public.accounts"), "{report}");
-    assert_eq!(report["tables"][4]["at"], first["tables"][0]["at"], "a table that was equal is not compared again");
+    assert_eq!(
+        report["tables"][4]["at"], first["tables"][0]["at"],
+        "a table that was equal is not compared again"
+    );
 
     stop.store(true, Ordering::Relaxed);
     trading.await.unwrap();
-    // Only one of the two servers has committed this transaction, but all of it is visible on the replica.
+    // Only one of the two servers has committed this transaction, but all of it is visible on the
+    // replica.
     for server in &shop {
         let sql = "BEGIN; UPDATE accounts SET balance = 5 WHERE id IN (700, 100700);
                    INSERT INTO events VALUES ('half', 0); PREPARE TRANSACTION 'half'";
@@ -191,7 +209,10 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let (code, report) = verify(&daemon, &["--table", "public.events"]);
     assert_eq!((code, differences(&report).len()), (1, 0), "{report}");
     let unsettled = "what half, n 0: prepared transactions have not ended: \"half\" on shard-b";
-    assert!(report["tables"][0]["unsettled"].as_array().unwrap().contains(&unsettled.into()), "{report}");
+    assert!(
+        report["tables"][0]["unsettled"].as_array().unwrap().contains(&unsettled.into()),
+        "{report}"
+    );
     shop[1].execute("COMMIT PREPARED 'half'").await;
     let output = daemon.admin_command(&["verify", "--table", "public.accounts"]);
     let stdout = String::from_utf8_lossy(&output.stdout);
@@ -212,9 +233,14 @@ async fn verify_reads_replica_tablets_of_other_processes() {
         CREATE PUBLICATION untorn FOR ALL TABLES";
     shop[0].execute(tables).await;
     let (_tablets, port) = Daemon::tablets(&["r0", "r1"]);
-    let replica =
-        ["r0", "r1"].map(|name| format!("[[replica.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n"));
-    let mut daemon = Daemon::new(&format!("{}[replica]\nkind = \"grpc\"\n{}", source_of(&shop), replica.concat()));
+    let replica = ["r0", "r1"].map(|name| {
+        format!("[[replica.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n")
+    });
+    let mut daemon = Daemon::new(&format!(
+        "{}[replica]\nkind = \"grpc\"\n{}",
+        source_of(&shop),
+        replica.concat()
+    ));
     daemon.start();
     daemon.until_ready().await;
     // The source has been idle since the copy, and stays idle.
@@ -222,7 +248,9 @@ async fn verify_reads_replica_tablets_of_other_processes() {
     assert_eq!((code, &report["tables"][0]["replica_rows"]), (0, &20000.into()), "{report}");
     damage(&shop[0], "DELETE FROM t WHERE id = 777; INSERT INTO t VALUES (0, NULL);").await;
     let (code, report) = verify(&daemon, &[]);
-    let expected =
-        BTreeMap::from([("public.t".to_owned(), vec!["missing id=0".to_owned(), "extra id=777".to_owned()])]);
+    let expected = BTreeMap::from([(
+        "public.t".to_owned(),
+        vec!["missing id=0".to_owned(), "extra id=777".to_owned()],
+    )]);
     assert_eq!((code, differences(&report)), (1, expected), "{report}");
 }

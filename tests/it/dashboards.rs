@@ -1,6 +1,9 @@
-//! Every dashboard panel shows what it is meant to: a real Prometheus scrapes a real daemon, and each panel's value changes under the injected fault that it should reveal. The same faults make alerts fire.
+//! Every dashboard panel shows what it is meant to: a real Prometheus scrapes a real daemon, and
+//! each panel's value changes under the injected fault that it should reveal. The same faults make
+//! alerts fire.
 //!
-//! `UNTORN_PICTURES=1` also draws the dashboards, as they looked during the faults, for the documentation.
+//! `UNTORN_PICTURES=1` also draws the dashboards, as they looked during the faults, for the
+//! documentation.
 
 use crate::support::authority::{TestCa, write_atomically};
 use crate::support::daemon::{Daemon, WAIT_TIMEOUT, free_port, source_of, source_tablet};
@@ -21,7 +24,8 @@ fn chart() -> PathBuf {
 
 /// Returns the path and JSON of every dashboard.
 fn dashboards() -> Vec<(PathBuf, Value)> {
-    let files = std::fs::read_dir(chart().join("dashboards")).unwrap().map(|entry| entry.unwrap().path());
+    let files =
+        std::fs::read_dir(chart().join("dashboards")).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = files.collect();
     files.sort();
     let read = |path: PathBuf| {
@@ -54,7 +58,10 @@ impl<'a> Panels<'a> {
                 let title = panel["title"].as_str().unwrap().to_owned();
                 let query = |target: &Value| {
                     let query = target["expr"].as_str().unwrap();
-                    query.replace("$instance", ".*").replace("$stream", ".*").replace("$__rate_interval", "10s")
+                    query
+                        .replace("$instance", ".*")
+                        .replace("$stream", ".*")
+                        .replace("$__rate_interval", "10s")
                 };
                 let targets = panel["targets"].as_array().unwrap().iter().map(query).collect();
                 let twice = queries.insert(title.clone(), targets);
@@ -65,11 +72,18 @@ impl<'a> Panels<'a> {
     }
 
     /// Waits until a panel's samples satisfy `predicate`. `when` names the situation.
-    async fn until_shows(&mut self, when: &str, title: &str, predicate: impl Fn(&[Sample]) -> bool) {
-        let queries = self.queries.get(title).unwrap_or_else(|| panic!("no panel is called {title:?}"));
+    async fn until_shows(
+        &mut self,
+        when: &str,
+        title: &str,
+        predicate: impl Fn(&[Sample]) -> bool,
+    ) {
+        let queries =
+            self.queries.get(title).unwrap_or_else(|| panic!("no panel is called {title:?}"));
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let samples: Vec<_> = queries.iter().flat_map(|query| self.prometheus.query(query)).collect();
+            let samples: Vec<_> =
+                queries.iter().flat_map(|query| self.prometheus.query(query)).collect();
             if predicate(&samples) {
                 break;
             }
@@ -93,9 +107,12 @@ impl<'a> Panels<'a> {
         }
     }
 
-    /// Asserts that every panel was checked in at least two situations, so that it is known to change.
+    /// Asserts that every panel was checked in at least two situations, so that it is known to
+    /// change.
     fn assert_all_changed(&self) {
-        let unchanged = self.queries.keys().filter(|title| self.checked_in.get(*title).is_none_or(|situations| situations.len() < 2));
+        let unchanged = self.queries.keys().filter(|title| {
+            self.checked_in.get(*title).is_none_or(|situations| situations.len() < 2)
+        });
         let unchanged: Vec<_> = unchanged.collect();
         assert!(unchanged.is_empty(), "nothing here moves these panels: {unchanged:?}");
     }
@@ -107,7 +124,9 @@ fn highest(samples: &[Sample]) -> f64 {
 }
 
 fn of_stream(samples: &[Sample], stream: &str) -> Option<f64> {
-    let found = samples.iter().find(|sample| sample.labels.get("stream").is_some_and(|label| label == stream));
+    let found = samples
+        .iter()
+        .find(|sample| sample.labels.get("stream").is_some_and(|label| label == stream));
     found.map(|sample| sample.value)
 }
 
@@ -126,16 +145,22 @@ async fn load(servers: &[Postgres], id: u32) {
 /// Writes this many MiB of WAL that is not replicated.
 async fn fill_wal(server: &Postgres, mebibytes: u32) {
     let message = "SELECT pg_logical_emit_message(false, 'x', repeat('x', 1 << 20))";
-    server.execute(&format!("{message} FROM generate_series(1, {mebibytes}); SELECT pg_switch_wal()")).await;
+    server
+        .execute(&format!("{message} FROM generate_series(1, {mebibytes}); SELECT pg_switch_wal()"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
-    let servers = [Postgres::start().await, Postgres::start_with(&["max_slot_wal_keep_size=512MB"]).await];
+    let servers =
+        [Postgres::start().await, Postgres::start_with(&["max_slot_wal_keep_size=512MB"]).await];
     let [a, b] = &servers;
     for (server, first) in servers.iter().zip([10_000_000, 20_000_000]) {
         server.execute("CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES").await;
-        let early = format!("INSERT INTO t SELECT i, 'early' FROM generate_series({first}, {}) i", first + 2000);
+        let early = format!(
+            "INSERT INTO t SELECT i, 'early' FROM generate_series({first}, {}) i",
+            first + 2000
+        );
         server.execute(&early).await;
     }
     // A transaction manager died: its prepared branch blocks slot creation on one server.
@@ -146,8 +171,8 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2999);
     let file = |name: &str| keys.path().join(name);
     let leader = format!(
-        "[leader]\nlisten = \"127.0.0.1:{}\"\n[leader.tls]\ncert = {:?}\nkey = {:?}\nclient_ca = {:?}\n\
-         [[leader.access]]\nidentity = \"puller\"\nrole = \"admin\"\n",
+        "[leader]\nlisten = \"127.0.0.1:{}\"\n[leader.tls]\ncert = {:?}\nkey = {:?}\nclient_ca = \
+         {:?}\n[[leader.access]]\nidentity = \"puller\"\nrole = \"admin\"\n",
         free_port(),
         file("leader.crt"),
         file("leader.key"),
@@ -169,23 +194,37 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     daemon.start();
 
     let when = "before the first safe point";
-    panels.until_shows(when, "Ready", |samples| samples.iter().any(|sample| sample.value == 0.0)).await;
+    panels
+        .until_shows(when, "Ready", |samples| samples.iter().any(|sample| sample.value == 0.0))
+        .await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(3.0)).await;
     b.execute("ROLLBACK PREPARED 'orphan'").await;
     panels.until_above("while it copies", &[("Initial copy", 10.0)]).await;
     daemon.until_ready().await;
 
     let when = "at rest";
-    panels.until_shows(when, "Ready", |samples| samples.iter().all(|sample| sample.value == 1.0)).await;
+    panels
+        .until_shows(when, "Ready", |samples| samples.iter().all(|sample| sample.value == 1.0))
+        .await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
-    panels.until_shows(when, "Certificates expire in", |samples| samples.iter().any(|sample| sample.value > 1e6)).await;
-    panels.until_shows(when, "Opened again", |samples| of_stream(samples, "shard-a") == Some(0.0)).await;
+    panels
+        .until_shows(when, "Certificates expire in", |samples| {
+            samples.iter().any(|sample| sample.value > 1e6)
+        })
+        .await;
+    panels
+        .until_shows(when, "Opened again", |samples| of_stream(samples, "shard-a") == Some(0.0))
+        .await;
     panels
         .until_shows(when, "WAL left until the slot is lost", |samples| {
             of_stream(samples, "shard-b").is_some_and(|left| left > 490e6)
         })
         .await;
-    panels.until_shows(when, "The slot is lost in", |samples| samples.iter().all(|sample| sample.value > 20e3)).await;
+    panels
+        .until_shows(when, "The slot is lost in", |samples| {
+            samples.iter().all(|sample| sample.value > 20e3)
+        })
+        .await;
     panels
         .until_at_most(
             when,
@@ -224,12 +263,17 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
 
     let when = "when nobody renewed a certificate";
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2020);
-    panels.until_shows(when, "Certificates expire in", |samples| samples.iter().any(|sample| sample.value < 0.0)).await;
+    panels
+        .until_shows(when, "Certificates expire in", |samples| {
+            samples.iter().any(|sample| sample.value < 0.0)
+        })
+        .await;
     prometheus.until_fires("UntornCertificateExpiring").await;
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2999);
 
     let when = "under load";
-    // The rates cover the last few seconds, so the load continues until every panel has been checked.
+    // The rates cover the last few seconds, so the load continues until every panel has been
+    // checked.
     let done = Cell::new(false);
     let writes = async {
         let mut id = 100_000;
@@ -293,11 +337,18 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
             of_stream(samples, "shard-b").is_some_and(|left| left < 480e6)
         })
         .await;
-    panels.until_shows(when, "The slot is lost in", |samples| samples.iter().any(|sample| sample.value < 20e3)).await;
+    panels
+        .until_shows(when, "The slot is lost in", |samples| {
+            samples.iter().any(|sample| sample.value < 20e3)
+        })
+        .await;
     fill_wal(b, 80).await;
-    for alert in
-        ["UntornSourceWalRunningOut", "UntornSafeTimeStuck", "UntornLagGrowing", "UntornProvisionalRecordsAgeing"]
-    {
+    for alert in [
+        "UntornSourceWalRunningOut",
+        "UntornSafeTimeStuck",
+        "UntornLagGrowing",
+        "UntornProvisionalRecordsAgeing",
+    ] {
         prometheus.until_fires(alert).await;
     }
     b.signal_walsender("shard_b", "CONT").await;
@@ -305,17 +356,25 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
 
     let when = "while a tablet hangs";
     tablet.signal("STOP");
-    // Use many transactions: a batch ends at a transaction boundary, and its memory returns to the budget once it is durable.
-    let insert = "INSERT INTO t SELECT i, string_agg(md5(i::text || j), '') FROM generate_series(1, 300) j";
-    a.execute(&format!("DO $$ BEGIN FOR i IN 10000..10600 LOOP {insert}; COMMIT; END LOOP; END $$")).await;
+    // Use many transactions: a batch ends at a transaction boundary, and its memory returns to the
+    // budget once it is durable.
+    let insert =
+        "INSERT INTO t SELECT i, string_agg(md5(i::text || j), '') FROM generate_series(1, 300) j";
+    a.execute(&format!(
+        "DO $$ BEGIN FOR i IN 10000..10600 LOOP {insert}; COMMIT; END LOOP; END $$"
+    ))
+    .await;
     panels.until_above(when, &[("Memory budget in use", 0.01), ("In work", 1e5)]).await;
     tablet.signal("CONT");
-    panels.until_at_most("when it goes on", &[("Memory budget in use", 0.0), ("In work", 0.0)]).await;
+    panels
+        .until_at_most("when it goes on", &[("Memory budget in use", 0.0), ("In work", 0.0)])
+        .await;
 
     let [mut a, b] = servers;
     a.stop();
     a.start_server().await;
-    let opened_again = |samples: &[Sample]| of_stream(samples, "shard-a").is_some_and(|times| times > 0.5);
+    let opened_again =
+        |samples: &[Sample]| of_stream(samples, "shard-a").is_some_and(|times| times > 0.5);
     panels.until_shows("when a server was restarted", "Opened again", opened_again).await;
     b.execute("DROP PUBLICATION untorn; INSERT INTO t VALUES (9000, 'unpublished')").await;
     let when = "when somebody must mend a stream";
@@ -329,7 +388,11 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         let owner = highest(&prometheus.query("untorn_owner_epoch"));
         daemon.kill();
         daemon.start();
-        panels.until_shows("after a crash", "Ownership of the log", |samples| highest(samples) > owner).await;
+        panels
+            .until_shows("after a crash", "Ownership of the log", |samples| {
+                highest(samples) > owner
+            })
+            .await;
     }
     panels.assert_all_changed();
     if std::env::var_os("UNTORN_PICTURES").is_some() {
@@ -337,11 +400,17 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     }
 }
 
-/// Two streams never exhaust the budget, and a tablet that hangs soon loses its connections. This therefore uses many streams and a tablet that is merely too slow.
+/// Two streams never exhaust the budget, and a tablet that hangs soon loses its connections. This
+/// therefore uses many streams and a tablet that is merely too slow.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     const STREAMS: u32 = 20;
-    let server = Postgres::start_with(&["max_connections=300", "max_wal_senders=50", "max_replication_slots=50"]).await;
+    let server = Postgres::start_with(&[
+        "max_connections=300",
+        "max_wal_senders=50",
+        "max_replication_slots=50",
+    ])
+    .await;
     let mut source = String::from("memory_budget = \"32MiB\"\n[source]\nkind = \"postgres\"\n");
     for stream in 0..STREAMS {
         let table = format!("CREATE TABLE t{stream} (id int PRIMARY KEY, v text)");
@@ -362,10 +431,13 @@ async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
         // Write more than a batch, so that each stream has more to deliver than it is allowed to.
         let value = "string_agg(md5(i::text || j), '')";
         for stream in 0..STREAMS {
-            let rows =
-                format!("SELECT i, {value} FROM generate_series(1, 300) j, generate_series(1, 800) i GROUP BY i");
+            let rows = format!(
+                "SELECT i, {value} FROM generate_series(1, 300) j, generate_series(1, 800) i \
+                 GROUP BY i"
+            );
             server.execute(&format!("ALTER TABLE t{stream} ALTER v SET STORAGE EXTERNAL")).await;
-            server.execute(&format!("DO $$ DECLARE r record; BEGIN FOR r IN {rows} LOOP INSERT INTO t{stream} VALUES (r.i, r.string_agg); COMMIT; END LOOP; END $$")).await;
+            server.execute(&format!("DO $$ DECLARE r record; BEGIN FOR r IN {rows} LOOP INSERT INTO t{stream} VALUES \
+                 (r.i, r.string_agg); COMMIT; END LOOP; END $$")).await;
         }
     };
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -390,7 +462,8 @@ fn draw(prometheus: &Prometheus, started_at: SystemTime) {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap().as_secs().to_string();
     for (path, _) in dashboards() {
-        let picture = root.join("docs/pictures").join(path.with_extension("svg").file_name().unwrap());
+        let picture =
+            root.join("docs/pictures").join(path.with_extension("svg").file_name().unwrap());
         let mut draw = Command::new("python3");
         draw.arg(root.join("tests/helm/draw.py")).arg(path).arg(prometheus.url());
         draw.args([seconds(started_at), seconds(SystemTime::now())]).arg(picture);
@@ -403,11 +476,19 @@ fn dashboards_and_alerts_use_only_existing_metrics() {
     let known: BTreeSet<_> = METRICS.iter().map(|metric| metric.name.to_owned()).collect();
     let name = Regex::new(r"\buntorn_[a-z_]+").unwrap();
     let read = |path: PathBuf| (std::fs::read_to_string(&path).unwrap(), path);
-    let files = dashboards().into_iter().map(|(path, _)| path).chain([chart().join("alerts.yaml")]).map(read);
+    let files = dashboards()
+        .into_iter()
+        .map(|(path, _)| path)
+        .chain([chart().join("alerts.yaml")])
+        .map(read);
     for (text, path) in files {
         for found in name.find_iter(&text) {
             let metric = found.as_str().trim_end_matches("_bucket").to_owned();
-            assert!(known.contains(&metric), "{} asks for {metric}, which no code counts", path.display());
+            assert!(
+                known.contains(&metric),
+                "{} asks for {metric}, which no code counts",
+                path.display()
+            );
         }
     }
 }

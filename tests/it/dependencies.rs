@@ -4,8 +4,17 @@ use serde_json::Value;
 use std::process::Command;
 
 /// Licenses that let anyone use, modify and sell the product.
-const ALLOWED: [&str; 9] =
-    ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "BSL-1.0", "ISC", "MIT", "Unicode-3.0", "Zlib"];
+const ALLOWED: [&str; 9] = [
+    "0BSD",
+    "Apache-2.0",
+    "BSD-2-Clause",
+    "BSD-3-Clause",
+    "BSL-1.0",
+    "ISC",
+    "MIT",
+    "Unicode-3.0",
+    "Zlib",
+];
 
 /// Whether an SPDX expression can be satisfied with allowed licenses only.
 fn is_allowed(expression: &str) -> bool {
@@ -35,6 +44,10 @@ fn dependencies_come_from_crates_io_under_allowed_licenses() {
             package["id"]
         );
         let license = package["license"].as_str().unwrap_or_default();
-        assert!(is_allowed(license), "{} has the licence {license:?}; allowed are {ALLOWED:?}", package["id"]);
+        assert!(
+            is_allowed(license),
+            "{} has the licence {license:?}; allowed are {ALLOWED:?}",
+            package["id"]
+        );
     }
 }

@@ -4,13 +4,17 @@ use std::path::PathBuf;
 use untorn::config::keys;
 use untorn::metrics;
 
-/// Compares the text between `<!-- name -->` and `<!-- end -->` with what the code generates. With `UNTORN_BLESS` set, overwrites it instead.
+/// Compares the text between `<!-- name -->` and `<!-- end -->` with what the code generates. With
+/// `UNTORN_BLESS` set, overwrites it instead.
 fn assert_up_to_date(file: &str, name: &str, generated: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(file);
     let text = std::fs::read_to_string(&path).unwrap();
     let begin = format!("<!-- {name} -->\n");
     let start = text.find(&begin).unwrap_or_else(|| panic!("{file} has no {begin}")) + begin.len();
-    let end = start + text[start..].find("<!-- end -->").unwrap_or_else(|| panic!("{file}: {name} does not end"));
+    let end = start
+        + text[start..]
+            .find("<!-- end -->")
+            .unwrap_or_else(|| panic!("{file}: {name} does not end"));
     if &text[start..end] == generated {
         return;
     }
@@ -27,20 +31,25 @@ fn the_tables_of_keys_and_metrics_are_those_of_the_code() {
     assert_up_to_date("docs/metrics.md", "metrics", &metrics::markdown());
 }
 
-/// Every step of a record's path names a function that exists in the given file, and every rule that code and scripts cite is listed.
+/// Every step of a record's path names a function that exists in the given file, and every rule
+/// that code and scripts cite is listed.
 #[test]
 fn the_page_on_architecture_follows_the_code() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let page = std::fs::read_to_string(root.join("docs/architecture.md")).unwrap();
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| ")).map(|row| row.split(" | ").collect::<Vec<_>>());
+    let rows = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("| "))
+        .map(|row| row.split(" | ").collect::<Vec<_>>());
     let steps: Vec<_> = rows.filter(|row| row.len() == 3 && row[1].ends_with(".rs`")).collect();
     assert!(steps.len() > 15, "{steps:?}");
     for step in steps {
         let (file, function) = (step[1].trim_matches('`'), step[2].trim_matches([' ', '|', '`']));
         let function = function.rsplit("::").next().unwrap();
-        let code =
-            std::fs::read_to_string(root.join("src").join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
-        let exists = ["(", "<"].iter().any(|begins| code.contains(&format!("fn {function}{begins}")));
+        let code = std::fs::read_to_string(root.join("src").join(file))
+            .unwrap_or_else(|error| panic!("{file}: {error}"));
+        let exists =
+            ["(", "<"].iter().any(|begins| code.contains(&format!("fn {function}{begins}")));
         assert!(exists, "{file} has no function {function}");
     }
     let mut dirs = vec![root.join("src"), root.join("tests/scripts"), root.join("proto")];
@@ -55,12 +64,23 @@ fn the_page_on_architecture_follows_the_code() {
             let text = std::fs::read_to_string(&path).unwrap_or_default();
             let citations = text.split(['(', '#']).filter_map(|text| {
                 let text = text.trim_start();
-                text.strip_prefix("rule").or(text.strip_prefix("Rule"))?.trim_start_matches('s').strip_prefix(" \"")
+                text.strip_prefix("rule")
+                    .or(text.strip_prefix("Rule"))?
+                    .trim_start_matches('s')
+                    .strip_prefix(" \"")
             });
             for citation in citations {
                 let names = citation.split([')', ':']).next().unwrap_or_default();
-                for name in names.split(['"', ',']).map(str::trim).filter(|name| !["", "and"].contains(name)) {
-                    assert!(page.contains(&format!("| **{name}** |")), "{}: no rule is called {name}", path.display());
+                for name in names
+                    .split(['"', ','])
+                    .map(str::trim)
+                    .filter(|name| !["", "and"].contains(name))
+                {
+                    assert!(
+                        page.contains(&format!("| **{name}** |")),
+                        "{}: no rule is called {name}",
+                        path.display()
+                    );
                     cited += 1;
                 }
             }
@@ -72,7 +92,9 @@ fn the_page_on_architecture_follows_the_code() {
 /// Returns the anchor that Git hosts generate for a heading.
 fn anchor(heading: &str) -> String {
     let slug = heading.trim().to_lowercase().replace(' ', "-");
-    slug.chars().filter(|character| character.is_alphanumeric() || ['-', '_'].contains(character)).collect()
+    slug.chars()
+        .filter(|character| character.is_alphanumeric() || ['-', '_'].contains(character))
+        .collect()
 }
 
 /// Links between pages point to existing files and headings.
@@ -80,8 +102,12 @@ fn anchor(heading: &str) -> String {
 fn links_between_the_pages_lead_somewhere() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let pages = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let mut pages: Vec<_> = pages.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect();
-    pages.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "helm/README.md"].map(|page| root.join(page)));
+    let mut pages: Vec<_> =
+        pages.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect();
+    pages.extend(
+        ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "helm/README.md"]
+            .map(|page| root.join(page)),
+    );
     let (mut followed, mut broken) = (0, Vec::new());
     for page in &pages {
         let text = std::fs::read_to_string(page).unwrap();
@@ -90,11 +116,16 @@ fn links_between_the_pages_lead_somewhere() {
                 continue;
             }
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
+            let target =
+                if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
             let target_text = std::fs::read_to_string(&target).unwrap_or_default();
-            let headings =
-                target_text.lines().filter(|line| line.starts_with('#')).map(|line| anchor(line.trim_start_matches('#')));
-            if !target.exists() || !heading.is_empty() && !headings.into_iter().any(|known| known == heading) {
+            let headings = target_text
+                .lines()
+                .filter(|line| line.starts_with('#'))
+                .map(|line| anchor(line.trim_start_matches('#')));
+            if !target.exists()
+                || !heading.is_empty() && !headings.into_iter().any(|known| known == heading)
+            {
                 broken.push(format!("{}: {link}", page.display()));
             }
             followed += 1;

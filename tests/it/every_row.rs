@@ -1,11 +1,14 @@
-//! Rows are replicated unchanged: all built-in and user-defined types, unusual names, partitions, inheritance, replica identities. A copied row and a streamed row print identically, and as PostgreSQL itself prints them.
+//! Rows are replicated unchanged: all built-in and user-defined types, unusual names, partitions,
+//! inheritance, replica identities. A copied row and a streamed row print identically, and as
+//! PostgreSQL itself prints them.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
 use futures::TryStreamExt;
 use serde_json::Value;
 
-/// A column of every type, with three rows of values: ordinary values, extreme values, and NULL or empty values.
+/// A column of every type, with three rows of values: ordinary values, extreme values, and NULL or
+/// empty values.
 const COLUMNS: &[(&str, [&str; 3])] = &[
     ("bool", ["true", "false", "NULL"]),
     ("int2", ["-5", "32767", "-32768"]),
@@ -26,7 +29,14 @@ const COLUMNS: &[(&str, [&str; 3])] = &[
     ("time", ["'12:34:56.789'", "'24:00'", "NULL"]),
     ("timetz", ["'12:34:56+05:30'", "'00:00-15:59'", "NULL"]),
     ("timestamp", ["'2024-02-29 01:02:03.000001'", "'4713-01-01 00:00 BC'", "'-infinity'"]),
-    ("timestamptz", ["'2024-02-29 01:02:03+09'", "'294276-12-31 23:59:59.999999+00'", "'0044-03-15 12:00+00 BC'"]),
+    (
+        "timestamptz",
+        [
+            "'2024-02-29 01:02:03+09'",
+            "'294276-12-31 23:59:59.999999+00'",
+            "'0044-03-15 12:00+00 BC'",
+        ],
+    ),
     ("interval", ["'1 year 2 days -3:00'", "'-178000000 years'", "'0'"]),
     ("json", ["'{\"b\":  1,\n \"a\": [1, 2.50], \"a\": null}'", "'1e300'", "'\"ü\\u0041\"'"]),
     ("jsonb", ["'{\"b\":  1, \"a\": [1, 2.50]}'", "'12345678901234567890.12345'", "'null'"]),
@@ -101,7 +111,10 @@ pub(crate) fn values(first: usize) -> String {
 async fn copy_output(server: &Postgres, query: &str) -> Vec<String> {
     let session = server.connect().await;
     session.batch_execute("SET timezone = 'UTC'").await.unwrap();
-    let copy = session.copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv)")).await.expect("a copy begins");
+    let copy = session
+        .copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv)"))
+        .await
+        .expect("a copy begins");
     let fragments: Vec<_> = copy.try_collect().await.expect("a copy ends");
     sorted(&String::from_utf8(fragments.concat()).unwrap())
 }
@@ -112,7 +125,8 @@ fn sorted(text: &str) -> Vec<String> {
     lines
 }
 
-/// Waits until the replica's table, read at `safe` and at `latest`, equals the server's output for `query`.
+/// Waits until the replica's table, read at `safe` and at `latest`, equals the server's output for
+/// `query`.
 async fn until_matches_source(daemon: &Daemon, server: &Postgres, table: &str, query: &str) {
     let expected = copy_output(server, query).await;
     for at in ["safe", "latest"] {
@@ -123,7 +137,8 @@ async fn until_matches_source(daemon: &Daemon, server: &Postgres, table: &str, q
 
 fn json(daemon: &Daemon, table: &str) -> Vec<Value> {
     let rows = daemon.scan(table, "latest", "json").unwrap();
-    let mut rows: Vec<Value> = rows.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let mut rows: Vec<Value> =
+        rows.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     rows.sort_by_key(|row| row["id"].as_i64());
     rows
 }
@@ -165,7 +180,10 @@ async fn every_row_is_as_it_was() {
         .await;
     // A second stream from the same server replicates the partitions individually.
     let source = source_of(std::slice::from_ref(&server));
-    let leaves = source.replace("shard-a", "leaves").replace("shard_a", "leaves").replace("\"untorn\"", "\"leaves\"");
+    let leaves = source
+        .replace("shard-a", "leaves")
+        .replace("shard_a", "leaves")
+        .replace("\"untorn\"", "\"leaves\"");
     let leaves = leaves.replace("[source]\nkind = \"postgres\"\n", "");
     let mut daemon = Daemon::new(&format!("{source}{leaves}"));
     daemon.start();
@@ -186,15 +204,18 @@ async fn every_row_is_as_it_was() {
             values(11)
         ))
         .await;
-    let printed = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET extra_float_digits = 1; SET bytea_output = 'hex'";
+    let printed = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET extra_float_digits = 1; \
+         SET bytea_output = 'hex'";
     for setting in printed.split("; ") {
         server.execute(&setting.replace("SET ", "ALTER DATABASE postgres SET ")).await;
     }
     until_matches_source(&daemon, &server, odd, &format!("SELECT * FROM {quoted}")).await;
     until_matches_source(&daemon, &server, "public.made", "SELECT id, a FROM made").await;
     until_matches_source(&daemon, &server, "public.measures", "SELECT * FROM measures").await;
-    until_matches_source(&daemon, &server, "public.measures_old", "SELECT * FROM measures_old").await;
-    until_matches_source(&daemon, &server, "public.measures_new", "SELECT * FROM measures_new").await;
+    until_matches_source(&daemon, &server, "public.measures_old", "SELECT * FROM measures_old")
+        .await;
+    until_matches_source(&daemon, &server, "public.measures_new", "SELECT * FROM measures_new")
+        .await;
     until_matches_source(&daemon, &server, "public.parent", "SELECT * FROM ONLY parent").await;
     until_matches_source(&daemon, &server, "public.child", "SELECT * FROM child").await;
     until_matches_source(&daemon, &server, "public.named", "SELECT * FROM named").await;

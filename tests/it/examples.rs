@@ -14,10 +14,14 @@ fn transfers_appear_atomically() {
         .env("PORT", port.to_string())
         .output()
         .expect("it starts");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (stdout, stderr) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
-    let balances = |part: &str| part.lines().filter_map(|line| line.split_once('|')?.1.trim().parse().ok()).collect();
-    let snapshots: Vec<Vec<i32>> = stdout.split("== ").map(balances).filter(|shown: &Vec<i32>| !shown.is_empty()).collect();
+    let balances = |part: &str| {
+        part.lines().filter_map(|line| line.split_once('|')?.1.trim().parse().ok()).collect()
+    };
+    let snapshots: Vec<Vec<i32>> =
+        stdout.split("== ").map(balances).filter(|shown: &Vec<i32>| !shown.is_empty()).collect();
     assert_eq!(snapshots, [[100, 100], [100, 100], [70, 130]], "{stdout}");
     assert!(stdout.contains("none torn"), "{stdout}");
 }

@@ -5,7 +5,11 @@ use crate::support::postgres::Postgres;
 use serde_json::Value;
 
 fn url_of(primary: &Postgres, standby: &Postgres) -> String {
-    format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres?sslmode=disable", standby.port(), primary.port())
+    format!(
+        "postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres?sslmode=disable",
+        standby.port(),
+        primary.port()
+    )
 }
 
 /// Starts a primary with one table, its standby, and a daemon that is configured with both.
@@ -22,14 +26,17 @@ async fn pair() -> (Postgres, Postgres, Daemon) {
 }
 
 async fn until_replicated(daemon: &Daemon, rows: usize) {
-    let seen = || daemon.scan("public.t", "safe", "json").ok().filter(|text| text.lines().count() == rows);
+    let seen =
+        || daemon.scan("public.t", "safe", "json").ok().filter(|text| text.lines().count() == rows);
     daemon.until(&format!("{rows} rows"), seen).await;
 }
 
 /// Waits until the standby has received everything.
 async fn until_received(primary: &Postgres, standby: &Postgres) {
     let flushed = primary.execute("SELECT pg_current_wal_flush_lsn()").await;
-    while standby.execute(&format!("SELECT pg_last_wal_replay_lsn() >= '{}'", flushed[0])).await != ["t"] {
+    while standby.execute(&format!("SELECT pg_last_wal_replay_lsn() >= '{}'", flushed[0])).await
+        != ["t"]
+    {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
@@ -63,14 +70,19 @@ async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_th
     until_replicated(&daemon, 4).await;
     assert!(daemon.log().contains("another server took this one's place"), "{}", daemon.log());
     standby.execute("CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)").await;
-    let later = || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
+    let later =
+        || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
     daemon.until("a table that only the new primary has", later).await;
     // The new timeline is now stored, so the old primary is not mistaken for the current one.
     daemon.kill();
     standby.stop();
     primary.start_server().await;
     daemon.start();
-    assert!(until_stopped(&daemon).await.contains("an old primary answers: it is on timeline 1, and timeline 2"));
+    assert!(
+        until_stopped(&daemon)
+            .await
+            .contains("an old primary answers: it is on timeline 1, and timeline 2")
+    );
     // The old primary's publication is ignored, however often it is polled.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     assert_eq!(daemon.scan("public.later", "safe", "csv").unwrap().trim(), "1");
@@ -84,7 +96,11 @@ async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_th
     standby.drop_slot("shard_a").await;
     daemon.start();
     let cause = until_stopped(&daemon).await;
-    assert!(cause.contains("slot \"shard_a\" is gone") && cause.contains("untorn recopy --server shard-a"), "{cause}");
+    assert!(
+        cause.contains("slot \"shard_a\" is gone")
+            && cause.contains("untorn recopy --server shard-a"),
+        "{cause}"
+    );
     standby.execute("INSERT INTO t VALUES (6)").await;
     assert!(daemon.admin_command(&["recopy", "--tablet", "shard-a"]).status.success());
     until_replicated(&daemon, 6).await;
@@ -103,7 +119,8 @@ async fn the_publication_of_an_old_primary_is_ignored_from_the_start() {
     standby.take_over_slot(&primary, "shard_a");
     promote(&mut standby).await;
     standby.execute("CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)").await;
-    let later = || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
+    let later =
+        || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
     daemon.until("a table that only the new primary has", later).await;
     daemon.kill();
     standby.stop();
@@ -127,14 +144,18 @@ async fn a_standby_that_lacks_what_the_replica_has_is_refused_explicitly() {
     primary.stop();
     standby.take_over_slot(&primary, "shard_a");
     promote(&mut standby).await;
-    // The standby writes until its WAL position is past what was read from the old primary, so only its timeline history reveals the gap.
+    // The standby writes until its WAL position is past what was read from the old primary, so only
+    // its timeline history reveals the gap.
     standby.execute("SELECT pg_switch_wal()").await;
     standby.execute("INSERT INTO t VALUES (3)").await;
     let cause = until_stopped(&daemon).await;
     assert!(cause.contains("had not received everything: timeline 2 begins at"), "{cause}");
     let refused = daemon.admin_command(&["verify"]);
     let stderr = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(1) && stderr.contains("another server answers than the one"), "{stderr}");
+    assert!(
+        refused.status.code() == Some(1) && stderr.contains("another server answers than the one"),
+        "{stderr}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,15 +174,22 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
     let commit = async |parts: &[(&Postgres, u32)]| {
         let gid = parts[0].1;
         for (server, id) in parts {
-            server.execute(&format!("BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION 'g{gid}'")).await;
+            server
+                .execute(&format!(
+                    "BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION 'g{gid}'"
+                ))
+                .await;
         }
         for (server, _) in parts {
             server.execute(&format!("COMMIT PREPARED 'g{gid}'")).await;
         }
     };
     let waits_for_a = async |gid: &str| {
-        let explanation =
-            || String::from_utf8(daemon.admin_command(&["explain", gid]).stdout).ok().filter(|told| told.contains("shard-a"));
+        let explanation = || {
+            String::from_utf8(daemon.admin_command(&["explain", gid]).stdout)
+                .ok()
+                .filter(|told| told.contains("shard-a"))
+        };
         daemon.until("it waits for the first server", explanation).await;
     };
 
@@ -173,7 +201,8 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
     until_received(&primary, &standby).await;
     standby.stop();
     primary.execute(MUCH_WAL).await;
-    // The first of two discovery rounds appears to cover a later commit, and the second appears to confirm that.
+    // The first of two discovery rounds appears to cover a later commit, and the second appears to
+    // confirm that.
     for id in [3, 4] {
         commit(&[(&other, id)]).await;
         waits_for_a(&format!("g{id}")).await;
@@ -182,7 +211,11 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
     primary.kill();
     standby.take_over_slot(&primary, "shard_a");
     promote(&mut standby).await;
-    daemon.until("the standby is followed", || daemon.log().contains("took this one's place").then_some(())).await;
+    daemon
+        .until("the standby is followed", || {
+            daemon.log().contains("took this one's place").then_some(())
+        })
+        .await;
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
 
     // The new primary commits before that position, while the other server's branch is delayed.
@@ -200,10 +233,12 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() {
-    // Close to the end of the server's WAL the daemon streams; far behind, it starts by reading in blocks.
+    // Close to the end of the server's WAL the daemon streams; far behind, it starts by reading in
+    // blocks.
     for wal_bytes in [1, 20_000_000] {
         let (mut primary, mut standby, mut daemon) = pair().await;
-        // Decoding must restart at a point where a transaction was running. A transaction without changes does not hold back `restart_lsn`.
+        // Decoding must restart at a point where a transaction was running. A transaction without
+        // changes does not hold back `restart_lsn`.
         let running = primary.connect().await;
         running.batch_execute("BEGIN; SELECT txid_current()").await.unwrap();
         let before = primary.execute("SELECT pg_current_wal_insert_lsn()").await;
@@ -223,13 +258,21 @@ async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() 
         standby.take_over_bare_slot(&primary, "shard_a");
         promote(&mut standby).await;
         standby.execute("INSERT INTO t VALUES (4)").await;
-        standby.execute(&format!("SELECT pg_logical_emit_message(true, 'x', repeat('x', {wal_bytes}))")).await;
+        standby
+            .execute(&format!(
+                "SELECT pg_logical_emit_message(true, 'x', repeat('x', {wal_bytes}))"
+            ))
+            .await;
         standby.execute("COMMIT PREPARED 'over'").await;
         standby.execute("CHECKPOINT").await;
         standby.execute("INSERT INTO t VALUES (5)").await;
         daemon.start();
         let cause = until_stopped(&daemon).await;
-        assert!(cause.contains("lacks the slot's snapshot") && cause.contains("recopy --server shard-a"), "{cause}");
+        assert!(
+            cause.contains("lacks the slot's snapshot")
+                && cause.contains("recopy --server shard-a"),
+            "{cause}"
+        );
         until_replicated(&daemon, 2).await;
         assert!(daemon.admin_command(&["recopy", "--server", "shard-a"]).status.success());
         until_replicated(&daemon, 5).await;

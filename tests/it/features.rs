@@ -1,7 +1,12 @@
-//! Checks the manual's table of PostgreSQL features against real servers. Each feature is a case in `tests/features/`, with statements for the source (`source:`), a PostgreSQL replica (`replica:`) or both (`both:`). Those before `---` run before the copy starts, and the others after it. `=> embedded | PostgreSQL` gives the expected outcome at each kind of replica; a leading `~` means that it is not achieved yet. Cases share a database, each in its own schema; `in:` moves cases that would interfere to another database.
+//! Checks the manual's table of PostgreSQL features against real servers. Each feature is a case in
+//! `tests/features/`, with statements for the source (`source:`), a PostgreSQL replica (`replica:`)
+//! or both (`both:`). Those before `---` run before the copy starts, and the others after it.
+//! `=> embedded | PostgreSQL` gives the expected outcome at each kind of replica; a leading `~`
+//! means that it is not achieved yet. Cases share a database, each in its own schema; `in:` moves
+//! cases that would interfere to another database.
 
 use crate::support::compare::Difference;
-use crate::support::ends::{ServerPair, Kind, ReplicaResult};
+use crate::support::ends::{Kind, ReplicaResult, ServerPair};
 use crate::support::script::{Action, Script};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -84,12 +89,14 @@ fn parse(text: &str) -> Vec<Entry> {
 
 fn entries() -> Vec<Entry> {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/features");
-    let mut files: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> =
+        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     files.iter().flat_map(|file| parse(&std::fs::read_to_string(file).unwrap())).collect()
 }
 
-/// Builds the script for `features`, each in its own schema. Also returns the feature that each action belongs to.
+/// Builds the script for `features`, each in its own schema. Also returns the feature that each
+/// action belongs to.
 fn script(features: &[(usize, &Feature)], name: &str) -> (Script, Vec<usize>) {
     let (mut acts, mut owners) = (Vec::new(), Vec::new());
     let mut push = |number: usize, step: &Step| {
@@ -110,11 +117,18 @@ fn script(features: &[(usize, &Feature)], name: &str) -> (Script, Vec<usize>) {
             push(*number, step);
         }
     }
-    let mut waits =
-        vec![push(usize::MAX, &Step { side: "source", sql: "CREATE PUBLICATION untorn FOR ALL TABLES".into() })];
-    // The features' later steps are interleaved, so that the script has few points at which it waits.
-    for round in 0..features.iter().map(|(_, feature)| feature.after.len()).max().unwrap_or_default() {
-        let steps = features.iter().filter_map(|(number, feature)| Some((*number, feature.after.get(round)?)));
+    let mut waits = vec![push(
+        usize::MAX,
+        &Step { side: "source", sql: "CREATE PUBLICATION untorn FOR ALL TABLES".into() },
+    )];
+    // The features' later steps are interleaved, so that the script has few points at which it
+    // waits.
+    for round in
+        0..features.iter().map(|(_, feature)| feature.after.len()).max().unwrap_or_default()
+    {
+        let steps = features
+            .iter()
+            .filter_map(|(number, feature)| Some((*number, feature.after.get(round)?)));
         waits.extend(steps.map(|(number, step)| push(number, step)).last());
     }
     for (number, at) in waits.into_iter().enumerate().rev() {
@@ -125,33 +139,58 @@ fn script(features: &[(usize, &Feature)], name: &str) -> (Script, Vec<usize>) {
             owners.insert(at, usize::MAX);
         }
     }
-    let is_excluded = |feature: &Feature| feature.expected.iter().any(|(outcome, _)| outcome == "left out");
-    let excluded = features.iter().filter(|(_, feature)| is_excluded(feature)).map(|(number, _)| format!("f{number}.t"));
+    let is_excluded =
+        |feature: &Feature| feature.expected.iter().any(|(outcome, _)| outcome == "left out");
+    let excluded = features
+        .iter()
+        .filter(|(_, feature)| is_excluded(feature))
+        .map(|(number, _)| format!("f{number}.t"));
     let database = features[0].1.database.clone();
-    (Script { source: database.clone(), replica: database, acts, apart: excluded.collect() }, owners)
+    (
+        Script { source: database.clone(), replica: database, acts, apart: excluded.collect() },
+        owners,
+    )
 }
 
-/// Returns the outcomes of features that share a database, at one kind of replica. If a feature stops a stream, the script is run again without it.
-async fn outcomes(ends: &ServerPair, name: &str, features: &[(usize, &Feature)], kind: Kind) -> BTreeMap<usize, String> {
+/// Returns the outcomes of features that share a database, at one kind of replica. If a feature
+/// stops a stream, the script is run again without it.
+async fn outcomes(
+    ends: &ServerPair,
+    name: &str,
+    features: &[(usize, &Feature)],
+    kind: Kind,
+) -> BTreeMap<usize, String> {
     let (mut remaining, mut found) = (features.to_vec(), BTreeMap::new());
     let unfinished = features[0].1.expected.iter().any(|(expected, _)| expected.starts_with('~'));
     let timeout = if unfinished { SHORT_CONVERGENCE_TIMEOUT } else { CONVERGENCE_TIMEOUT };
     loop {
         let (script, owners) = script(&remaining, name);
         let outcome = ends.run_script(name, &script, &[kind], timeout).await;
-        let result = outcome.results.into_iter().map(|(_, verdict)| verdict).next().expect("a verdict");
+        let result =
+            outcome.results.into_iter().map(|(_, verdict)| verdict).next().expect("a verdict");
         let stop_message = match &result {
             ReplicaResult::Foreseen(_) | ReplicaResult::Stopped(_) if features.len() == 1 => {
                 return BTreeMap::from([(features[0].0, "named".to_owned())]);
             }
-            ReplicaResult::Foreseen(text) | ReplicaResult::Stopped(text) | ReplicaResult::Late(text) => Some(text),
+            ReplicaResult::Foreseen(text)
+            | ReplicaResult::Stopped(text)
+            | ReplicaResult::Late(text) => Some(text),
             ReplicaResult::Same | ReplicaResult::Differs(_) => None,
         };
         if let Some(text) = stop_message {
-            let is_mentioned =
-                |number: usize| text.contains(&format!("\"f{number}\"")) || text.contains(&format!("f{number}."));
-            let named: Vec<usize> = remaining.iter().map(|(number, _)| *number).filter(|number| is_mentioned(*number)).collect();
-            let named = if named.is_empty() { remaining.iter().map(|(number, _)| *number).collect() } else { named };
+            let is_mentioned = |number: usize| {
+                text.contains(&format!("\"f{number}\"")) || text.contains(&format!("f{number}."))
+            };
+            let named: Vec<usize> = remaining
+                .iter()
+                .map(|(number, _)| *number)
+                .filter(|number| is_mentioned(*number))
+                .collect();
+            let named = if named.is_empty() {
+                remaining.iter().map(|(number, _)| *number).collect()
+            } else {
+                named
+            };
             remaining.retain(|(number, _)| !named.contains(number));
             found.extend(named.into_iter().map(|number| (number, format!("{result:.500?}"))));
             if remaining.is_empty() {
@@ -159,12 +198,18 @@ async fn outcomes(ends: &ServerPair, name: &str, features: &[(usize, &Feature)],
             }
             continue;
         }
-        let excluded: Vec<Difference> = outcome.apart.into_iter().flat_map(|(_, found)| found).collect();
+        let excluded: Vec<Difference> =
+            outcome.apart.into_iter().flat_map(|(_, found)| found).collect();
         let differs = if let ReplicaResult::Differs(found) = result { found } else { Vec::new() };
         for (number, _) in &remaining {
-            let belongs_to_feature = |found: &&Difference| found.table.starts_with(&format!("f{number}."));
+            let belongs_to_feature =
+                |found: &&Difference| found.table.starts_with(&format!("f{number}."));
             let refused = outcome.refused.iter().find(|(at, _)| owners[*at] == *number);
-            let description = match (refused, differs.iter().find(belongs_to_feature), excluded.iter().find(belongs_to_feature)) {
+            let description = match (
+                refused,
+                differs.iter().find(belongs_to_feature),
+                excluded.iter().find(belongs_to_feature),
+            ) {
                 (Some((_, refused)), ..) => format!("refused: {refused}"),
                 (_, Some(differs), _) => format!("{differs:?}"),
                 (.., Some(_)) => "left out".to_owned(),
@@ -188,10 +233,15 @@ async fn the_table_of_features_is_what_becomes_of_them() {
     let mut groups: BTreeMap<(Kind, String), Vec<(usize, &Feature)>> = BTreeMap::new();
     for (index, kind) in [Kind::Embedded, Kind::Postgres].into_iter().enumerate() {
         for (number, feature) in &features {
-            // A feature that stops a stream runs alone, as does one that is not replicated yet and so might stop it.
-            let is_alone = feature.expected[index].0 == "named" || feature.expected[index].0.starts_with('~');
+            // A feature that stops a stream runs alone, as does one that is not replicated yet and
+            // so might stop it.
+            let is_alone =
+                feature.expected[index].0 == "named" || feature.expected[index].0.starts_with('~');
             let suffix = if is_alone { number.to_string() } else { String::new() };
-            groups.entry((kind, format!("{}{suffix}", feature.group))).or_default().push((*number, feature));
+            groups
+                .entry((kind, format!("{}{suffix}", feature.group)))
+                .or_default()
+                .push((*number, feature));
         }
     }
     let (mut failures, mut tried) = (Vec::new(), 0);
@@ -199,8 +249,11 @@ async fn the_table_of_features_is_what_becomes_of_them() {
         let (ends, name) = (&ends, format!("features_{number}"));
         async move { (*kind, outcomes(ends, &name, group, *kind).await) }
     });
-    let found: Vec<_> =
-        futures::StreamExt::collect(futures::StreamExt::buffer_unordered(futures::stream::iter(runs), 3)).await;
+    let found: Vec<_> = futures::StreamExt::collect(futures::StreamExt::buffer_unordered(
+        futures::stream::iter(runs),
+        3,
+    ))
+    .await;
     for (kind, outcomes) in found {
         for (number, outcome) in outcomes {
             let feature = features[number].1;
@@ -208,10 +261,16 @@ async fn the_table_of_features_is_what_becomes_of_them() {
             tried += 1;
             if let Some(expected) = expected.strip_prefix('~') {
                 if expected == outcome {
-                    failures.push(format!("{kind:?}, {}: it {outcome} now: take the ~ away", feature.title));
+                    failures.push(format!(
+                        "{kind:?}, {}: it {outcome} now: take the ~ away",
+                        feature.title
+                    ));
                 }
             } else if *expected != outcome {
-                failures.push(format!("{kind:?}, {}: {expected} expected, but: {outcome}", feature.title));
+                failures.push(format!(
+                    "{kind:?}, {}: {expected} expected, but: {outcome}",
+                    feature.title
+                ));
             }
         }
     }
@@ -241,7 +300,8 @@ fn page(entries: &[Entry]) -> String {
                     if note.is_empty() { outcome.to_owned() } else { format!("{outcome}: {note}") }
                 };
                 let [embedded, postgres] = &feature.expected;
-                page += &format!("| {} | {} | {} |\n", feature.title, cell(embedded), cell(postgres));
+                page +=
+                    &format!("| {} | {} | {} |\n", feature.title, cell(embedded), cell(postgres));
             }
         }
     }

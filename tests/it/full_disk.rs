@@ -1,4 +1,5 @@
-//! The data directory's disk fills up: the daemon exits with an error that names the directory, and resumes once there is space.
+//! The data directory's disk fills up: the daemon exits with an error that names the directory, and
+//! resumes once there is space.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
@@ -30,7 +31,8 @@ async fn a_full_disk_stops_the_daemon_explicitly_and_loses_nothing_once_there_is
     let log = daemon.log();
     assert_eq!(exit_status.code(), Some(1), "{log}");
     // The storage engine's threads may log further lines after the error.
-    let is_disk_full_error = |line: &str| line.contains(&dir) && line.contains("No space left on device");
+    let is_disk_full_error =
+        |line: &str| line.contains(&dir) && line.contains("No space left on device");
     assert!(log.lines().any(is_disk_full_error), "{log}");
 
     let stderr = String::from_utf8(daemon.config_command(&["check"]).stderr).unwrap();

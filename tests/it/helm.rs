@@ -11,7 +11,11 @@ fn root() -> &'static Path {
 
 fn run_ok(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let text = format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
     assert!(output.status.success(), "{command:?}\n{text}");
     text
 }
@@ -20,21 +24,31 @@ fn run_ok(command: &mut Command) -> String {
 fn the_chart_renders_what_kubernetes_accepts_and_refuses_what_tears() {
     let python = python("helm");
     let mut check = Command::new(python.join("python"));
-    check.arg(root().join("tests/helm/check.py")).arg(root().join("helm")).arg(env!("CARGO_BIN_EXE_untorn"));
+    check
+        .arg(root().join("tests/helm/check.py"))
+        .arg(root().join("helm"))
+        .arg(env!("CARGO_BIN_EXE_untorn"));
     let text = run_ok(&mut check);
     assert!(text.trim_end().ends_with(" passed, 0 failed"), "{text}");
     run_ok(Command::new(python.join("hadolint")).arg(root().join("Dockerfile")));
 }
 
-/// The image cannot be built without a registry, so the Dockerfile is compared with the source code instead.
+/// The image cannot be built without a registry, so the Dockerfile is compared with the source code
+/// instead.
 #[test]
 fn the_image_s_build_gets_every_file_that_the_program_includes() {
-    let read =
-        |file: &Path| std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-    let (dockerfile, ignored) = (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
-    let (build, _) = dockerfile.split_once("--bin untorn").expect("the step that builds the program");
-    let copied: Vec<&str> =
-        build.lines().filter_map(|line| line.strip_prefix("COPY ")).flat_map(str::split_whitespace).collect();
+    let read = |file: &Path| {
+        std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+    };
+    let (dockerfile, ignored) =
+        (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
+    let (build, _) =
+        dockerfile.split_once("--bin untorn").expect("the step that builds the program");
+    let copied: Vec<&str> = build
+        .lines()
+        .filter_map(|line| line.strip_prefix("COPY "))
+        .flat_map(str::split_whitespace)
+        .collect();
     let allowed: Vec<&str> = ignored.lines().filter_map(|line| line.strip_prefix('!')).collect();
 
     let included = regex::Regex::new(r#"include(?:_str|_bytes)?!\(\s*"([^"]+)""#).unwrap();
@@ -47,8 +61,14 @@ fn the_image_s_build_gets_every_file_that_the_program_includes() {
                 for name in included.captures_iter(&read(&path)) {
                     let file = directory.join(&name[1]).canonicalize().unwrap();
                     let file = file.strip_prefix(root().canonicalize().unwrap()).unwrap();
-                    let is_copied = allowed.iter().any(|part| copied.contains(part) && file.starts_with(part));
-                    assert!(is_copied, "{} includes {}, which the image lacks", path.display(), file.display());
+                    let is_copied =
+                        allowed.iter().any(|part| copied.contains(part) && file.starts_with(part));
+                    assert!(
+                        is_copied,
+                        "{} includes {}, which the image lacks",
+                        path.display(),
+                        file.display()
+                    );
                     found += 1;
                 }
             }
@@ -68,8 +88,17 @@ fn every_alert_fires_and_is_silent_as_its_cases_say() {
     let names: Vec<_> = names.collect();
     assert!(names.len() >= 9, "{names:?}");
     for name in names {
-        assert!(cases.contains(&format!("alertname: {name}, exp_alerts: []")), "{name} has no case of silence");
-        assert!(cases.contains(&format!("alertname: {name}\n        exp_alerts:\n")), "{name} has no case of firing");
-        assert!(runbook.contains(&format!("\n## {name}\n")), "{name} has no section in the runbook");
+        assert!(
+            cases.contains(&format!("alertname: {name}, exp_alerts: []")),
+            "{name} has no case of silence"
+        );
+        assert!(
+            cases.contains(&format!("alertname: {name}\n        exp_alerts:\n")),
+            "{name} has no case of firing"
+        );
+        assert!(
+            runbook.contains(&format!("\n## {name}\n")),
+            "{name} has no section in the runbook"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! LocalService from a client's point of view: ranges, batches, transaction outcomes, garbage collection, and rejected requests.
+//! LocalService from a client's point of view: ranges, batches, transaction outcomes, garbage
+//! collection, and rejected requests.
 
 use crate::support::daemon::json_lines;
 use crate::support::local::{columns, eventually, in_process, put, refused, rows, started};
@@ -16,7 +17,8 @@ async fn ranges_follow_the_keys_types_over_all_tablets_and_pages() {
     let (daemon, client) = started("[local]\nschema = 'Mine'\n").await;
     client.create_table("t", columns("day int*, name text*, note text")).await.unwrap();
     let row = |day: i32, name: &str| [day.to_string(), name.into(), "n".repeat(200)];
-    let mut all: Vec<_> = (-600..600).flat_map(|day| [row(day, ""), row(day, "a"), row(day, "a b")]).collect();
+    let mut all: Vec<_> =
+        (-600..600).flat_map(|day| [row(day, ""), row(day, "a"), row(day, "a b")]).collect();
     put(&client, "Mine.t", &rows(all.clone())).await;
     let transaction = client.begin().await.unwrap();
     transaction.put("t", &rows((0..900).map(|day| row(day, "b")))).await.unwrap();
@@ -45,7 +47,11 @@ async fn errors_are_explicit_and_the_transaction_continues() {
     let (daemon, client) = started("[local]\nmemory = '20MiB'\n").await;
     refused(client.create_table("t", columns("id int")).await, BadRequest, "needs a key");
     refused(client.create_table("t", columns("id point*")).await, BadRequest, "it has bool, int2");
-    refused(client.create_table("t", columns("id jsonb*")).await, BadRequest, "cannot be part of the key");
+    refused(
+        client.create_table("t", columns("id jsonb*")).await,
+        BadRequest,
+        "cannot be part of the key",
+    );
     refused(client.create_table("t", columns("id int*, id int")).await, BadRequest, "two columns");
     refused(client.create_table("public.t", columns("id int*")).await, BadRequest, "local.schema");
     refused(client.create_table(&"t".repeat(64), columns("id int*")).await, BadRequest, "63 bytes");
@@ -54,7 +60,8 @@ async fn errors_are_explicit_and_the_transaction_continues() {
     refused(client.drop_table("u").await, UnknownTable, "\"u\"");
 
     let transaction = client.begin().await.unwrap();
-    let put_row = async |row: [&str; 3]| transaction.put("t", &rows([["fine", "1", ""], row])).await;
+    let put_row =
+        async |row: [&str; 3]| transaction.put("t", &rows([["fine", "1", ""], row])).await;
     refused(put_row(["a", "x", ""]).await, BadValue, "\"x\", in column \"small\" of local.t");
     refused(put_row(["a", "40000", ""]).await, OutOfRange, "int2");
     refused(put_row(["a\0", "1", ""]).await, BadValue, "zero byte");
@@ -64,9 +71,20 @@ async fn errors_are_explicit_and_the_transaction_continues() {
     refused(transaction.put("t", &rows([["a"]])).await, BadRequest, "3 columns");
     refused(transaction.get("t", &["a", "b"]).await, BadRequest, "1 columns");
     refused(transaction.get("u", &["a"]).await, UnknownTable, "create it");
-    refused(transaction.insert("t", &rows([["a", "1", ""], ["a", "2", ""]])).await, DuplicateKey, "(a)");
-    assert_eq!(transaction.scan("t", &[], &[], 0).await.unwrap().len(), 0, "a call happens whole or not at all");
-    let (longest, large) = ("ä".repeat(LOCAL_KEY_BYTES_MAX / 2), "v".repeat(LOCAL_ROW_BYTES_MAX - LOCAL_KEY_BYTES_MAX));
+    refused(
+        transaction.insert("t", &rows([["a", "1", ""], ["a", "2", ""]])).await,
+        DuplicateKey,
+        "(a)",
+    );
+    assert_eq!(
+        transaction.scan("t", &[], &[], 0).await.unwrap().len(),
+        0,
+        "a call happens whole or not at all"
+    );
+    let (longest, large) = (
+        "ä".repeat(LOCAL_KEY_BYTES_MAX / 2),
+        "v".repeat(LOCAL_ROW_BYTES_MAX - LOCAL_KEY_BYTES_MAX),
+    );
     let row = vec![Some(longest.clone()), None, Some(large.clone())];
     transaction.insert("t", std::slice::from_ref(&row)).await.unwrap();
     refused(put_row(["b", "1", &large]).await, Exhausted, "local.memory");
@@ -74,7 +92,8 @@ async fn errors_are_explicit_and_the_transaction_continues() {
     short_lived.delete("t", &["b"]).await.expect("a call that is refused claims nothing");
     short_lived.rollback().await.unwrap();
     let other = client.begin().await.unwrap();
-    let conflict = refused(other.delete("t", &[&longest]).await, Conflict, &transaction.id).conflict.unwrap();
+    let conflict =
+        refused(other.delete("t", &[&longest]).await, Conflict, &transaction.id).conflict.unwrap();
     assert_eq!(conflict.1.as_ref(), Some(&transaction.id));
     transaction.commit().await.unwrap();
     assert!(client.transaction("").get("t", &[&longest]).await.unwrap() == Some(row));
@@ -87,7 +106,8 @@ async fn errors_are_explicit_and_the_transaction_continues() {
         assert!(metrics.lines().any(|actual| actual == line), "{line} is not in {metrics}");
     }
 
-    // A dropped table stays readable for the snapshots that include it, but writes to it can no longer commit.
+    // A dropped table stays readable for the snapshots that include it, but writes to it can no
+    // longer commit.
     let (reader, writer) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     writer.put("t", &rows([["c", "1", ""]])).await.unwrap();
     client.drop_table("t").await.unwrap();
@@ -119,7 +139,11 @@ async fn every_transaction_has_one_end() {
     refused(rolled_back.commit().await, Aborted, "rolled back");
     assert_eq!(rolled_back.outcome().await, Ok(TransactionOutcome::Aborted));
 
-    refused(elsewhere.transaction(&committed.id).commit().await, UnknownTransaction, "another replica");
+    refused(
+        elsewhere.transaction(&committed.id).commit().await,
+        UnknownTransaction,
+        "another replica",
+    );
     refused(client.transaction("x1").outcome().await, UnknownTransaction, "Begin");
     refused(
         client.transaction(format!("9{}", &committed.id[1..])).commit().await,
@@ -165,7 +189,16 @@ async fn each_operation_of_a_batch_has_its_own_status() {
     let found = Ok(rows([[1]]).pop());
     assert_eq!(
         results,
-        [Err(Conflict), Ok(None), Ok(None), Err(DuplicateKey), Ok(None), Err(BadValue), Err(UnknownTable), found]
+        [
+            Err(Conflict),
+            Ok(None),
+            Ok(None),
+            Err(DuplicateKey),
+            Ok(None),
+            Err(BadValue),
+            Err(UnknownTable),
+            found
+        ]
     );
     assert_eq!(client.transaction("").scan("t", &[], &[], 0).await.unwrap(), rows([[1], [4]]));
 }
@@ -177,7 +210,8 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
     put(&client, "t", &rows([[1, 0], [2, 0]])).await;
     let (reader, mut times) = (client.begin().await.unwrap(), Vec::new());
     for value in 1..=40 {
-        let TransactionOutcome::Committed(time) = put(&client, "t", &rows([[1, value]])).await.outcome().await.unwrap()
+        let TransactionOutcome::Committed(time) =
+            put(&client, "t", &rows([[1, value]])).await.outcome().await.unwrap()
         else {
             panic!()
         };
@@ -198,7 +232,12 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
     refused(past.get("t", &["1"]).await, TimeNotKept, &format!("({})", times[38]));
     assert_eq!(past.get("t", &["2"]).await.unwrap(), rows([[2, 0]]).pop());
     refused(past.put("t", &rows([[2, 1]])).await, BadRequest, "past time");
-    assert!(daemon.scan("local.t", &times[0].to_string(), "csv").unwrap_err().contains("the oldest time that is left"));
+    assert!(
+        daemon
+            .scan("local.t", &times[0].to_string(), "csv")
+            .unwrap_err()
+            .contains("the oldest time that is left")
+    );
     assert_eq!(daemon.scan("local.t", &times[38].to_string(), "csv").unwrap(), "1,39\n2,0\n");
     refused(client.begin_at(Some(HybridTime::MAX)).await, TimeNotKept, "has not come");
 }
@@ -207,8 +246,11 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
 async fn commits_go_on_when_the_clock_goes_back_unless_it_is_too_far() {
     let (offset_seconds, dir) = (Arc::new(AtomicU64::new(0)), tempfile::tempdir().unwrap());
     let (real, seconds) = (Host::default().clock, Arc::clone(&offset_seconds));
-    let clock = Clock::new(move || HybridTime::from_micros(real.now().micros() - seconds.load(Relaxed) * 1_000_000));
-    let (_applier, tables) = in_process(dir.path(), Host { clock, ..Host::default() }, Default::default()).await;
+    let clock = Clock::new(move || {
+        HybridTime::from_micros(real.now().micros() - seconds.load(Relaxed) * 1_000_000)
+    });
+    let (_applier, tables) =
+        in_process(dir.path(), Host { clock, ..Host::default() }, Default::default()).await;
     let table = AnyTable::Local(tables.create_table("t", columns("id int*")).await.unwrap());
     let commit = async || {
         let transaction = tables.begin(ScanAt::Safe)?;
@@ -222,7 +264,13 @@ async fn commits_go_on_when_the_clock_goes_back_unless_it_is_too_far() {
     offset_seconds.store(3_600, Relaxed);
     refused(commit().await, ClockOffset, "local.max_clock_offset is 300 s");
     assert!(
-        tables.begin(ScanAt::Safe).unwrap().get(&table, &table.key(&["1".into()]).unwrap()).await.unwrap().is_some()
+        tables
+            .begin(ScanAt::Safe)
+            .unwrap()
+            .get(&table, &table.key(&["1".into()]).unwrap())
+            .await
+            .unwrap()
+            .is_some()
     );
     offset_seconds.store(0, Relaxed);
     assert!(commit().await.unwrap().0 > second.0);

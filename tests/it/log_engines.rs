@@ -10,7 +10,9 @@ use std::cell::Cell;
 use std::time::Duration;
 use untorn::record::{Epoch, LogPosition};
 use untorn::txn_log::conformance::{CASES, Storage, Suite};
-use untorn::txn_log::{EngineConfig, FaultRates, LogError, MemoryLog, Snapshot, TransactionLog, engine, watch};
+use untorn::txn_log::{
+    EngineConfig, FaultRates, LogError, MemoryLog, Snapshot, TransactionLog, engine, watch,
+};
 
 struct Shared(EngineConfig);
 
@@ -31,7 +33,8 @@ async fn fresh(server: &mut LogServer) -> Shared {
 async fn conforms(kind: LogKind) {
     let server = &mut LogServer::start(kind).await;
     for (name, case) in CASES {
-        let is_large = ["entries_of_any_size_come_back", "a_snapshot_replaces_the_one_before"].contains(name);
+        let is_large =
+            ["entries_of_any_size_come_back", "a_snapshot_replaces_the_one_before"].contains(name);
         for faults in [FaultRates::NONE, FaultRates::MANY] {
             if !(is_large && server.is_mock()) {
                 println!("{name}, {faults:?}");
@@ -44,19 +47,23 @@ async fn conforms(kind: LogKind) {
     heartbeats_are_seen_without_taking_the_log(&fresh(server).await).await;
     what_was_acknowledged_outlives_the_server(&fresh(server).await, server).await;
     if kind != LogKind::Directory {
-        let nowhere = server.section("log").replace(&server.address, &format!("127.0.0.1:{}", free_port()));
+        let nowhere =
+            server.section("log").replace(&server.address, &format!("127.0.0.1:{}", free_port()));
         assert_refused(&nowhere, "check its address in [log]").await;
     }
 }
 
-/// Several owners that are unaware of each other act on their own last known state. Every result must match that of an in-memory log.
+/// Several owners that are unaware of each other act on their own last known state. Every result
+/// must match that of an in-memory log.
 async fn behaves_like_compare_and_set(storage: &Shared) {
     let (random, mut model) = (&mut SmallRng::seed_from_u64(1), MemoryLog::default());
     let mut owners = [(); 3].map(|()| (storage.log(), Epoch(0), LogPosition(0)));
     for step in 0..200 {
         let (log, epoch, last) = &mut owners[random.random_range(0..3)];
-        let (action, bytes) =
-            (if *epoch == Epoch(0) { 0 } else { random.random_range(0..12) }, Bytes::from(step.to_string()));
+        let (action, bytes) = (
+            if *epoch == Epoch(0) { 0 } else { random.random_range(0..12) },
+            Bytes::from(step.to_string()),
+        );
         let mut results = Vec::new();
         let (own_epoch, at) = (*epoch, *last);
         for log in [log.as_mut(), &mut model as &mut dyn TransactionLog] {
@@ -71,13 +78,20 @@ async fn behaves_like_compare_and_set(storage: &Shared) {
                 1 | 2 => format!(
                     "{:?}",
                     (
-                        log.write_snapshot(own_epoch, Snapshot { position: at, state: bytes.clone() }).await,
+                        log.write_snapshot(
+                            own_epoch,
+                            Snapshot { position: at, state: bytes.clone() }
+                        )
+                        .await,
                         log.trim(own_epoch, at).await
                     )
                 ),
                 3 => format!("{:?}", (log.read_snapshot().await, log.read(at, usize::MAX).await)),
                 4 => format!("{:?}", log.append(at, own_epoch, bytes.clone()).await),
-                _ => format!("{:?}", log.append(at.next(), own_epoch, bytes.clone()).await.inspect(|at| *last = *at)),
+                _ => format!(
+                    "{:?}",
+                    log.append(at.next(), own_epoch, bytes.clone()).await.inspect(|at| *last = *at)
+                ),
             });
         }
         assert_eq!(results[0], results[1], "step {step}");
@@ -92,21 +106,28 @@ async fn one_contender_takes_over_and_has_all_acknowledged_entries(storage: &Sha
         let acknowledged = Cell::new(opened.last);
         let appending = async {
             for count in 0.. {
-                // Each contender reads the entire log, and the mock cluster serves one record per request.
+                // Each contender reads the entire log, and the mock cluster serves one record per
+                // request.
                 if count > 50 {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 match owner.append(acknowledged.get().next(), opened.epoch, "entry".into()).await {
                     Ok(at) => acknowledged.set(at),
-                    Err(error) => return assert!(matches!(error, LogError::Fenced { .. }), "{error}"),
+                    Err(error) => {
+                        return assert!(matches!(error, LogError::Fenced { .. }), "{error}");
+                    }
                 }
             }
         };
-        let contend = async |mut log: Box<dyn TransactionLog>| match log.open_after("rival", Some(opened.epoch)).await {
+        let contend = async |mut log: Box<dyn TransactionLog>| match log
+            .open_after("rival", Some(opened.epoch))
+            .await
+        {
             Err(LogError::Fenced { .. }) => None,
             won => Some((log, won.unwrap())),
         };
-        let ((), contenders) = tokio::join!(appending, join_all([(); 3].map(|()| contend(storage.log()))));
+        let ((), contenders) =
+            tokio::join!(appending, join_all([(); 3].map(|()| contend(storage.log()))));
         let mut winners = Vec::from_iter(contenders.into_iter().flatten());
         assert_eq!(winners.len(), 1);
         (owner, opened) = winners.remove(0);
@@ -123,7 +144,10 @@ async fn heartbeats_are_seen_without_taking_the_log(storage: &Shared) {
     other.remove_heartbeat("b").await.unwrap();
     storage.log().open_after("a", None).await.unwrap();
     let seen = one.poll().await.unwrap();
-    assert_eq!((seen.owner, seen.heartbeats), (Some((Epoch(1), "a".into())), [("a".into(), "3".into())].into()));
+    assert_eq!(
+        (seen.owner, seen.heartbeats),
+        (Some((Epoch(1), "a".into())), [("a".into(), "3".into())].into())
+    );
 }
 
 async fn what_was_acknowledged_outlives_the_server(storage: &Shared, server: &mut LogServer) {
@@ -196,13 +220,22 @@ async fn postgresql_stays_small_and_reports_errors() {
         postgres.execute("SELECT pg_total_relation_size('log.entry') + pg_total_relation_size('log.part') < 8e6").await,
         ["t"]
     );
-    postgres.execute("CREATE ROLE guest LOGIN; CREATE SCHEMA blog; CREATE TABLE blog.entry (title text)").await;
+    postgres
+        .execute(
+            "CREATE ROLE guest LOGIN; CREATE SCHEMA blog; CREATE TABLE blog.entry (title text)",
+        )
+        .await;
     assert_refused(&server.section("blog"), "write another log.name").await;
     for name in ["log", "new"] {
-        assert_refused(&server.section(name).replace("postgres@", "guest@"), "let the user own the schema").await;
+        assert_refused(
+            &server.section(name).replace("postgres@", "guest@"),
+            "let the user own the schema",
+        )
+        .await;
     }
     assert_refused(&server.section("log").replace("postgres@", "nobody@"), "check the user").await;
-    assert_refused(&server.section("log").replace("/postgres?", "/other?"), "create the database").await;
+    assert_refused(&server.section("log").replace("/postgres?", "/other?"), "create the database")
+        .await;
     postgres.execute("UPDATE log.head SET manifest = set_byte(manifest, 4, 200)").await;
     assert_refused(&server.section("log"), "newer").await;
 }
@@ -229,16 +262,19 @@ async fn a_bucket_stays_small_and_reports_errors() {
     // An object store that lists nothing and accepts every PUT.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let careless = section.replace(&server.address, &listener.local_addr().unwrap().to_string());
-    let routes = axum::Router::new().fallback(async |_: Bytes| ([("etag", "\"1\"")], "<ListBucketResult/>"));
+    let routes =
+        axum::Router::new().fallback(async |_: Bytes| ([("etag", "\"1\"")], "<ListBucketResult/>"));
     tokio::spawn(axum::serve(listener, routes).into_future());
     assert_refused(&careless, "no conditional put").await;
-    let heartbeat_result = watch(&log_config(&careless)).unwrap().unwrap().put_heartbeat("a", "1".into()).await;
+    let heartbeat_result =
+        watch(&log_config(&careless)).unwrap().unwrap().put_heartbeat("a", "1".into()).await;
     assert!(matches!(heartbeat_result, Err(LogError::Unusable(_))), "{heartbeat_result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_is_missing_or_has_two_partitions_is_refused() {
-    let (mut server, name) = (LogServer::start(LogKind::Kafka).await, format!("wide{}", rand::random::<u32>()));
+    let (mut server, name) =
+        (LogServer::start(LogKind::Kafka).await, format!("wide{}", rand::random::<u32>()));
     server.fresh().await;
     assert_refused(&server.section(&name), "--create --topic").await;
     server.create_topic(&name, 2).await;

@@ -1,4 +1,5 @@
-//! Two processes open one transaction log: the newer owner fences the older, or gets an error that names the current owner.
+//! Two processes open one transaction log: the newer owner fences the older, or gets an error that
+//! names the current owner.
 
 use bytes::Bytes;
 use std::io::{BufRead, BufReader};
@@ -25,7 +26,8 @@ pub(super) fn log(name: &str, dir: &Path) -> Box<dyn TransactionLog> {
 #[tokio::test]
 #[ignore = "runs as the child of the other tests"]
 async fn first_owner() {
-    let mut log = log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(DIRECTORY).unwrap()));
+    let mut log =
+        log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(DIRECTORY).unwrap()));
     let opened = log.open("the first").await.unwrap();
     let mut last = opened.last;
     loop {
@@ -52,7 +54,10 @@ fn start(name: &str, dir: &Path) -> (Child, impl Iterator<Item = (String, u64)> 
         let (what, number) = line.split_once(' ')?;
         Some((what.to_owned(), number.parse().ok()?))
     });
-    assert!(events.any(|(what, number)| what == "entry" && number >= 5), "the first owner never appended");
+    assert!(
+        events.any(|(what, number)| what == "entry" && number >= 5),
+        "the first owner never appended"
+    );
     (child, events)
 }
 
@@ -61,7 +66,8 @@ async fn a_second_process_fences_the_first_in_sqlite() {
     let dir = tempfile::tempdir().unwrap();
     let (mut first, mut events) = start("sqlite", dir.path());
     let mut log = log("sqlite", dir.path());
-    // The first owner writes continuously, and may hold the file lock for longer than the second one waits for it.
+    // The first owner writes continuously, and may hold the file lock for longer than the second
+    // one waits for it.
     let opened = loop {
         match log.open("the second").await {
             Err(LogError::Unavailable(_)) => {}
@@ -69,11 +75,22 @@ async fn a_second_process_fences_the_first_in_sqlite() {
         }
     };
     assert_eq!(opened.epoch, Epoch(2));
-    log.append(opened.last.next(), opened.epoch, Bytes::from_static(b"the second's")).await.unwrap();
+    log.append(opened.last.next(), opened.epoch, Bytes::from_static(b"the second's"))
+        .await
+        .unwrap();
     let last = events.by_ref().take_while(|(what, _)| what != "fenced").last();
-    assert!(last.is_none_or(|(_, entry)| entry <= opened.last.0), "the first owner went on after the takeover");
+    assert!(
+        last.is_none_or(|(_, entry)| entry <= opened.last.0),
+        "the first owner went on after the takeover"
+    );
     assert!(first.wait().unwrap().success());
-    let epochs: Vec<_> = log.read(opened.last, usize::MAX).await.unwrap().iter().map(|record| record.epoch.0).collect();
+    let epochs: Vec<_> = log
+        .read(opened.last, usize::MAX)
+        .await
+        .unwrap()
+        .iter()
+        .map(|record| record.epoch.0)
+        .collect();
     assert_eq!(epochs, [1, 2]);
 }
 
@@ -86,7 +103,10 @@ async fn sled_reports_its_owner_and_is_free_after_a_kill() {
     let mut log = log("sled", dir.path());
     let result = log.open("the second").await;
     let owner = format!("the first (process {})", first.id());
-    assert!(matches!(&result, Err(LogError::Unavailable(what)) if what.contains(&owner)), "{result:?}");
+    assert!(
+        matches!(&result, Err(LogError::Unavailable(what)) if what.contains(&owner)),
+        "{result:?}"
+    );
     first.kill().unwrap();
     let opened = log.open("the second").await.unwrap();
     first.wait().unwrap();

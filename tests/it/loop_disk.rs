@@ -42,7 +42,11 @@ impl LoopDisk {
     /// Creates and mounts an empty disk of size `bytes`.
     pub fn new(bytes: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Self { image: dir.path().join("image"), mounted: dir.path().join("mounted"), _dir: dir };
+        let disk = Self {
+            image: dir.path().join("image"),
+            mounted: dir.path().join("mounted"),
+            _dir: dir,
+        };
         std::fs::File::create(&disk.image).unwrap().set_len(bytes).unwrap();
         std::fs::create_dir(&disk.mounted).unwrap();
         run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image));
@@ -50,7 +54,8 @@ impl LoopDisk {
         disk
     }
 
-    /// Starts a process that waits to cut the power. That takes an ioctl, and Python is the shortest way to call one without `unsafe`.
+    /// Starts a process that waits to cut the power. That takes an ioctl, and Python is the
+    /// shortest way to call one without `unsafe`.
     pub fn power_switch(&self, cut: Cut) -> PowerSwitch {
         let ioctl = "import fcntl, os, struct, sys\n\
                      folder = os.open(sys.argv[1], os.O_RDONLY)\n\
@@ -74,8 +79,17 @@ impl LoopDisk {
     /// Mounts the disk again, as after a power cut.
     pub fn mount_again(&self) {
         for _ in 0..100 {
-            if Command::new("umount").arg(&self.mounted).stderr(Stdio::null()).status().unwrap().success() {
-                return run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mounted));
+            if Command::new("umount")
+                .arg(&self.mounted)
+                .stderr(Stdio::null())
+                .status()
+                .unwrap()
+                .success()
+            {
+                return run(Command::new("mount")
+                    .args(["-o", "loop"])
+                    .arg(&self.image)
+                    .arg(&self.mounted));
             }
             // Some process still has a file open.
             std::thread::sleep(Duration::from_millis(20));
@@ -86,7 +100,8 @@ impl LoopDisk {
 
 impl Drop for LoopDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.mounted).stderr(Stdio::null()).status();
+        let _ =
+            Command::new("umount").arg("--lazy").arg(&self.mounted).stderr(Stdio::null()).status();
     }
 }
 
@@ -94,7 +109,7 @@ fn run(command: &mut Command) {
     let done = command.output().map(|output| output.status.success());
     assert!(
         matches!(done, Ok(true)),
-        "{command:?}: {done:?}; this test needs root, e2fsprogs and util-linux (apt install e2fsprogs mount), and a \
-         kernel that mounts loop devices (docker run --privileged)"
+        "{command:?}: {done:?}; this test needs root, e2fsprogs and util-linux (apt install \
+         e2fsprogs mount), and a kernel that mounts loop devices (docker run --privileged)"
     );
 }

@@ -1,6 +1,10 @@
 //! The integration tests. They share one binary because linking dominates the build time.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests: a call that fails is a failed test")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "tests: a call that fails is a failed test"
+)]
 
 mod backup_cut;
 mod cdc_chain;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Starts two servers with the accounts 0 to 49 and 100 to 149, all with balance 0. Some notes are stored in TOAST, so updates omit them.
+/// Starts two servers with the accounts 0 to 49 and 100 to 149, all with balance 0. Some notes are
+/// stored in TOAST, so updates omit them.
 async fn servers() -> Vec<Postgres> {
     let servers = futures::future::join_all([Postgres::start(), Postgres::start()]).await;
     for (first, server) in [0, 100].into_iter().zip(&servers) {
@@ -45,17 +46,25 @@ fn add(account: usize, amount: i64) -> String {
 }
 
 fn rows(daemon: &Daemon) -> Option<Vec<String>> {
-    let mut rows = Vec::from_iter(daemon.scan("public.t", "safe", "csv").ok()?.lines().map(str::to_owned));
+    let mut rows =
+        Vec::from_iter(daemon.scan("public.t", "safe", "csv").ok()?.lines().map(str::to_owned));
     rows.sort();
     Some(rows)
 }
 
 fn sum(daemon: &Daemon) -> Option<i64> {
-    Some(rows(daemon)?.iter().map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap()).sum())
+    Some(
+        rows(daemon)?
+            .iter()
+            .map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap())
+            .sum(),
+    )
 }
 
 async fn until_sum(daemon: &Daemon, expected: i64) {
-    daemon.until(&format!("the sum {expected}"), || sum(daemon).filter(|sum| *sum == expected)).await;
+    daemon
+        .until(&format!("the sum {expected}"), || sum(daemon).filter(|sum| *sum == expected))
+        .await;
 }
 
 async fn until_equal(daemon: &Daemon, servers: &[Postgres]) {
@@ -69,14 +78,21 @@ async fn until_equal(daemon: &Daemon, servers: &[Postgres]) {
 
 async fn until_reported(daemon: &Daemon, cause: &str, message: &str) {
     daemon.until(message, || daemon.log().contains(message).then_some(())).await;
-    assert!(daemon.metrics().contains(&format!("untorn_marker_faults_total{{cause=\"{cause}\"}} 1\n")), "{cause}");
+    assert!(
+        daemon.metrics().contains(&format!("untorn_marker_faults_total{{cause=\"{cause}\"}} 1\n")),
+        "{cause}"
+    );
 }
 
-/// Runs transfers in both directions until stopped. Each transfer's second part commits ten transfers after its first.
+/// Runs transfers in both directions until stopped. Each transfer's second part commits ten
+/// transfers after its first.
 async fn transfer(sessions: Vec<tokio_postgres::Client>, stop: Arc<AtomicBool>) {
     let part = async |n: usize, part: usize| {
         let server = (n + part) % 2;
-        let sql = add(server * 100 + (n * n + part * n / 3) % 47, if part == 1 { -(n as i64) } else { n as i64 });
+        let sql = add(
+            server * 100 + (n * n + part * n / 3) % 47,
+            if part == 1 { -(n as i64) } else { n as i64 },
+        );
         execute(&sessions[server], &marked(&n.to_string(), part, &sql)).await;
     };
     let mut started = 0;
@@ -100,13 +116,17 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
     let sessions = futures::future::join_all(servers.iter().map(Postgres::connect)).await;
     let transfers = tokio::spawn(transfer(sessions, Arc::clone(&stop)));
     let atomic = "release = 'atomic'\nparts_within = '8s'\n";
-    let mut daemons =
-        [start(&servers, atomic), start_second(&servers, &format!("{atomic}{}", postgres_replica(&replica)))];
+    let mut daemons = [
+        start(&servers, atomic),
+        start_second(&servers, &format!("{atomic}{}", postgres_replica(&replica))),
+    ];
     for round in 0..12 {
         for daemon in &mut daemons {
             assert_eq!(daemon.until("a read", || sum(daemon)).await, 0);
             let before = rows(daemon);
-            daemon.until("more transfers", || rows(daemon).filter(|now| Some(now) != before.as_ref())).await;
+            daemon
+                .until("more transfers", || rows(daemon).filter(|now| Some(now) != before.as_ref()))
+                .await;
             if round % 5 == 2 {
                 daemon.kill();
                 daemon.start();
@@ -117,10 +137,13 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
     stop.store(true, Ordering::Relaxed);
     transfers.await.unwrap();
 
-    // Rows move in both directions, one of them there and back, in transactions that wait for each other.
+    // Rows move in both directions, one of them there and back, in transactions that wait for each
+    // other.
     let [a, b] = &servers[..] else { unreachable!() };
-    let (insert, delete) =
-        (|id| format!("INSERT INTO t VALUES ({id}, 0, 'moved')"), |id| format!("DELETE FROM t WHERE id = {id}"));
+    let (insert, delete) = (
+        |id| format!("INSERT INTO t VALUES ({id}, 0, 'moved')"),
+        |id| format!("DELETE FROM t WHERE id = {id}"),
+    );
     b.execute(&marked("around", 1, &[add(148, 0), add(149, 0)].join(";"))).await;
     a.execute(&marked("there", 1, &[delete(48), insert(148), delete(49)].join(";"))).await;
     b.execute(&marked("there", 2, &[insert(48), delete(148), insert(49)].join(";"))).await;
@@ -140,7 +163,8 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     let mut servers = servers().await;
-    let (daemon, ordered) = (start(&servers, "release = 'atomic'\nparts_within = '1s'"), start_second(&servers, ""));
+    let (daemon, ordered) =
+        (start(&servers, "release = 'atomic'\nparts_within = '1s'"), start_second(&servers, ""));
     tokio::join!(daemon.until_ready(), ordered.until_ready());
     servers[1].stop();
     for sql in [marked("lost", 1, &add(1, 1)), add(1, 10), add(2, 100)] {
@@ -150,8 +174,12 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     drop(ordered);
     until_sum(&daemon, 100).await;
     daemon.until_waits_for("lost", "part", None).await;
-    let is_explained =
-        || daemon.explain("lost")[0].to_string().contains("lacks part 2 of 2; no part is given up").then_some(());
+    let is_explained = || {
+        daemon.explain("lost")[0]
+            .to_string()
+            .contains("lacks part 2 of 2; no part is given up")
+            .then_some(())
+    };
     daemon.until("the server is missed", is_explained).await;
     assert_eq!(sum(&daemon), Some(100));
     servers[1].start_server().await;
@@ -161,10 +189,22 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     let b = servers[1].connect().await;
     execute(&b, &marked("lost", 2, &add(101, -1))).await;
     until_reported(&daemon, "late", "came late").await;
-    let single_part = r#"SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": 7, "part": 1, "of": 1}')"#;
-    execute(&b, &format!("BEGIN; {single_part}; ROLLBACK; BEGIN; {single_part}; COMMIT; {}; {single_part}", add(101, 1000))).await;
+    let single_part =
+        r#"SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": 7, "part": 1, "of": 1}')"#;
+    execute(
+        &b,
+        &format!(
+            "BEGIN; {single_part}; ROLLBACK; BEGIN; {single_part}; COMMIT; {}; {single_part}",
+            add(101, 1000)
+        ),
+    )
+    .await;
     until_reported(&daemon, "twice", "came twice").await;
-    execute(&b, &format!("{}; SELECT pg_logical_emit_message(true, 'untorn.part', 'x 1/2')", add(102, 1))).await;
+    execute(
+        &b,
+        &format!("{}; SELECT pg_logical_emit_message(true, 'untorn.part', 'x 1/2')", add(102, 1)),
+    )
+    .await;
     until_reported(&daemon, "wrong", "is not like").await;
     execute(
         &b,
@@ -185,14 +225,30 @@ async fn a_cut_names_what_it_has_a_part_of_and_a_large_part_waits_like_a_small_o
     let mut daemon = start(&servers, "release = 'atomic'");
     daemon.until_ready().await;
     daemon.terminate();
-    daemon.reconfigure(&format!("{}[replica]\nrelease = 'atomic'\nparts_within = '1h'\n", source_of(&servers)));
+    daemon.reconfigure(&format!(
+        "{}[replica]\nrelease = 'atomic'\nparts_within = '1h'\n",
+        source_of(&servers)
+    ));
     daemon.start();
-    servers[0].execute(&marked("large", 1, "INSERT INTO t SELECT s, 1, 'x' FROM generate_series(1001, 6000) s")).await;
+    servers[0]
+        .execute(&marked(
+            "large",
+            1,
+            "INSERT INTO t SELECT s, 1, 'x' FROM generate_series(1001, 6000) s",
+        ))
+        .await;
     servers[0].execute(&marked("whole", 1, "SELECT")).await;
     servers[1].execute(&marked("whole", 2, &add(101, 7))).await;
     until_sum(&daemon, 7).await;
     let dir = tempfile::tempdir().unwrap();
-    let cut = daemon.admin_command(&["cut", "--no-archive-wait", "--format", "json", "--dir", dir.path().to_str().unwrap()]);
+    let cut = daemon.admin_command(&[
+        "cut",
+        "--no-archive-wait",
+        "--format",
+        "json",
+        "--dir",
+        dir.path().to_str().unwrap(),
+    ]);
     assert_eq!(json_lines(&cut)[0]["partial"], serde_json::json!(["large"]));
     servers[1].execute(&marked("large", 2, "SELECT")).await;
     until_sum(&daemon, 5007).await;

@@ -1,4 +1,5 @@
-//! Rows whose key changes while their large value stays in TOAST: the server does not send the value, and the new key may belong to another replica tablet.
+//! Rows whose key changes while their large value stays in TOAST: the server does not send the
+//! value, and the new key may belong to another replica tablet.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -13,12 +14,14 @@ use tokio::time::sleep;
 /// An SQL expression for 100 kB of incompressible text.
 const BODY: &str = "(SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 3200))";
 
-/// Changes the keys of the first server's rows, in every way that a transaction can, until `stop` is set.
+/// Changes the keys of the first server's rows, in every way that a transaction can, until `stop`
+/// is set.
 async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(11);
     let mut sessions = Vec::new();
     for url in servers {
-        let (session, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await.unwrap();
+        let (session, connection) =
+            tokio_postgres::connect(url, tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         sessions.push(session);
     }
@@ -40,7 +43,8 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
                 );
                 execute(home, &sql).await
             }
-            // Large enough to be streamed while in progress. Rolled-back values must never be used to fill in omitted ones.
+            // Large enough to be streamed while in progress. Rolled-back values must never be used
+            // to fill in omitted ones.
             2 => {
                 let sql = format!(
                     "BEGIN; INSERT INTO docs VALUES (-1, 'streamed', {BODY}), (-2, 'streamed', {BODY});
@@ -56,21 +60,38 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
             variant => {
                 let gid = format!("move-{number}");
                 let from = execute(home, some).await.pop().unwrap();
-                let prepared = format!("UPDATE docs {change} WHERE id = {from}; PREPARE TRANSACTION '{gid}'");
+                let prepared =
+                    format!("UPDATE docs {change} WHERE id = {from}; PREPARE TRANSACTION '{gid}'");
                 if variant == 4 {
                     let commits = rng.random_bool(0.7);
                     execute(home, &format!("BEGIN; {prepared}")).await;
-                    execute(other, &format!("BEGIN; INSERT INTO legs VALUES ('{gid}'); PREPARE TRANSACTION '{gid}'"))
-                        .await;
+                    execute(
+                        other,
+                        &format!(
+                            "BEGIN; INSERT INTO legs VALUES ('{gid}'); PREPARE TRANSACTION '{gid}'"
+                        ),
+                    )
+                    .await;
                     let end = if commits { "COMMIT" } else { "ROLLBACK" };
                     execute(other, &format!("{end} PREPARED '{gid}'")).await;
                     execute(home, &format!("{end} PREPARED '{gid}'")).await
                 } else {
-                    // Rolled back on this server, but still prepared on the other while the row's key changes again.
-                    execute(other, &format!("BEGIN; INSERT INTO legs VALUES ('{gid}'); PREPARE TRANSACTION '{gid}'"))
-                        .await;
-                    execute(home, &format!("BEGIN; UPDATE docs SET body = 'wrong' WHERE id = {from}; {prepared}"))
-                        .await;
+                    // Rolled back on this server, but still prepared on the other while the row's
+                    // key changes again.
+                    execute(
+                        other,
+                        &format!(
+                            "BEGIN; INSERT INTO legs VALUES ('{gid}'); PREPARE TRANSACTION '{gid}'"
+                        ),
+                    )
+                    .await;
+                    execute(
+                        home,
+                        &format!(
+                            "BEGIN; UPDATE docs SET body = 'wrong' WHERE id = {from}; {prepared}"
+                        ),
+                    )
+                    .await;
                     execute(home, &format!("ROLLBACK PREPARED '{gid}'")).await;
                     execute(home, &format!("UPDATE docs {change} WHERE id = {from}")).await;
                     sleep(Duration::from_millis(100)).await;
@@ -85,14 +106,19 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_row_that_moves_keeps_what_the_server_does_not_send() {
-    let servers = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await, Postgres::start().await];
+    let servers =
+        [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await, Postgres::start().await];
     let tables = "CREATE TABLE legs (gid text PRIMARY KEY);
         CREATE TABLE docs (id int PRIMARY KEY, note text, body text); ALTER TABLE docs ALTER body SET STORAGE EXTERNAL;
         CREATE SEQUENCE ids START 1000; CREATE PUBLICATION untorn FOR ALL TABLES";
     for server in &servers {
         server.execute(tables).await;
     }
-    servers[0].execute(&format!("INSERT INTO docs SELECT n, 'old', {BODY} || n FROM generate_series(1, 20) n")).await;
+    servers[0]
+        .execute(&format!(
+            "INSERT INTO docs SELECT n, 'old', {BODY} || n FROM generate_series(1, 20) n"
+        ))
+        .await;
 
     let (stop, moved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let urls: Vec<String> = servers.iter().map(|server| server.url("postgres")).collect();
@@ -106,7 +132,9 @@ async fn a_row_that_moves_keeps_what_the_server_does_not_send() {
     let mut rng = SmallRng::seed_from_u64(5);
     for _ in 0..8 {
         let seen = moved.load(Ordering::Relaxed);
-        daemon.until("rows move", || (moved.load(Ordering::Relaxed) > seen + 8).then_some(())).await;
+        daemon
+            .until("rows move", || (moved.load(Ordering::Relaxed) > seen + 8).then_some(()))
+            .await;
         sleep(Duration::from_millis(rng.random_range(0..300))).await;
         daemon.kill();
         daemon.start();

@@ -1,4 +1,5 @@
-//! Two servers write the same key. Without a common clock the writes have no order, so the second stream stops with an explicit error.
+//! Two servers write the same key. Without a common clock the writes have no order, so the second
+//! stream stops with an explicit error.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
@@ -9,7 +10,10 @@ async fn the_second_of_two_servers_that_write_one_key_stops_with_an_error() {
     let servers = [Postgres::start().await, Postgres::start().await];
     for server in &servers {
         server
-            .execute("CREATE TABLE t (id int PRIMARY KEY, body text); CREATE PUBLICATION untorn FOR ALL TABLES")
+            .execute(
+                "CREATE TABLE t (id int PRIMARY KEY, body text); CREATE PUBLICATION untorn FOR \
+                 ALL TABLES",
+            )
             .await;
     }
     let [a, b] = &servers;
@@ -49,7 +53,10 @@ async fn the_second_of_two_servers_that_write_one_key_stops_with_an_error() {
     };
     let [second, cause] = ["name", "cause"].map(|what| stream[what].as_str().unwrap().to_owned());
     let (first, server) = if second == "shard-a" { ("shard-b", b) } else { ("shard-a", a) };
-    assert!(cause.contains(&format!("key (7) of public.t was written here and on {first}")), "{cause}");
+    assert!(
+        cause.contains(&format!("key (7) of public.t was written here and on {first}")),
+        "{cause}"
+    );
     // The other stream continues, and once it deletes the row the stopped stream resumes too.
     server.execute("DELETE FROM t WHERE id = 7").await;
     until_equal(&daemon, &servers, "public.t").await;

@@ -1,4 +1,5 @@
-//! Operating a running daemon: it shuts down in time under load, logs at the requested level, and writes an audit log.
+//! Operating a running daemon: it shuts down in time under load, logs at the requested level, and
+//! writes an audit log.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
@@ -10,8 +11,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-const TABLE: &str = "CREATE TABLE t (id text PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
-/// How long the kubelet waits after SIGTERM before it kills the process: the chart's `terminationGracePeriodSeconds`.
+const TABLE: &str =
+    "CREATE TABLE t (id text PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
+/// How long the kubelet waits after SIGTERM before it kills the process: the chart's
+/// `terminationGracePeriodSeconds`.
 const GRACE: Duration = Duration::from_secs(45);
 
 async fn servers() -> [Postgres; 2] {
@@ -22,7 +25,8 @@ async fn servers() -> [Postgres; 2] {
     servers
 }
 
-/// Runs two-phase transactions across both servers and large single-server ones until `stop` is set. No transaction is left prepared.
+/// Runs two-phase transactions across both servers and large single-server ones until `stop` is
+/// set. No transaction is left prepared.
 fn load(servers: &Arc<[Postgres; 2]>, stop: &Arc<AtomicBool>) -> JoinSet<()> {
     let mut writers = JoinSet::new();
     for writer in 0..3 {
@@ -35,7 +39,9 @@ fn load(servers: &Arc<[Postgres; 2]>, stop: &Arc<AtomicBool>) -> JoinSet<()> {
                 sleep(Duration::from_millis(if writer == 0 { 500 } else { 20 })).await;
                 let gid = format!("{writer}-{number}");
                 if writer == 0 {
-                    let rows = format!("INSERT INTO t SELECT '{gid}-' || n, 'x' FROM generate_series(1, 1000) n");
+                    let rows = format!(
+                        "INSERT INTO t SELECT '{gid}-' || n, 'x' FROM generate_series(1, 1000) n"
+                    );
                     servers[number % 2].execute(&rows).await;
                     continue;
                 }
@@ -68,7 +74,8 @@ async fn under_load_a_daemon_ends_within_its_grace_and_loses_nothing() {
             })
             .await;
         daemon.signal("TERM");
-        let exit_status = timeout(GRACE, daemon.until_exit()).await.expect("it would have been killed");
+        let exit_status =
+            timeout(GRACE, daemon.until_exit()).await.expect("it would have been killed");
         assert!(exit_status.success(), "{}", daemon.log());
         daemon.start();
         daemon.until_ready().await;
@@ -84,12 +91,16 @@ async fn under_load_a_daemon_ends_within_its_grace_and_loses_nothing() {
 async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
     let servers = servers().await;
     servers[0].execute("INSERT INTO t VALUES ('a', 'x')").await;
-    let mut daemon = Daemon::new(&format!("{}[tracing]\nfilter = \"error\"\n", source_of(&servers)));
+    let mut daemon =
+        Daemon::new(&format!("{}[tracing]\nfilter = \"error\"\n", source_of(&servers)));
     daemon.start();
     daemon.until_ready().await;
     let log_level = |arguments: &[&str]| {
         let output = daemon.admin_command(&[&["log-level"], arguments].concat());
-        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+        (
+            output.status.code().unwrap(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
     };
     assert_eq!(log_level(&[]), (0, "error\n".into()));
     assert_eq!(daemon.log(), "", "an error is logged at most");
@@ -111,7 +122,11 @@ async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
 
     let log = daemon.log();
     let audited = |what: &str, subject: &str, outcome: &str| {
-        let fields = [format!("what=\"{what}\""), format!("subject=\"{subject}\""), format!("outcome=\"{outcome}\"")];
+        let fields = [
+            format!("what=\"{what}\""),
+            format!("subject=\"{subject}\""),
+            format!("outcome=\"{outcome}\""),
+        ];
         log.lines()
             .filter(|line| line.contains("untorn::audit: who=\"anyone at 127.0.0.1:"))
             .filter(|line| fields.iter().all(|field| line.contains(field)))
@@ -129,17 +144,24 @@ async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_is_unreachable_since_the_start_lags_more_and_more() {
     let mut servers = [Postgres::start().await];
-    servers[0].execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    servers[0]
+        .execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     let mut daemon = Daemon::new(&source_of(&servers));
     daemon.start();
     daemon.until_ready().await;
     assert!(daemon.terminate().success());
     servers[0].stop();
     daemon.start();
-    daemon.until_status("the stream lags", |status| status["streams"][0]["lag_seconds"].as_f64() > Some(4.0)).await;
+    daemon
+        .until_status("the stream lags", |status| {
+            status["streams"][0]["lag_seconds"].as_f64() > Some(4.0)
+        })
+        .await;
 }
 
-/// Downgrades: if a newer untorn wrote a format that this one does not know, this one reports that and changes nothing, so the newer one can resume.
+/// Downgrades: if a newer untorn wrote a format that this one does not know, this one reports that
+/// and changes nothing, so the newer one can resume.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_newer_untorn_wrote_is_refused_explicitly_and_left_alone() {
     let servers = servers().await;
@@ -151,7 +173,8 @@ async fn what_a_newer_untorn_wrote_is_refused_explicitly_and_left_alone() {
     let file = daemon.data().join("log.sqlite");
     let rewrite = |table: &str, version: &str| {
         let log = Connection::open(&file).unwrap();
-        let sql = format!("UPDATE {table} SET value = CAST(x'{version}' || substr(value, 2) AS BLOB)");
+        let sql =
+            format!("UPDATE {table} SET value = CAST(x'{version}' || substr(value, 2) AS BLOB)");
         assert!(log.execute(&sql, []).unwrap() > 0, "{table} is empty");
     };
     for table in ["head", "entry"] {
@@ -160,7 +183,8 @@ async fn what_a_newer_untorn_wrote_is_refused_explicitly_and_left_alone() {
         daemon.start();
         assert_eq!(daemon.until_exit().await.code(), Some(1));
         let log = daemon.log();
-        let expected = "format version 2 is newer than 1, the newest this untorn reads; run the newer one";
+        let expected =
+            "format version 2 is newer than 1, the newest this untorn reads; run the newer one";
         let last = log.lines().last().unwrap_or_default();
         assert!(last.contains(expected) && last.contains("log.sqlite"), "{log}");
         assert!(std::fs::read(&file).unwrap() == before, "{table}: it was written to");

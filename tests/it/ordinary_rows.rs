@@ -1,4 +1,6 @@
-//! Rows in common real-world setups: keys that are not sent completely, partitions with their own replica identity, rows that arrive with an attached partition, renamed enum labels. An embedded replica must equal the source, and a stream that cannot continue must report a remedy.
+//! Rows in common real-world setups: keys that are not sent completely, partitions with their own
+//! replica identity, rows that arrive with an attached partition, renamed enum labels. An embedded
+//! replica must equal the source, and a stream that cannot continue must report a remedy.
 
 use crate::support::daemon::{Daemon, source_of, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -23,7 +25,8 @@ const TABLES: &str = "
     INSERT INTO audit VALUES (1, 'totals', 'ok');
     CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root = true)";
 
-/// Waits until the replica has the source's rows. `row` is the SQL expression that formats a row as a CSV line.
+/// Waits until the replica has the source's rows. `row` is the SQL expression that formats a row as
+/// a CSV line.
 async fn until_same(daemon: &Daemon, source: &Postgres, table: &str, row: &str) {
     let expected = source.execute(&format!("SELECT {row} FROM {table} ORDER BY 1")).await;
     let rows = || {
@@ -36,7 +39,8 @@ async fn until_same(daemon: &Daemon, source: &Postgres, table: &str, row: &str) 
 }
 
 async fn until_stopped(daemon: &Daemon, phrases: &[&str]) -> String {
-    let stopped = daemon.until_status("stopped", |status| status["streams"][0]["state"] == "stopped").await;
+    let stopped =
+        daemon.until_status("stopped", |status| status["streams"][0]["state"] == "stopped").await;
     let cause = stopped["streams"][0]["cause"].as_str().unwrap().to_owned();
     assert!(phrases.iter().all(|phrase| cause.contains(phrase)), "{cause}");
     cause
@@ -50,7 +54,10 @@ async fn a_replica_equals_its_source_in_common_setups() {
     let mut daemon = Daemon::new(&source_of(&servers));
     let checked = daemon.config_command(&["check", "--connect"]);
     let checked = String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned();
-    for phrases in ["\"public\".\"codes\" stops the stream", "ALTER TABLE public.events_1 REPLICA IDENTITY FULL;"] {
+    for phrases in [
+        "\"public\".\"codes\" stops the stream",
+        "ALTER TABLE public.events_1 REPLICA IDENTITY FULL;",
+    ] {
         assert!(checked.contains(phrases), "{checked}");
     }
     daemon.start();
@@ -74,17 +81,29 @@ async fn a_replica_equals_its_source_in_common_setups() {
     until_same(&daemon, source, "parts", parts).await;
     // An enum label in a key is renamed, which changes the key's text.
     source.execute("ALTER TYPE state RENAME VALUE 'ok' TO 'fine'").await;
-    source.execute("UPDATE totals SET n = 3 WHERE s = 'fine'; DELETE FROM totals WHERE s = 'bad'").await;
+    source
+        .execute("UPDATE totals SET n = 3 WHERE s = 'fine'; DELETE FROM totals WHERE s = 'bad'")
+        .await;
     until_same(&daemon, source, "totals", "concat_ws(',', s, n)").await;
-    // So does renaming a table in a `regclass` value. Rows may also arrive with a label that was renamed before the daemon saw it.
+    // So does renaming a table in a `regclass` value. Rows may also arrive with a label that was
+    // renamed before the daemon saw it.
     source.execute("ALTER TYPE state ADD VALUE 'new'").await;
     source.execute("INSERT INTO audit VALUES (2, 'audit', 'new')").await;
-    source.execute("ALTER TYPE state RENAME VALUE 'new' TO 'newer'; ALTER TABLE audit RENAME TO audits").await;
+    source
+        .execute(
+            "ALTER TYPE state RENAME VALUE 'new' TO 'newer'; ALTER TABLE audit RENAME TO audits",
+        )
+        .await;
     until_same(&daemon, source, "audits", "concat_ws(',', id, 'public.' || of, s)").await;
 
-    // A change whose row cannot be identified stops the stream with an explicit error, and the reported remedy restarts it.
+    // A change whose row cannot be identified stops the stream with an explicit error, and the
+    // reported remedy restarts it.
     source.execute("DELETE FROM codes WHERE v = 10").await;
-    let phrases = ["\"norm\"", "ALTER TABLE public.codes REPLICA IDENTITY FULL;", "untorn recopy --table public.codes"];
+    let phrases = [
+        "\"norm\"",
+        "ALTER TABLE public.codes REPLICA IDENTITY FULL;",
+        "untorn recopy --table public.codes",
+    ];
     until_stopped(&daemon, &phrases).await;
     source.execute("ALTER TABLE codes REPLICA IDENTITY FULL").await;
     assert!(daemon.admin_command(&["recopy", "--table", "public.codes"]).status.success());
@@ -94,7 +113,9 @@ async fn a_replica_equals_its_source_in_common_setups() {
     // A row that cannot be stored blocks only its own table, until the row is deleted.
     source.execute("INSERT INTO keys VALUES (repeat('k', 100000), 1); INSERT INTO keys VALUES ('short', 2)").await;
     let names_the_row = |status: &serde_json::Value| {
-        status["streams"][0]["copy"]["cause"].as_str().is_some_and(|c| c.contains("public.keys") && c.contains("kkkk"))
+        status["streams"][0]["copy"]["cause"]
+            .as_str()
+            .is_some_and(|c| c.contains("public.keys") && c.contains("kkkk"))
     };
     daemon.until_status("the row is named", names_the_row).await;
     source.execute("UPDATE codes SET v = 41 WHERE v = 40").await;
@@ -110,8 +131,13 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
     let server = Postgres::start().await;
     let databases = ["one", "two"];
     for database in databases {
-        server.execute(&format!("CREATE DATABASE {database} ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")).await;
-        let tables = "CREATE TABLE names (id int PRIMARY KEY, name text); CREATE PUBLICATION untorn FOR ALL TABLES";
+        server
+            .execute(&format!(
+                "CREATE DATABASE {database} ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0"
+            ))
+            .await;
+        let tables = "CREATE TABLE names (id int PRIMARY KEY, name text); CREATE PUBLICATION untorn FOR \
+             ALL TABLES";
         execute(&server.connect_to(database).await, tables).await;
     }
     let [one, two] = [server.connect_to("one").await, server.connect_to("two").await];
@@ -122,7 +148,15 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
     daemon.until_ready().await;
     execute(&one, "INSERT INTO names VALUES (2, E'\\xff')").await;
     let rows = |expected: &[&[u8]]| {
-        let output = daemon.admin_command(&["scan", "--table", "public.names", "--at", "latest", "--format", "csv"]);
+        let output = daemon.admin_command(&[
+            "scan",
+            "--table",
+            "public.names",
+            "--at",
+            "latest",
+            "--format",
+            "csv",
+        ]);
         let mut lines: Vec<&[u8]> =
             output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).collect();
         lines.sort_unstable();
@@ -138,22 +172,30 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
     execute(&one, "COMMIT PREPARED '__pgdog_2pc_7f_9_0'").await;
     execute(&one, "INSERT INTO names VALUES (3, 'later')").await;
     daemon.until_finished("__pgdog_2pc_7f_9").await;
-    daemon.until("both parts", || rows(&[b"1,Zo\xeb", b"10,x", b"11,x", b"2,\xff", b"3,later"])).await;
+    daemon
+        .until("both parts", || rows(&[b"1,Zo\xeb", b"10,x", b"11,x", b"2,\xff", b"3,later"]))
+        .await;
     let parts = daemon.explain("__pgdog_2pc_7f_9");
     assert!(
-        parts.iter().all(|found| found["involved"].as_array().is_some_and(|involved| involved.len() == 2)),
+        parts
+            .iter()
+            .all(|found| found["involved"].as_array().is_some_and(|involved| involved.len() == 2)),
         "{parts:?}"
     );
     execute(&two, "COMMIT PREPARED '__pgdog_2pc_7f_9_1'").await;
     // Other gids cause a warning if they look like branches of one transaction.
     for (client, gid) in [(&one, "move-1-shard0"), (&two, "move-1-shard1")] {
-        execute(client, &format!("BEGIN; DELETE FROM names WHERE id > 9; PREPARE TRANSACTION '{gid}'")).await;
+        execute(
+            client,
+            &format!("BEGIN; DELETE FROM names WHERE id > 9; PREPARE TRANSACTION '{gid}'"),
+        )
+        .await;
         execute(client, &format!("COMMIT PREPARED '{gid}'")).await;
     }
     let warned = |status: &serde_json::Value| {
-        status["warnings"][0]
-            .as_str()
-            .is_some_and(|warning| warning.contains("move-1-shard0") && warning.contains("gid_pattern"))
+        status["warnings"][0].as_str().is_some_and(|warning| {
+            warning.contains("move-1-shard0") && warning.contains("gid_pattern")
+        })
     };
     daemon.until_status("a warning", warned).await;
 }

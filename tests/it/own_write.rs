@@ -8,9 +8,12 @@ use tokio_postgres::Client;
 async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {
     let servers = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
     for (id, server) in servers.iter().enumerate() {
-        let tables = "CREATE TABLE t (id int PRIMARY KEY, n int); CREATE TABLE unpublished (pad text)";
+        let tables =
+            "CREATE TABLE t (id int PRIMARY KEY, n int); CREATE TABLE unpublished (pad text)";
         server
-            .execute(&format!("{tables}; INSERT INTO t VALUES ({id}, 0); CREATE PUBLICATION untorn FOR TABLE t"))
+            .execute(&format!(
+                "{tables}; INSERT INTO t VALUES ({id}, 0); CREATE PUBLICATION untorn FOR TABLE t"
+            ))
             .await;
     }
     let mut daemon = Daemon::new(&format!("{}[replica]\n{replica}\n", source_of(&servers)));
@@ -25,7 +28,8 @@ async fn write(session: &Client, sql: &str) -> String {
     execute(session, "SELECT pg_current_wal_insert_lsn()").await.remove(0)
 }
 
-/// Statements whose positions follow no replicated change, lie in WAL that nothing flushes, or follow the header of an empty page.
+/// Statements whose positions follow no replicated change, lie in WAL that nothing flushes, or
+/// follow the header of an empty page.
 const WITHOUT_ROWS: [&str; 4] = [
     "INSERT INTO unpublished VALUES ('')",
     "BEGIN; INSERT INTO unpublished VALUES ('')",
@@ -34,16 +38,28 @@ const WITHOUT_ROWS: [&str; 4] = [
 ];
 
 fn scan_after(daemon: &Daemon, after: &str, timeout: &str) -> Result<Vec<String>, String> {
-    let output =
-        daemon.admin_command(&["scan", "--table", "public.t", "--format", "csv", "--after", after, "--timeout", timeout]);
-    let mut rows: Vec<_> = String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
+    let output = daemon.admin_command(&[
+        "scan",
+        "--table",
+        "public.t",
+        "--format",
+        "csv",
+        "--after",
+        after,
+        "--timeout",
+        timeout,
+    ]);
+    let mut rows: Vec<_> =
+        String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
     rows.sort();
     if output.status.success() { Ok(rows) } else { Err(String::from_utf8(output.stderr).unwrap()) }
 }
 
 /// Calls `untorn.wait_for`, and returns the table's values or the call's SQLSTATE.
 async fn read_after(reader: &Client, lsn: &str, timeout: &str) -> Result<Vec<String>, String> {
-    sqlstate(reader, &format!("SELECT untorn.wait_for('shard-a', '{lsn}', '{timeout}')")).await.map_or(Ok(()), Err)?;
+    sqlstate(reader, &format!("SELECT untorn.wait_for('shard-a', '{lsn}', '{timeout}')"))
+        .await
+        .map_or(Ok(()), Err)?;
     Ok(execute(reader, "SELECT n FROM t").await)
 }
 
@@ -59,9 +75,12 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
         let lsn = write(&writer, sql).await.to_lowercase();
         assert_eq!(scan_after(&daemon, &format!("shard-a={lsn}"), "2m").unwrap(), ["0,1", "1,0"]);
     }
-    for (after, expected) in
-        [("0/1", "names no server"), ("c=0/1", "no source server"), ("shard-b=FF/0", "ends at"), ("7", "SERVER=LSN")]
-    {
+    for (after, expected) in [
+        ("0/1", "names no server"),
+        ("c=0/1", "no source server"),
+        ("shard-b=FF/0", "ends at"),
+        ("7", "SERVER=LSN"),
+    ] {
         let stderr = scan_after(&daemon, after, "2m").unwrap_err();
         assert!(stderr.contains(expected), "{stderr}");
     }
@@ -72,7 +91,9 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
     let after = format!("shard-a={}", write(&writer, "COMMIT PREPARED 'both'").await);
     execute(&writer, "INSERT INTO t VALUES (2, 2)").await;
     daemon
-        .until("the later commit", || daemon.scan("public.t", "safe", "csv").ok().filter(|rows| rows.contains("2,2")))
+        .until("the later commit", || {
+            daemon.scan("public.t", "safe", "csv").ok().filter(|rows| rows.contains("2,2"))
+        })
         .await;
     assert!(scan_after(&daemon, &after, "300ms").unwrap_err().contains("did not reach"));
     servers[1].start_server().await;
@@ -82,12 +103,18 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
     let mut replica = Postgres::start_with(&["wal_writer_delay=10s"]).await;
-    let (servers, daemon) = start(1, &format!("synchronous_commit = false\n{}", postgres_replica(&replica))).await;
+    let (servers, daemon) =
+        start(1, &format!("synchronous_commit = false\n{}", postgres_replica(&replica))).await;
     let (writer, reader) = (servers[0].connect().await, replica.connect().await);
-    let grants = "CREATE ROLE app; GRANT USAGE ON SCHEMA untorn TO app; GRANT SELECT ON t TO app; SET ROLE app";
+    let grants = "CREATE ROLE app; GRANT USAGE ON SCHEMA untorn TO app; GRANT SELECT ON t TO app; SET \
+         ROLE app";
     execute(&reader, &format!("{grants}; SET default_transaction_read_only = on")).await;
     for n in 1..=30 {
-        let lsn = write(&writer, &format!("SET synchronous_commit = {}; UPDATE t SET n = {n}", n % 10 != 1)).await;
+        let lsn = write(
+            &writer,
+            &format!("SET synchronous_commit = {}; UPDATE t SET n = {n}", n % 10 != 1),
+        )
+        .await;
         assert_eq!(read_after(&reader, &lsn, "2min").await.unwrap(), [n.to_string()]);
     }
     for sql in WITHOUT_ROWS {
@@ -107,7 +134,10 @@ async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
     for (sql, code) in [
         ("SELECT untorn.wait_for('it''s', '0/1')", "22023"),
         ("SELECT untorn.wait_for('shard-a', NULL)", "22004"),
-        ("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT untorn.wait_for('shard-a', '0/1')", "25000"),
+        (
+            "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT untorn.wait_for('shard-a', '0/1')",
+            "25000",
+        ),
     ] {
         assert_eq!(sqlstate(&reader, sql).await.as_deref(), Some(code), "{sql}");
     }
@@ -124,7 +154,10 @@ async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
 async fn every_server_of_a_replica_gets_the_function_also_after_an_upgrade() {
     let replica = Postgres::start().await;
     replica.execute("CREATE DATABASE second").await;
-    let second = format!("[[replica.servers]]\nname = 's'\nurl = '{}'\ntables = ['public.t']", replica.url("second"));
+    let second = format!(
+        "[[replica.servers]]\nname = 's'\nurl = '{}'\ntables = ['public.t']",
+        replica.url("second")
+    );
     let (servers, mut daemon) = start(1, &(postgres_replica(&replica) + &second)).await;
     daemon.terminate();
     let reader = replica.connect_to("second").await;

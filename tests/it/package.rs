@@ -1,12 +1,16 @@
 //! The Debian package, built from this build's binary.
 
-use super::support::daemon::{isolate_in, binary_path};
+use super::support::daemon::{binary_path, isolate_in};
 use std::path::Path;
 use std::process::Command;
 
 fn run_ok(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let text = format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
     assert!(output.status.success(), "{command:?}\n{text}");
     text
 }
@@ -21,14 +25,18 @@ fn it_contains_a_program_that_runs_and_an_unprivileged_service() {
     // Skip compression: a debug binary is large, and this package is never downloaded.
     run_ok(build.env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
     let packages = std::fs::read_dir(&out).unwrap().map(|entry| entry.unwrap().path());
-    let packages: Vec<_> = packages.filter(|path| path.extension().is_some_and(|kind| kind == "deb")).collect();
+    let packages: Vec<_> =
+        packages.filter(|path| path.extension().is_some_and(|kind| kind == "deb")).collect();
     let [package] = packages.as_slice() else { panic!("{packages:?}") };
 
     let fields = run_ok(Command::new("dpkg-deb").args(["--field"]).arg(package));
     assert!(fields.contains(&format!("Version: {}\n", env!("CARGO_PKG_VERSION"))), "{fields}");
     run_ok(Command::new("dpkg-deb").arg("--extract").arg(package).arg(&root));
     let program = root.join("usr/bin/untorn");
-    assert_eq!(run_ok(Command::new(&program).arg("--version")).trim(), concat!("untorn ", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        run_ok(Command::new(&program).arg("--version")).trim(),
+        concat!("untorn ", env!("CARGO_PKG_VERSION"))
+    );
     for file in ["man/man1/untorn.1.gz", "bash-completion/completions/untorn"] {
         assert!(root.join("usr/share").join(file).metadata().unwrap().len() > 100, "{file}");
     }
@@ -40,7 +48,10 @@ fn it_contains_a_program_that_runs_and_an_unprivileged_service() {
 
     let service = root.join("usr/lib/systemd/system/untorn.service");
     let text = std::fs::read_to_string(&service).unwrap();
-    assert!(text.contains("\nConditionPathExists=/etc/untorn/untorn.toml\n"), "it would start without a configuration");
+    assert!(
+        text.contains("\nConditionPathExists=/etc/untorn/untorn.toml\n"),
+        "it would start without a configuration"
+    );
     if Command::new("systemd-analyze").arg("--version").output().is_ok() {
         // The threshold is given as ten times the exposure score.
         let mut security = Command::new("systemd-analyze");

@@ -9,11 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
-use untorn::admin::explain::{Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor};
+use untorn::admin::explain::{
+    Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor,
+};
 use untorn::admin::health::Health;
 use untorn::admin::scan::{Scan, ScanAt, ScanError};
 use untorn::admin::status::{
-    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus, TransactionCounts,
+    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus,
+    TransactionCounts,
 };
 use untorn::admin::verify::{Event, VerifyError};
 use untorn::admin::{Inspect, server};
@@ -68,10 +71,18 @@ impl Inspect for FakeDaemon {
     async fn status(&self) -> Status {
         let polls = self.polls.fetch_add(1, Ordering::Relaxed);
         let micros = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
-        let done =
-            CopyStatus { state: CopyPhase::Done, rows: 1_200_000, total: Some(1_200_000), ..CopyStatus::default() };
-        let running =
-            CopyStatus { state: CopyPhase::Running, rows: 400_000, total: Some(1_600_000), ..CopyStatus::default() };
+        let done = CopyStatus {
+            state: CopyPhase::Done,
+            rows: 1_200_000,
+            total: Some(1_200_000),
+            ..CopyStatus::default()
+        };
+        let running = CopyStatus {
+            state: CopyPhase::Running,
+            rows: 400_000,
+            total: Some(1_600_000),
+            ..CopyStatus::default()
+        };
         Status {
             problems: Vec::new(),
             leadership: None,
@@ -129,7 +140,10 @@ impl Inspect for FakeDaemon {
             waits_for: Some(WaitsFor {
                 cause: Cause::StoppedStream,
                 tablet: Some("shard-b".into()),
-                text: format!("shard-b has not sent all of it; shard-b has stopped: {}", problem(CAUSE)),
+                text: format!(
+                    "shard-b has not sent all of it; shard-b has stopped: {}",
+                    problem(CAUSE)
+                ),
             }),
             behind_it: 6,
         }]
@@ -153,12 +167,19 @@ async fn serve(ready: bool) -> String {
 async fn browse(arguments: &[&str], url: &str) -> Output {
     let profile = tempfile::tempdir().unwrap();
     let mut command = Command::new("chromium");
-    command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars"]);
+    command.args([
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--disable-dev-shm-usage",
+        "--hide-scrollbars",
+    ]);
     command.args(["--virtual-time-budget=4000", "--window-size=1100,1000"]).args(arguments);
     command.arg(format!("--user-data-dir={}", profile.path().display())).arg(url);
     command.stdin(Stdio::null());
     let run = tokio::task::spawn_blocking(move || command.output());
-    let output = tokio::time::timeout(BROWSER_TIMEOUT, run).await.expect("the browser ends").unwrap();
+    let output =
+        tokio::time::timeout(BROWSER_TIMEOUT, run).await.expect("the browser ends").unwrap();
     output.expect("chromium starts; install it with: apt-get install chromium")
 }
 
@@ -211,11 +232,13 @@ async fn the_page_shows_what_the_daemon_reports() {
         browse(&[&shot, &format!("--blink-settings=preferredColorScheme={scheme}")], &url).await;
         assert!(is_picture(&file), "{theme}");
     }
-    let pictures = ["light", "dark"].map(|theme| std::fs::read(dir.path().join(format!("{theme}.png"))).unwrap());
+    let pictures = ["light", "dark"]
+        .map(|theme| std::fs::read(dir.path().join(format!("{theme}.png"))).unwrap());
     assert!(pictures[0] != pictures[1], "light and dark look the same");
     if let Ok(output_dir) = std::env::var("UNTORN_PICTURES") {
         for (theme, picture) in ["light", "dark"].iter().zip(pictures) {
-            std::fs::write(Path::new(&output_dir).join(format!("page-{theme}.png")), picture).unwrap();
+            std::fs::write(Path::new(&output_dir).join(format!("page-{theme}.png")), picture)
+                .unwrap();
         }
     }
 }

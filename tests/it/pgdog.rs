@@ -18,7 +18,10 @@ fn import(pgdog: &str, users: Option<&str>, options: &[&str]) -> (i32, String, S
 }
 
 fn host(shard: u16, port: u16, more: &str) -> String {
-    format!("[[databases]]\nname = 'shop'\nhost = '127.0.0.1'\nport = {port}\nshard = {shard}\n{more}\n")
+    format!(
+        "[[databases]]\nname = 'shop'\nhost = '127.0.0.1'\nport = {port}\nshard = {shard}\n\
+         {more}\n"
+    )
 }
 
 fn three_shards(more: &str) -> String {
@@ -30,7 +33,10 @@ fn servers(pgdog: &str) -> Vec<PostgresTabletConfig> {
     let (code, text, stderr) = import(pgdog, None, &[]);
     assert_eq!(code, 0, "{stderr}");
     let vars = Vars::from([("PGPASSWORD".to_owned(), "x".to_owned())]);
-    let config = Configuration::parse(&text.replace("\npassword_file", "\n#"), &vars).unwrap().daemon().unwrap();
+    let config = Configuration::parse(&text.replace("\npassword_file", "\n#"), &vars)
+        .unwrap()
+        .daemon()
+        .unwrap();
     let SourceConfig::Postgres(source) = config.source else { panic!("{text}") };
     source.tablets
 }
@@ -43,7 +49,12 @@ const COUNTRIES: &str = "[[omnisharded_tables]]\ndatabase = 'shop'\ntables = ['c
 fn tables_are_read_where_pgdog_puts_them() {
     let sales = "[[sharded_schemas]]\ndatabase = 'shop'\nname = 'sales'\nshard = 1\n";
     let others = "[[sharded_schemas]]\ndatabase = 'shop'\nshard = 2\n";
-    let tables = [("public", "accounts"), ("public", "countries"), ("public", "other"), ("sales", "accounts")];
+    let tables = [
+        ("public", "accounts"),
+        ("public", "countries"),
+        ("public", "other"),
+        ("sales", "accounts"),
+    ];
     for (rules, expected) in [
         ([ACCOUNTS, COUNTRIES], ["012", "0", "0", "012"]),
         ([BY_COLUMN, COUNTRIES], ["012", "0", "012", "012"]),
@@ -53,7 +64,8 @@ fn tables_are_read_where_pgdog_puts_them() {
     ] {
         let servers = servers(&three_shards(&rules.concat()));
         let read_from = |(schema, table)| -> String {
-            let reading = servers.iter().filter(|server| server.tables.name_of(schema, table).is_some());
+            let reading =
+                servers.iter().filter(|server| server.tables.name_of(schema, table).is_some());
             reading.map(|server| server.name.trim_start_matches("shard-")).collect()
         };
         assert_eq!(tables.map(read_from), expected, "{rules:?}");
@@ -92,10 +104,14 @@ fn users_without_two_phase_commit_are_named_and_no_password_is() {
     let (_, text, stderr) = import(&pgdog, Some(users), &[]);
     for text in [text, stderr] {
         assert!(
-            text.contains("\"off\" has no two-phase") && text.contains("\"half\" has two-phase commit only"),
+            text.contains("\"off\" has no two-phase")
+                && text.contains("\"half\" has two-phase commit only"),
             "{text}"
         );
-        assert!(!["\"whole\"", "stranger", "s3cret"].iter().any(|word| text.contains(word)), "{text}");
+        assert!(
+            !["\"whole\"", "stranger", "s3cret"].iter().any(|word| text.contains(word)),
+            "{text}"
+        );
     }
     let (.., stderr) = import(&three_shards(""), None, &[]);
     assert!(stderr.contains("--users") && stderr.contains("has no two-phase commit"), "{stderr}");
@@ -115,7 +131,10 @@ fn shards_that_would_give_a_wrong_replica_are_refused() {
         (String::new(), "has no [[databases]]"),
     ] {
         let (code, text, stderr) = import(&pgdog, None, &[]);
-        assert!(code == 64 && text.is_empty() && stderr.contains(error) && !stderr.contains("s3cret"), "{error}: {stderr}");
+        assert!(
+            code == 64 && text.is_empty() && stderr.contains(error) && !stderr.contains("s3cret"),
+            "{error}: {stderr}"
+        );
     }
     assert!(import(&two_databases, None, &["--database", "blog"]).1.contains("untorn_blog_2"));
 }
@@ -123,11 +142,17 @@ fn shards_that_would_give_a_wrong_replica_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_configuration_replicates_shards_as_it_is_written() {
     let shards: [Postgres; 2] = tokio::join!(Postgres::start(), Postgres::start()).into();
-    let hosts: String =
-        (0..).zip(&shards).map(|(n, shard)| host(n, shard.port(), "database_name = 'postgres'")).collect();
+    let hosts: String = (0..)
+        .zip(&shards)
+        .map(|(n, shard)| host(n, shard.port(), "database_name = 'postgres'"))
+        .collect();
     let (_, text, _) = import(&[&hosts, ACCOUNTS, COUNTRIES].concat(), None, &[]);
-    let sql_in =
-        |text: &str| text.lines().filter_map(|line| line.strip_prefix("#   ")).map(str::to_owned).collect::<Vec<_>>();
+    let sql_in = |text: &str| {
+        text.lines()
+            .filter_map(|line| line.strip_prefix("#   "))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
     for (n, shard) in shards.iter().enumerate() {
         let tables = format!(
             "CREATE TABLE accounts (id int PRIMARY KEY, balance int) PARTITION BY RANGE (id);
@@ -144,13 +169,19 @@ async fn the_configuration_replicates_shards_as_it_is_written() {
     daemon.start();
     daemon.until_ready().await;
     for (n, shard) in shards.iter().enumerate() {
-        let writes = "UPDATE accounts SET balance = 90 + 20 * id; UPDATE countries SET code = 'no'; UPDATE unlisted SET code = 'no'";
-        shard.execute(&format!("BEGIN; {writes}; PREPARE TRANSACTION '__pgdog_2pc_1a_42_{n}'")).await;
+        let writes = "UPDATE accounts SET balance = 90 + 20 * id; UPDATE countries SET code = 'no'; \
+             UPDATE unlisted SET code = 'no'";
+        shard
+            .execute(&format!("BEGIN; {writes}; PREPARE TRANSACTION '__pgdog_2pc_1a_42_{n}'"))
+            .await;
     }
     shards[0].execute("COMMIT PREPARED '__pgdog_2pc_1a_42_0'").await;
     let scan = |table| daemon.scan(table, "safe", "csv").unwrap();
-    let accounts =
-        daemon.until("the transfer", || Some(scan("public.accounts")).filter(|rows| rows.contains("0,90"))).await;
+    let accounts = daemon
+        .until("the transfer", || {
+            Some(scan("public.accounts")).filter(|rows| rows.contains("0,90"))
+        })
+        .await;
     assert!(accounts.contains("1,110"), "{accounts}");
     assert_eq!([scan("public.countries"), scan("public.unlisted")], ["no\n"; 2]);
 

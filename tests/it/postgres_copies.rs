@@ -1,4 +1,6 @@
-//! Tables and servers change on a live installation. Money is transferred by two-phase commit while a populated table is added to the publication, copied again, given a column and renamed, and while a third server joins. The daemon is killed in each step.
+//! Tables and servers change on a live installation. Money is transferred by two-phase commit while
+//! a populated table is added to the publication, copied again, given a column and renamed, and
+//! while a third server joins. The daemon is killed in each step.
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
 use crate::support::daemon::{Daemon, source_of};
@@ -20,7 +22,8 @@ async fn on_all(servers: &[Postgres], sql: &str) {
     }
 }
 
-/// Blocks copies from finishing: a copy's snapshot waits for every open transaction that has a transaction ID.
+/// Blocks copies from finishing: a copy's snapshot waits for every open transaction that has a
+/// transaction ID.
 pub(crate) struct BlockedCopies(Vec<Client>);
 
 impl BlockedCopies {
@@ -38,7 +41,8 @@ impl BlockedCopies {
         }
     }
 
-    /// Kills the daemon while a copy is blocked, and again during or shortly after that copy. Restarts it each time.
+    /// Kills the daemon while a copy is blocked, and again during or shortly after that copy.
+    /// Restarts it each time.
     pub(crate) async fn kill_during_copy(self, daemon: &mut Daemon) {
         let copying = |status: &Value| {
             let streams = status["streams"].as_array().unwrap();
@@ -58,7 +62,8 @@ impl BlockedCopies {
 /// Returns the number of accounts that `scan` sees, and the sum of their balances.
 fn accounts(daemon: &Daemon, at: &str) -> Option<(i64, i64)> {
     let rows = daemon.scan("public.accounts", at, "csv").ok()?;
-    let balances: Vec<i64> = rows.lines().map(|line| line.split(',').nth(1).unwrap().parse().unwrap()).collect();
+    let balances: Vec<i64> =
+        rows.lines().map(|line| line.split(',').nth(1).unwrap().parse().unwrap()).collect();
     Some((balances.len() as i64, balances.iter().sum()))
 }
 
@@ -66,20 +71,25 @@ fn accounts(daemon: &Daemon, at: &str) -> Option<(i64, i64)> {
 async fn tables_and_servers_come_and_go_while_money_moves() {
     let servers = bank(3, 5_000).await;
     let (old, _) = servers.split_at(2);
-    on_all(&servers, "DROP PUBLICATION untorn; CREATE PUBLICATION untorn FOR TABLE accounts, legs").await;
+    on_all(&servers, "DROP PUBLICATION untorn; CREATE PUBLICATION untorn FOR TABLE accounts, legs")
+        .await;
     let tellers = Tellers::start(old, 2);
     let mut daemon = Daemon::new(&source_of(old));
     daemon.start();
     daemon.until_ready().await;
     assert!(daemon.scan("public.filler", "safe", "csv").unwrap_err().contains("no table"));
 
-    // A populated table is added, on one server after the other, and the daemon is killed meanwhile.
+    // A populated table is added, on one server after the other, and the daemon is killed
+    // meanwhile.
     for server in old {
         let blocked = BlockedCopies::at(std::slice::from_ref(server)).await;
         server.execute("ALTER PUBLICATION untorn ADD TABLE filler").await;
         blocked.kill_during_copy(&mut daemon).await;
         server
-            .execute("UPDATE filler SET body = 'changed' WHERE id % 7 = 0; DELETE FROM filler WHERE id % 11 = 0")
+            .execute(
+                "UPDATE filler SET body = 'changed' WHERE id % 7 = 0; DELETE FROM filler WHERE \
+                 id % 11 = 0",
+            )
             .await;
         audit(&daemon, old.len());
     }
@@ -88,7 +98,8 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     // A visible table is copied again. The other tables keep replicating, and no scan is torn.
     let safe = daemon.safe_time();
     let blocked = BlockedCopies::at(old).await;
-    let output = daemon.admin_command(&["recopy", "--table", "public.accounts", "--format", "json"]);
+    let output =
+        daemon.admin_command(&["recopy", "--table", "public.accounts", "--format", "json"]);
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 2, "{output:?}");
     assert!(!daemon.admin_command(&["recopy", "--tablet", "nowhere"]).status.success());
     blocked.kill_during_copy(&mut daemon).await;
@@ -115,7 +126,8 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     on_all(&servers, "DELETE FROM legs").await;
     until_equal(&daemon, old, "public.legs").await;
 
-    // A third server joins while money is transferred from and to it. Once it is visible, no scan is torn.
+    // A third server joins while money is transferred from and to it. Once it is visible, no scan
+    // is torn.
     let tellers = Tellers::start(&servers, 3);
     daemon.reconfigure(&source_of(&servers));
     daemon.kill();
@@ -140,13 +152,19 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     }
     daemon.until_ready().await;
 
-    // A slot is lost while transfers continue: its stream stops and reports the remedy. During the recovery, no scan lacks that server's rows.
+    // A slot is lost while transfers continue: its stream stops and reports the remedy. During the
+    // recovery, no scan lacks that server's rows.
     daemon.kill();
     servers[1].drop_slot("shard_b").await;
     daemon.start();
     let of_b = |status: &Value| status["streams"].as_array().unwrap()[1].clone();
-    let stopped = daemon.until_status("the stream stops by name", |status| of_b(status)["state"] == "stopped").await;
-    assert!(of_b(&stopped)["cause"].as_str().unwrap().contains("untorn recopy --server shard-b"), "{stopped}");
+    let stopped = daemon
+        .until_status("the stream stops by name", |status| of_b(status)["state"] == "stopped")
+        .await;
+    assert!(
+        of_b(&stopped)["cause"].as_str().unwrap().contains("untorn recopy --server shard-b"),
+        "{stopped}"
+    );
     sleep(Duration::from_millis(500)).await;
     let blocked = BlockedCopies::at(&servers[1..2]).await;
     assert!(daemon.admin_command(&["recopy", "--tablet", "shard-b"]).status.success());
@@ -168,11 +186,16 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
         all.iter().all(|stream| stream["state"] == "running" && stream["cause"].is_null())
     };
     daemon.until_status("the stream takes part again", all_run).await;
-    // Neither does a scan at a past time: if that server's rows are missing, the scan is refused with an explicit error.
+    // Neither does a scan at a past time: if that server's rows are missing, the scan is refused
+    // with an explicit error.
     let safe_times = safe_times.into_inner().unwrap();
     let refused = |time: &&String| match daemon.scan("public.accounts", time, "csv") {
         Ok(_) => {
-            assert_eq!(accounts(&daemon, time), Some((3 * ACCOUNTS, 3 * ACCOUNTS * BALANCE)), "torn at {time}");
+            assert_eq!(
+                accounts(&daemon, time),
+                Some((3 * ACCOUNTS, 3 * ACCOUNTS * BALANCE)),
+                "torn at {time}"
+            );
             false
         }
         Err(error) => {
@@ -191,19 +214,25 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     daemon.reconfigure(&source_of(old));
     let checked = daemon.config_command(&["check", "--connect"]);
     let stderr = String::from_utf8_lossy(&checked.stderr);
-    assert!(checked.status.success() && stderr.contains("\"shard-c\", which is not named here"), "{checked:?}");
+    assert!(
+        checked.status.success() && stderr.contains("\"shard-c\", which is not named here"),
+        "{checked:?}"
+    );
     assert!(!stderr.contains("\"shard-b\", which"), "{stderr}");
     daemon.kill();
     daemon.start();
     for table in ["public.accounts", "public.stuffing"] {
         until_equal(&daemon, old, table).await;
     }
-    let status = daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status =
+        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
     assert_eq!(status["streams"].as_array().unwrap().len(), 2);
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// A table is not locked while it waits for another table's copy. PostgreSQL may rewrite it in the meantime, and an older snapshot then sees no rows. Rows that row-level security hides must not be silently omitted either.
+/// A table is not locked while it waits for another table's copy. PostgreSQL may rewrite it in the
+/// meantime, and an older snapshot then sees no rows. Rows that row-level security hides must not
+/// be silently omitted either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     let servers = [Postgres::start().await];
@@ -222,7 +251,9 @@ async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
         )
         .await;
     let slowly = "kind = \"postgres\"\ncopy_parallel = 1\ncopy_rate = \"1MiB\"\n";
-    let source = source_of(&servers).replace("//postgres@", "//reader@").replace("kind = \"postgres\"\n", slowly);
+    let source = source_of(&servers)
+        .replace("//postgres@", "//reader@")
+        .replace("kind = \"postgres\"\n", slowly);
     let mut daemon = Daemon::new(&source);
     daemon.start();
     let has_started = |status: &Value| status["streams"][0]["copy"]["rows"].as_u64() > Some(0);
@@ -245,7 +276,9 @@ async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     until_equal(&daemon, &servers, "public.prices").await;
 }
 
-/// Identical rows are inserted and deleted while their table is added to the publication, and while it is copied again. A long transaction delays each snapshot, so the copy contains much of what the stream delivers after the copy started.
+/// Identical rows are inserted and deleted while their table is added to the publication, and while
+/// it is copied again. A long transaction delays each snapshot, so the copy contains much of what
+/// the stream delivers after the copy started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     let servers = [Postgres::start().await];
@@ -260,7 +293,8 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     daemon.start();
     daemon.until_ready().await;
     let (busy, slow) = (servers[0].connect().await, servers[0].connect().await);
-    // An interrupted statement may still commit, so the writer is asked to stop instead of being aborted.
+    // An interrupted statement may still commit, so the writer is asked to stop instead of being
+    // aborted.
     let stop = Arc::new(AtomicBool::new(false));
     let writer_stop = Arc::clone(&stop);
     let load = tokio::spawn(async move {
@@ -301,7 +335,8 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     until_equal(&daemon, &servers, "public.bag").await;
 }
 
-/// Rows without a key are identified by their values. Once a column is dropped, the server no longer sends its old value.
+/// Rows without a key are identified by their values. Once a column is dropped, the server no
+/// longer sends its old value.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_without_a_key_go_after_a_column_of_theirs_was_dropped() {
     let servers = [Postgres::start().await];
@@ -327,7 +362,8 @@ async fn rows_without_a_key_go_after_a_column_of_theirs_was_dropped() {
              DELETE FROM bag WHERE n = 3",
         )
         .await;
-    let remaining = servers[0].execute("SELECT count(*) FROM bag").await[0].parse::<usize>().unwrap();
+    let remaining =
+        servers[0].execute("SELECT count(*) FROM bag").await[0].parse::<usize>().unwrap();
     let are_deleted = || {
         let rows = daemon.scan("public.bag", "safe", "csv").ok()?;
         let of_three = rows.lines().filter(|row| row.split(',').nth(1) == Some("3")).count();
@@ -336,7 +372,8 @@ async fn rows_without_a_key_go_after_a_column_of_theirs_was_dropped() {
     daemon.until("the deleted rows are gone", are_deleted).await;
 }
 
-/// When more columns or rows of a table are published, the server sends nothing for the existing rows.
+/// When more columns or rows of a table are published, the server sends nothing for the existing
+/// rows.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_published_later_of_a_table_is_copied() {
     let server = Postgres::start().await;
@@ -356,15 +393,19 @@ async fn what_is_published_later_of_a_table_is_copied() {
         Some(scanned.lines().filter(|line| line.ends_with(like)).count())
     };
     assert_eq!(rows(",a"), Some(50));
-    for (published, like, count) in
-        [("t (id, a, b) WHERE (id > 50)", ",a,b", 50), ("t", ",a,b", 100), ("t WHERE (id > 90)", ",a,b", 10)]
-    {
+    for (published, like, count) in [
+        ("t (id, a, b) WHERE (id > 50)", ",a,b", 50),
+        ("t", ",a,b", 100),
+        ("t WHERE (id > 90)", ",a,b", 10),
+    ] {
         servers[0].execute(&format!("ALTER PUBLICATION untorn SET TABLE {published}")).await;
         daemon.until(published, || (rows(like)? == count).then_some(())).await;
     }
 }
 
-/// The server sends nothing for rows that a table rewrite changes, nor for changes made while a table is not published. A deferrable key does not identify rows while a transaction swaps its values.
+/// The server sends nothing for rows that a table rewrite changes, nor for changes made while a
+/// table is not published. A deferrable key does not identify rows while a transaction swaps its
+/// values.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_went_by_unsent_is_copied() {
     let server = Postgres::start().await;
@@ -392,9 +433,20 @@ async fn what_went_by_unsent_is_copied() {
         };
         daemon.until(what, is_visible).await;
     };
-    becomes("keys are swapped", "UPDATE swapped SET id = id % 3 + 1", "public.swapped", &["1,three", "2,one", "3,two"])
-        .await;
-    becomes("a column is rounded", "ALTER TABLE t ALTER a TYPE numeric(9, 2)", "public.t", &["1,1.23"]).await;
+    becomes(
+        "keys are swapped",
+        "UPDATE swapped SET id = id % 3 + 1",
+        "public.swapped",
+        &["1,three", "2,one", "3,two"],
+    )
+    .await;
+    becomes(
+        "a column is rounded",
+        "ALTER TABLE t ALTER a TYPE numeric(9, 2)",
+        "public.t",
+        &["1,1.23"],
+    )
+    .await;
     let unpublished = "ALTER PUBLICATION untorn DROP TABLE t; INSERT INTO t VALUES (2, 2);
                        ALTER PUBLICATION untorn ADD TABLE t";
     becomes("a row from between two looks", unpublished, "public.t", &["1,1.23", "2,2.00"]).await;

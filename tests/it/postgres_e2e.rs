@@ -1,4 +1,5 @@
-//! The daemon against real PostgreSQL servers: money is transferred between them, and no scan of the replica is torn, no matter when the daemon is killed.
+//! The daemon against real PostgreSQL servers: money is transferred between them, and no scan of
+//! the replica is torn, no matter when the daemon is killed.
 
 use crate::support::daemon::{Daemon, postgres_replica, source_of};
 use crate::support::pace::throttle;
@@ -16,7 +17,8 @@ use tokio::time::sleep;
 pub(crate) const ACCOUNTS: i64 = 50;
 pub(crate) const BALANCE: i64 = 1000;
 
-/// Starts servers with accounts, a table for the legs of transfers, and `filler` rows that make the copy take longer.
+/// Starts servers with accounts, a table for the legs of transfers, and `filler` rows that make the
+/// copy take longer.
 pub(crate) async fn bank(servers: usize, filler: u32) -> Vec<Postgres> {
     let mut bank = Vec::new();
     for server in 0..servers as i64 {
@@ -38,12 +40,14 @@ pub(crate) async fn bank(servers: usize, filler: u32) -> Vec<Postgres> {
     bank
 }
 
-/// Transfers money between accounts until `stop` is set: across two servers by two-phase commit, committed in either order, or within one server. Some transfers are rolled back.
+/// Transfers money between accounts until `stop` is set: across two servers by two-phase commit,
+/// committed in either order, or within one server. Some transfers are rolled back.
 async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(teller);
     let mut sessions = Vec::new();
     for url in servers {
-        let (session, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await.unwrap();
+        let (session, connection) =
+            tokio_postgres::connect(url, tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         // Two tellers may deadlock across two servers, which neither server can detect.
         execute(&session, "SET lock_timeout = '200ms'").await;
@@ -58,11 +62,17 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
         let to = rng.random_range(0..sessions.len());
         let amount: i64 = rng.random_range(1..50);
         let legs = usize::from(from != to) + 1;
-        let account = |server: usize, rng: &mut SmallRng| server as i64 * 1000 + rng.random_range(1..=ACCOUNTS);
-        let leg = |server: usize, amount: i64, rng: &mut SmallRng| {
-            format!("UPDATE accounts SET balance = balance + {amount} WHERE id = {};", account(server, rng))
+        let account = |server: usize, rng: &mut SmallRng| {
+            server as i64 * 1000 + rng.random_range(1..=ACCOUNTS)
         };
-        let written = |server: usize| format!("INSERT INTO legs VALUES ('{transfer}', {server}, {legs});");
+        let leg = |server: usize, amount: i64, rng: &mut SmallRng| {
+            format!(
+                "UPDATE accounts SET balance = balance + {amount} WHERE id = {};",
+                account(server, rng)
+            )
+        };
+        let written =
+            |server: usize| format!("INSERT INTO legs VALUES ('{transfer}', {server}, {legs});");
         let done = if from == to {
             let sql = format!(
                 "BEGIN; {} {} {} COMMIT",
@@ -125,7 +135,8 @@ impl Tellers {
         Self { stop, moved, tasks }
     }
 
-    /// Returns how many transfers have committed so far. The crash tests in `tests/laboratory` wait for this to grow.
+    /// Returns how many transfers have committed so far. The crash tests in `tests/laboratory` wait
+    /// for this to grow.
     #[allow(dead_code, reason = "the laboratory uses it")]
     pub(crate) fn moved(&self) -> u64 {
         self.moved.load(Ordering::Relaxed)
@@ -140,7 +151,8 @@ impl Tellers {
     }
 }
 
-/// Scans the replica at `safe` and `latest`, and asserts that no visible transfer is torn. Returns how many scans succeeded.
+/// Scans the replica at `safe` and `latest`, and asserts that no visible transfer is torn. Returns
+/// how many scans succeeded.
 pub(crate) fn audit(daemon: &Daemon, servers: usize) -> u64 {
     let mut scans = 0;
     for at in ["safe", "latest"] {
@@ -148,7 +160,11 @@ pub(crate) fn audit(daemon: &Daemon, servers: usize) -> u64 {
             let balances: Vec<i64> =
                 rows.lines().map(|line| line.split_once(',').unwrap().1.parse().unwrap()).collect();
             assert_eq!(balances.len() as i64, ACCOUNTS * servers as i64, "accounts at {at}");
-            assert_eq!(balances.iter().sum::<i64>(), BALANCE * ACCOUNTS * servers as i64, "a torn scan at {at}");
+            assert_eq!(
+                balances.iter().sum::<i64>(),
+                BALANCE * ACCOUNTS * servers as i64,
+                "a torn scan at {at}"
+            );
             scans += 1;
         }
         if let Ok(rows) = daemon.scan("public.legs", at, "csv") {
@@ -158,7 +174,8 @@ pub(crate) fn audit(daemon: &Daemon, servers: usize) -> u64 {
                 let seen = legs.entry(cells[0]).or_default();
                 *seen = (seen.0 + 1, cells[2].parse().unwrap());
             }
-            let torn: Vec<_> = legs.iter().filter(|(_, (seen, expected))| seen != expected).collect();
+            let torn: Vec<_> =
+                legs.iter().filter(|(_, (seen, expected))| seen != expected).collect();
             assert!(torn.is_empty(), "torn transfers at {at}: {torn:?}");
             scans += 1;
         }
@@ -180,7 +197,9 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
             .until_status(&format!("rows are copied before kill {kill}"), |status| {
                 assert_eq!(status["ready"], false, "the copy is over before it could be killed");
                 let streams = status["streams"].as_array().unwrap();
-                streams.iter().any(|stream| stream["state"] == "copying" && stream["copy"]["rows"].as_u64() > Some(0))
+                streams.iter().any(|stream| {
+                    stream["state"] == "copying" && stream["copy"]["rows"].as_u64() > Some(0)
+                })
             })
             .await;
         audit(&daemon, bank.len());
@@ -217,7 +236,8 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
     }
     eprintln!("{moved} transfers, {scans} scans after the copy");
     assert!(moved > 0 && scans > 0);
-    let status = daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status =
+        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
     assert_eq!(status["transactions"]["pending"], 0);
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
@@ -225,7 +245,9 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first() {
     let servers = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
-    servers[0].execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    servers[0]
+        .execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     let mut daemon = Daemon::new(&source_of(&servers));
     daemon.start();
     daemon.until_ready().await;
@@ -233,7 +255,9 @@ async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first(
     for sql in [large, "COMMIT PREPARED 'large'", "INSERT INTO t VALUES (0)"] {
         servers[0].execute(sql).await;
     }
-    let all = || daemon.scan("public.t", "latest", "csv").ok().filter(|rows| rows.lines().count() == 2001);
+    let all = || {
+        daemon.scan("public.t", "latest", "csv").ok().filter(|rows| rows.lines().count() == 2001)
+    };
     daemon.until("all rows", all).await;
     assert!(!daemon.log().contains("the stream stops"));
 }
@@ -241,13 +265,23 @@ async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first(
 #[tokio::test(flavor = "multi_thread")]
 async fn status_waits_for_a_backlog() {
     let (server, replica) = tokio::join!(Postgres::start(), Postgres::start());
-    server.execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    server
+        .execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     let source = source_of(std::slice::from_ref(&server));
     let mut daemon = Daemon::new(&format!("{source}[replica]\n{}", postgres_replica(&replica)));
     for rows in [1, 30_000] {
-        server.execute(&format!("INSERT INTO t SELECT generate_series(1, {rows}) ON CONFLICT DO NOTHING")).await;
+        server
+            .execute(&format!(
+                "INSERT INTO t SELECT generate_series(1, {rows}) ON CONFLICT DO NOTHING"
+            ))
+            .await;
         daemon.start();
-        assert!(daemon.admin_command(&["status", "--wait", "--timeout", "100s"]).status.success(), "{}", daemon.log());
+        assert!(
+            daemon.admin_command(&["status", "--wait", "--timeout", "100s"]).status.success(),
+            "{}",
+            daemon.log()
+        );
         assert_eq!(replica.execute("SELECT count(*) FROM t").await, [rows.to_string()]);
         daemon.terminate();
     }

@@ -1,13 +1,16 @@
-//! A problem at a source server is reported in one clear line, and replication resumes once it is fixed. Everything that PostgreSQL can send arrives as the server stores it.
+//! A problem at a source server is reported in one clear line, and replication resumes once it is
+//! fixed. Everything that PostgreSQL can send arrives as the server stores it.
 
 use crate::support::daemon::{Daemon, source_of, source_tablet};
 use crate::support::postgres::{Postgres, execute};
 use crate::support::tables::until_equal;
 use std::time::Duration;
 
-const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
+const TABLE: &str =
+    "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
 
-/// Waits until the first stream is in `state` and its cause contains all of `parts`. The cause must be one line, optionally followed by SQL.
+/// Waits until the first stream is in `state` and its cause contains all of `parts`. The cause must
+/// be one line, optionally followed by SQL.
 async fn until_cause(daemon: &Daemon, state: &str, parts: &[&str]) {
     let status = daemon
         .until_status(&format!("{state} because of {parts:?}"), |status| {
@@ -26,10 +29,16 @@ async fn until_cause(daemon: &Daemon, state: &str, parts: &[&str]) {
 async fn a_wrong_password_is_reported_and_fixed() {
     let server = Postgres::start().await;
     server.execute(TABLE).await;
-    server.execute("CREATE ROLE replicator LOGIN REPLICATION PASSWORD 'right'; GRANT SELECT ON t TO replicator").await;
+    server
+        .execute(
+            "CREATE ROLE replicator LOGIN REPLICATION PASSWORD 'right'; GRANT SELECT ON t TO \
+         replicator",
+        )
+        .await;
     server.require_passwords().await;
     let url = format!("postgres://replicator:wrong@127.0.0.1:{}/postgres", server.port());
-    let mut daemon = Daemon::new(&format!("[source]\nkind = \"postgres\"\n{}", source_tablet("shard-a", &url)));
+    let mut daemon =
+        Daemon::new(&format!("[source]\nkind = \"postgres\"\n{}", source_tablet("shard-a", &url)));
     daemon.start();
     until_cause(&daemon, "waiting", &["password authentication failed", "password_file"]).await;
     assert!(!daemon.log().contains("wrong"), "a password is never said");
@@ -41,10 +50,17 @@ async fn a_wrong_password_is_reported_and_fixed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_publication_and_a_low_wal_level_are_reported_and_fixed() {
     let mut server = Postgres::start_with(&["wal_level=replica"]).await;
-    server.execute("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')").await;
+    server
+        .execute("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')")
+        .await;
     let mut daemon = Daemon::new(&source_of(std::slice::from_ref(&server)));
     daemon.start();
-    until_cause(&daemon, "stopped", &["wal_level is replica", "ALTER SYSTEM SET wal_level = 'logical'"]).await;
+    until_cause(
+        &daemon,
+        "stopped",
+        &["wal_level is replica", "ALTER SYSTEM SET wal_level = 'logical'"],
+    )
+    .await;
     server.stop();
     until_cause(&daemon, "waiting", &["no connection"]).await;
     server.set("wal_level=logical");
@@ -85,31 +101,51 @@ async fn a_dropped_slot_stops_the_stream() {
     assert!(daemon.terminate().success());
     server.drop_slot("shard_a").await;
     daemon.start();
-    until_cause(&daemon, "stopped", &["slot \"shard_a\" is gone", "copy this source server again"]).await;
+    until_cause(&daemon, "stopped", &["slot \"shard_a\" is gone", "copy this source server again"])
+        .await;
 }
 
-/// Checks that the chunks of an in-progress transaction are removed from the tablets once the source rolls them back.
+/// Checks that the chunks of an in-progress transaction are removed from the tablets once the
+/// source rolls them back.
 async fn check_rolled_back_chunks_are_discarded(daemon: &Daemon, server: &Postgres) {
     let sum = |name: &str| -> Option<f64> {
         let text = daemon.metrics();
-        let values = text.lines().filter_map(|line| line.strip_prefix(name)?.split_once(' ')?.1.parse::<f64>().ok());
+        let values = text
+            .lines()
+            .filter_map(|line| line.strip_prefix(name)?.split_once(' ')?.1.parse::<f64>().ok());
         (!text.is_empty()).then(|| values.sum())
     };
     let provisional = || sum("untorn_provisional_records{");
     daemon.until("no provisional record", || provisional().filter(|held| *held == 0.0)).await;
     let reconnects = sum("untorn_stream_reconnects_total").unwrap_or_default();
     let session = server.connect().await;
-    execute(&session, "BEGIN; INSERT INTO t SELECT 50000 + n, repeat('z', 200) FROM generate_series(1, 20000) n").await;
+    execute(
+        &session,
+        "BEGIN; INSERT INTO t SELECT 50000 + n, repeat('z', 200) FROM generate_series(1, 20000) n",
+    )
+    .await;
     // The walsender sends a chunk whenever other activity makes it continue decoding.
-    let staged = daemon.until("provisional records of it", || provisional().filter(|held| *held > 0.0)).await;
-    execute(&session, "SAVEPOINT s; INSERT INTO t SELECT 80000 + n, repeat('z', 200) FROM generate_series(1, 20000) n")
+    let staged = daemon
+        .until("provisional records of it", || provisional().filter(|held| *held > 0.0))
         .await;
+    execute(
+        &session,
+        "SAVEPOINT s; INSERT INTO t SELECT 80000 + n, repeat('z', 200) FROM generate_series(1, \
+         20000) n",
+    )
+    .await;
     daemon.until("more of them", || provisional().filter(|held| *held > staged + 10_000.0)).await;
     execute(&session, "ROLLBACK TO s").await;
-    daemon.until("those before the savepoint only", || provisional().filter(|held| *held <= 20_000.0)).await;
+    daemon
+        .until("those before the savepoint only", || provisional().filter(|held| *held <= 20_000.0))
+        .await;
     execute(&session, "ROLLBACK").await;
     daemon.until("no provisional record of it", || provisional().filter(|held| *held == 0.0)).await;
-    assert_eq!(sum("untorn_stream_reconnects_total").unwrap_or_default(), reconnects, "over one connection");
+    assert_eq!(
+        sum("untorn_stream_reconnects_total").unwrap_or_default(),
+        reconnects,
+        "over one connection"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,11 +177,15 @@ async fn everything_that_a_server_can_send_arrives_as_it_is() {
     daemon.start();
     daemon.until_ready().await;
 
-    // Large transactions that are streamed while in progress, with rolled-back savepoints. One is rolled back entirely.
+    // Large transactions that are streamed while in progress, with rolled-back savepoints. One is
+    // rolled back entirely.
     for (gid, from, end) in [("large", 0, "COMMIT"), ("gone", 100_000, "ROLLBACK")] {
         let session = server.connect().await;
         let insert = |offset: u32| {
-            format!("INSERT INTO t SELECT {from} + {offset} + n, repeat('x', 100) FROM generate_series(1, 5000) n")
+            format!(
+                "INSERT INTO t SELECT {from} + {offset} + n, repeat('x', 100) FROM \
+                 generate_series(1, 5000) n"
+            )
         };
         execute(&session, "BEGIN").await;
         execute(&session, &insert(0)).await;
@@ -159,7 +199,10 @@ async fn everything_that_a_server_can_send_arrives_as_it_is() {
     }
     check_rolled_back_chunks_are_discarded(&daemon, server).await;
     server
-        .execute("BEGIN; INSERT INTO t SELECT 50000 + n, repeat('z', 200) FROM generate_series(1, 5000) n; ROLLBACK")
+        .execute(
+            "BEGIN; INSERT INTO t SELECT 50000 + n, repeat('z', 200) FROM generate_series(1, \
+             5000) n; ROLLBACK",
+        )
         .await;
     server
         .execute(
@@ -188,11 +231,15 @@ async fn everything_that_a_server_can_send_arrives_as_it_is() {
     daemon
         .until("the rows of t", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
-            (rows.lines().count() == 10_002 && rows.contains("900001,1\n") && rows.contains("900002,2\n")).then_some(())
+            (rows.lines().count() == 10_002
+                && rows.contains("900001,1\n")
+                && rows.contains("900002,2\n"))
+            .then_some(())
         })
         .await;
     let kinds = daemon.scan("public.kinds", "safe", "json").unwrap();
-    let kinds: Vec<serde_json::Value> = kinds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let kinds: Vec<serde_json::Value> =
+        kinds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let one = kinds.iter().find(|row| row["id"] == 1).unwrap();
     assert_eq!(
         *one,
@@ -212,7 +259,11 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     daemon.start();
     daemon.until_ready().await;
     for (server, id) in servers.iter().zip([1, 2]) {
-        server.execute(&format!("BEGIN; INSERT INTO t VALUES ({id}, 'open'); PREPARE TRANSACTION 'open'")).await;
+        server
+            .execute(&format!(
+                "BEGIN; INSERT INTO t VALUES ({id}, 'open'); PREPARE TRANSACTION 'open'"
+            ))
+            .await;
         server.execute(&format!("INSERT INTO t VALUES (1{id}, 'after')")).await;
     }
     daemon.until_waits_for("open", "commit", None).await;
@@ -220,16 +271,22 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     daemon.start();
     daemon.until_ready().await;
     daemon.until_waits_for("open", "commit", None).await;
-    // A server's shutdown must not wait for the daemon. The daemon reconnects afterwards, as it does after a crash.
+    // A server's shutdown must not wait for the daemon. The daemon reconnects afterwards, as it
+    // does after a crash.
     servers[1].stop();
     // Every server is queried for its position, because the transaction may have a branch there.
-    servers[0].execute("BEGIN; INSERT INTO t VALUES (31, 'alone'); PREPARE TRANSACTION 'alone'").await;
+    servers[0]
+        .execute("BEGIN; INSERT INTO t VALUES (31, 'alone'); PREPARE TRANSACTION 'alone'")
+        .await;
     servers[0].execute("COMMIT PREPARED 'alone'").await;
-    daemon.until("it misses the server", || daemon.log().contains("does not answer").then_some(())).await;
+    daemon
+        .until("it misses the server", || daemon.log().contains("does not answer").then_some(()))
+        .await;
     // The stopped server is queried ten times a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let log = daemon.log();
-    let mut warnings: Vec<_> = log.lines().filter_map(|line| line.split_once(" WARN ")).map(|(_, said)| said).collect();
+    let mut warnings: Vec<_> =
+        log.lines().filter_map(|line| line.split_once(" WARN ")).map(|(_, said)| said).collect();
     let all = warnings.len();
     warnings.sort_unstable();
     warnings.dedup();
@@ -242,7 +299,10 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     }
     daemon
         .until("both are pulled again", || {
-            daemon.scan("public.t", "safe", "csv").ok().filter(|rows| rows.matches("restarted").count() == 2)
+            daemon
+                .scan("public.t", "safe", "csv")
+                .ok()
+                .filter(|rows| rows.matches("restarted").count() == 2)
         })
         .await;
     daemon.kill();
@@ -270,14 +330,17 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
 async fn two_databases_of_one_server_are_two_tablets() {
     let server = Postgres::start().await;
     server.execute("CREATE DATABASE other").await;
-    let tables = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
+    let tables =
+        "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
     let (a, b) = (server.connect().await, server.connect_to("other").await);
     for (session, rows) in [(&a, "(1, 'a'), (2, 'a')"), (&b, "(11, 'b'), (12, 'b')")] {
         execute(session, &format!("{tables}; INSERT INTO t VALUES {rows}")).await;
     }
-    let tablets = source_tablet("shard-a", &server.url("postgres")) + &source_tablet("shard-b", &server.url("other"));
-    let mut daemon =
-        Daemon::new(&format!("[source]\nkind = \"postgres\"\ngid_pattern = '^(?<txn>.+):[ab]$'\n{tablets}"));
+    let tablets = source_tablet("shard-a", &server.url("postgres"))
+        + &source_tablet("shard-b", &server.url("other"));
+    let mut daemon = Daemon::new(&format!(
+        "[source]\nkind = \"postgres\"\ngid_pattern = '^(?<txn>.+):[ab]$'\n{tablets}"
+    ));
     daemon.start();
     daemon.until_ready().await;
     let sorted_lines = |rows: &str| {
@@ -285,7 +348,10 @@ async fn two_databases_of_one_server_are_two_tablets() {
         rows.sort_unstable();
         rows
     };
-    assert_eq!(sorted_lines(&daemon.scan("public.t", "safe", "csv").unwrap()), ["1,a", "11,b", "12,b", "2,a"]);
+    assert_eq!(
+        sorted_lines(&daemon.scan("public.t", "safe", "csv").unwrap()),
+        ["1,a", "11,b", "12,b", "2,a"]
+    );
     // A gid is unique across the entire server, so each database's branch needs its own.
     execute(&a, "BEGIN; UPDATE t SET v = 'pay' WHERE id = 1; PREPARE TRANSACTION 'pay:a'").await;
     execute(&b, "BEGIN; UPDATE t SET v = 'pay' WHERE id = 11; PREPARE TRANSACTION 'pay:b'").await;
@@ -311,5 +377,8 @@ async fn two_databases_of_one_server_are_two_tablets() {
     daemon.kill();
     daemon.start();
     daemon.until_ready().await;
-    assert_eq!(sorted_lines(&daemon.scan("public.t", "safe", "csv").unwrap()), ["11,pay", "12,b", "3,new"]);
+    assert_eq!(
+        sorted_lines(&daemon.scan("public.t", "safe", "csv").unwrap()),
+        ["11,pay", "12,b", "3,new"]
+    );
 }

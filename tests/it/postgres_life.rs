@@ -1,4 +1,8 @@
-//! One scenario that follows an installation from its first copy to its last check: a schema with every type, pgbench concurrently with two-phase commits, changing columns and tables, a failover to a standby, a slot whose WAL is recycled, a third server, a dropped slot. The daemon is killed in each phase, and after each `verify` must find the replica equal. At the end it must find exactly the rows that were deliberately damaged.
+//! One scenario that follows an installation from its first copy to its last check: a schema with
+//! every type, pgbench concurrently with two-phase commits, changing columns and tables, a failover
+//! to a standby, a slot whose WAL is recycled, a third server, a dropped slot. The daemon is killed
+//! in each phase, and after each `verify` must find the replica equal. At the end it must find
+//! exactly the rows that were deliberately damaged.
 
 use crate::damaged_rows::damage;
 use crate::every_row;
@@ -24,7 +28,8 @@ struct Installation {
 }
 
 impl Installation {
-    /// Starts three servers with accounts. The first also has a table of every type, a table without a key, and pgbench's tables.
+    /// Starts three servers with accounts. The first also has a table of every type, a table
+    /// without a key, and pgbench's tables.
     async fn new() -> Self {
         let servers = bank(3, 3_000).await;
         servers[0].execute("ALTER SYSTEM SET wal_keep_size = '2GB'").await;
@@ -69,12 +74,15 @@ impl Installation {
         self.pgbench = Some(self.servers[0].pgbench(&["-n", "-c", "1", "-R", "40", "-T", "600"]));
     }
 
-    /// Stops the load and deletes all legs, because the next tellers number their transfers from zero again.
+    /// Stops the load and deletes all legs, because the next tellers number their transfers from
+    /// zero again.
     async fn stop_load(&mut self) {
         self.pgbench.take();
         assert!(self.tellers.take().unwrap().stop().await > 0);
-        // Delete in one distributed transaction: between two separate ones, a reader would correctly see half of each transfer.
-        for sql in ["BEGIN; DELETE FROM legs; PREPARE TRANSACTION 'rest'", "COMMIT PREPARED 'rest'"] {
+        // Delete in one distributed transaction: between two separate ones, a reader would
+        // correctly see half of each transfer.
+        for sql in ["BEGIN; DELETE FROM legs; PREPARE TRANSACTION 'rest'", "COMMIT PREPARED 'rest'"]
+        {
             for server in self.sources() {
                 server.execute(sql).await;
             }
@@ -89,8 +97,11 @@ impl Installation {
     async fn until_all_run(&self) {
         let run = |status: &Value| {
             let streams = status["streams"].as_array().unwrap();
-            let runs = |stream: &Value| stream["state"] == "running" && stream["copy"]["state"] == "done";
-            status["ready"] == true && streams.len() == self.source_count && streams.iter().all(runs)
+            let runs =
+                |stream: &Value| stream["state"] == "running" && stream["copy"]["state"] == "done";
+            status["ready"] == true
+                && streams.len() == self.source_count
+                && streams.iter().all(runs)
         };
         self.daemon.until_status("every stream runs", run).await;
     }
@@ -105,10 +116,13 @@ impl Installation {
     /// Asserts that nothing is torn, and that every row of every table equals its source.
     async fn check(&self, phase: &str) {
         self.until_all_run().await;
-        self.daemon.until("whole scans", || (audit(&self.daemon, self.source_count) > 0).then_some(())).await;
+        self.daemon
+            .until("whole scans", || (audit(&self.daemon, self.source_count) > 0).then_some(()))
+            .await;
         let equal = || {
             let (code, report) = self.verify();
-            // While a table is being copied, `verify` may be inconclusive, but it must not report differing rows.
+            // While a table is being copied, `verify` may be inconclusive, but it must not report
+            // differing rows.
             assert_eq!(differences(&report), Vec::<String>::new(), "{phase}");
             (code == 0).then_some(())
         };
@@ -122,7 +136,9 @@ impl Installation {
 
     async fn columns_and_tables_change(&mut self) {
         for server in &self.servers[..2] {
-            server.execute("ALTER TABLE filler ADD COLUMN note text NOT NULL DEFAULT 'as ever'").await;
+            server
+                .execute("ALTER TABLE filler ADD COLUMN note text NOT NULL DEFAULT 'as ever'")
+                .await;
             self.daemon.kill();
             self.daemon.start();
             let id = server.port();
@@ -140,7 +156,9 @@ impl Installation {
             )
             .await;
         let name = every_row::NAME;
-        self.servers[0].execute(&format!("INSERT INTO {name} VALUES {}", every_row::values(4))).await;
+        self.servers[0]
+            .execute(&format!("INSERT INTO {name} VALUES {}", every_row::values(4)))
+            .await;
         // The publication is polled every two seconds.
         until_equal(&self.daemon, &self.servers[..2], "public.filler").await;
         until_equal(&self.daemon, &self.servers[..2], "public.later").await;
@@ -153,13 +171,15 @@ impl Installation {
             let first = if std::ptr::eq(server, &self.servers[0]) { 0 } else { 1000 };
             let amount = if first == 0 { -5 } else { 5 };
             let sql = format!(
-                "BEGIN; UPDATE accounts SET balance = balance + {amount} WHERE id = {}; PREPARE TRANSACTION 'over'",
+                "BEGIN; UPDATE accounts SET balance = balance + {amount} WHERE id = {}; PREPARE \
+                 TRANSACTION 'over'",
                 first + 1
             );
             server.execute(&sql).await;
         }
         let mut standby = self.standby.take().unwrap();
-        // Kill the daemon first, or it might consume WAL from autovacuum that the standby never receives.
+        // Kill the daemon first, or it might consume WAL from autovacuum that the standby never
+        // receives.
         self.daemon.kill();
         let flushed = self.servers[0].execute("SELECT pg_current_wal_flush_lsn()").await;
         let received = format!("SELECT pg_last_wal_replay_lsn() >= '{}'", flushed[0]);
@@ -184,9 +204,11 @@ impl Installation {
         server.execute("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'").await;
         server.execute("SELECT pg_reload_conf()").await;
         while server.execute("SELECT wal_status FROM pg_replication_slots").await != ["lost"] {
-            for statement in
-                ["DELETE FROM filler WHERE id = (SELECT min(id) FROM filler)", "SELECT pg_switch_wal()", "CHECKPOINT"]
-            {
+            for statement in [
+                "DELETE FROM filler WHERE id = (SELECT min(id) FROM filler)",
+                "SELECT pg_switch_wal()",
+                "CHECKPOINT",
+            ] {
                 server.execute(statement).await;
             }
         }
@@ -221,9 +243,14 @@ impl Installation {
         self.restart();
     }
 
-    /// Changes rows at the source without replicating the changes. `verify` must find exactly those rows.
+    /// Changes rows at the source without replicating the changes. `verify` must find exactly those
+    /// rows.
     async fn damage_is_found(&mut self) {
-        damage(&self.servers[0], "UPDATE bag SET n = -1 WHERE ctid = (SELECT ctid FROM bag WHERE n = 2 LIMIT 1)").await;
+        damage(
+            &self.servers[0],
+            "UPDATE bag SET n = -1 WHERE ctid = (SELECT ctid FROM bag WHERE n = 2 LIMIT 1)",
+        )
+        .await;
         damage(&self.servers[1], "UPDATE filler SET note = 'damaged' WHERE id = 1000100").await;
         damage(&self.servers[2], "DELETE FROM filler WHERE id = 2000200").await;
         let (code, report) = self.verify();
@@ -231,7 +258,10 @@ impl Installation {
         let of_bag = |found: &&String| !found.contains("000");
         assert_eq!(code, 1, "{found:?}");
         assert_eq!(found.iter().filter(of_bag).count(), 2, "{found:?}");
-        assert_eq!(found.iter().filter(|f| !of_bag(f)).collect::<Vec<_>>(), ["changed 1000100", "extra 2000200"]);
+        assert_eq!(
+            found.iter().filter(|f| !of_bag(f)).collect::<Vec<_>>(),
+            ["changed 1000100", "extra 2000200"]
+        );
     }
 }
 
@@ -239,7 +269,9 @@ impl Installation {
 fn differences(report: &Value) -> Vec<String> {
     let tables = report["tables"].as_array().cloned().unwrap_or_default();
     let of_table = |table: &Value| table["differences"].as_array().cloned().unwrap_or_default();
-    let describe = |found: Value| format!("{} {}", found["kind"].as_str().unwrap(), found["key"][0][1].as_str().unwrap());
+    let describe = |found: Value| {
+        format!("{} {}", found["kind"].as_str().unwrap(), found["key"][0][1].as_str().unwrap())
+    };
     tables.iter().flat_map(of_table).map(describe).collect()
 }
 
@@ -263,7 +295,8 @@ async fn an_installation_lives_through_everything() {
     life.stop_load().await;
     life.damage_is_found().await;
     let accounts = life.daemon.scan("public.accounts", "safe", "csv").unwrap();
-    let sum: i64 = accounts.lines().map(|line| line.split(',').nth(1).unwrap().parse::<i64>().unwrap()).sum();
+    let sum: i64 =
+        accounts.lines().map(|line| line.split(',').nth(1).unwrap().parse::<i64>().unwrap()).sum();
     assert_eq!(sum, 3 * ACCOUNTS * BALANCE);
     assert!(life.daemon.terminate().success(), "{}", life.daemon.log());
 }

@@ -1,4 +1,5 @@
-//! Everything that waits reports what it waits for (rule "say why"). Each cause is provoked by injecting a fault into real servers and processes.
+//! Everything that waits reports what it waits for (rule "say why"). Each cause is provoked by
+//! injecting a fault into real servers and processes.
 
 use crate::loop_disk::LoopDisk;
 use crate::support::daemon::{Daemon, free_port, source_of};
@@ -7,7 +8,8 @@ use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
 
-const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
+const TABLE: &str =
+    "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
 
 /// Servers with one table each.
 async fn servers(count: usize) -> Vec<Postgres> {
@@ -22,7 +24,9 @@ async fn servers(count: usize) -> Vec<Postgres> {
 
 /// Prepares a transaction that writes one row.
 async fn prepare(server: &Postgres, gid: &str, id: u32) {
-    let write = format!("INSERT INTO t VALUES ({id}, '{gid}') ON CONFLICT (id) DO UPDATE SET v = excluded.v");
+    let write = format!(
+        "INSERT INTO t VALUES ({id}, '{gid}') ON CONFLICT (id) DO UPDATE SET v = excluded.v"
+    );
     server.execute(&format!("BEGIN; {write}; PREPARE TRANSACTION '{gid}'")).await;
 }
 
@@ -39,13 +43,18 @@ async fn pay(server: &Postgres, gid: &str, id: u32) {
 async fn write(stream: &str, server: &Postgres, id: u32) -> String {
     let session = server.connect().await;
     execute(&session, "BEGIN").await;
-    execute(&session, &format!("INSERT INTO t VALUES ({id}, 'w') ON CONFLICT (id) DO UPDATE SET v = 'w'")).await;
+    execute(
+        &session,
+        &format!("INSERT INTO t VALUES ({id}, 'w') ON CONFLICT (id) DO UPDATE SET v = 'w'"),
+    )
+    .await;
     let xid = execute(&session, "SELECT txid_current()").await;
     execute(&session, "COMMIT").await;
     format!("{stream}:{}", xid[0])
 }
 
-/// Starts a daemon for `servers` with the extra configuration `sections`, and waits until it is ready.
+/// Starts a daemon for `servers` with the extra configuration `sections`, and waits until it is
+/// ready.
 async fn running(servers: &[Postgres], sections: &str) -> Daemon {
     let mut daemon = Daemon::new(&format!("{}{sections}", source_of(servers)));
     daemon.start();
@@ -55,7 +64,8 @@ async fn running(servers: &[Postgres], sections: &str) -> Daemon {
 
 /// Waits until `count` rows are visible to readers.
 async fn until_rows(daemon: &Daemon, count: usize) {
-    let is_visible = || daemon.scan("public.t", "safe", "csv").is_ok_and(|rows| rows.lines().count() == count);
+    let is_visible =
+        || daemon.scan("public.t", "safe", "csv").is_ok_and(|rows| rows.lines().count() == count);
     daemon.until(&format!("{count} rows are shown"), || is_visible().then_some(())).await;
 }
 
@@ -75,10 +85,14 @@ async fn explain_names_the_server_that_blocks_a_transaction() {
     commit(a, "open").await;
     let later = write("shard-a", a, 2).await;
     let found = daemon.until_waits_for("open", "discovery", Some("shard-b")).await;
-    assert_eq!((&found["status"], &found["commit_known"]), (&"WAITING_TO_COMMIT".into(), &true.into()));
+    assert_eq!(
+        (&found["status"], &found["commit_known"]),
+        (&"WAITING_TO_COMMIT".into(), &true.into())
+    );
     let found = daemon.until_waits_for(&later, "cut", Some("shard-b")).await;
     assert!(found["waits_for"]["text"].as_str().unwrap().contains("open"), "{found}");
-    let status = daemon.until_status("held by shard-b", |status| status["held_by"] == "shard-b").await;
+    let status =
+        daemon.until_status("held by shard-b", |status| status["held_by"] == "shard-b").await;
     assert_eq!(status["transactions"]["waiting_to_commit"], 2);
     assert_eq!(daemon.scan("public.t", "latest", "csv").unwrap(), "", "neither is shown");
 
@@ -92,8 +106,15 @@ async fn explain_names_the_server_that_blocks_a_transaction() {
         })
         .await;
     let after = daemon.safe_time();
-    assert!(after.parse::<u64>().unwrap() > start.parse::<u64>().unwrap(), "safe time went from {start} to {after}");
-    assert_eq!(daemon.scan("public.t", &start, "csv").unwrap(), "", "at the start nothing was there");
+    assert!(
+        after.parse::<u64>().unwrap() > start.parse::<u64>().unwrap(),
+        "safe time went from {start} to {after}"
+    );
+    assert_eq!(
+        daemon.scan("public.t", &start, "csv").unwrap(),
+        "",
+        "at the start nothing was there"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,7 +141,9 @@ async fn a_start_waits_for_the_copy_and_for_what_was_prepared_meanwhile() {
         })
         .await;
     let cause = status["streams"][1]["cause"].as_str().unwrap();
-    for part in ["\"orphan\"", "database \"postgres\"", "s old", "ROLLBACK PREPARED 'orphan'", "127.0.0.1"] {
+    for part in
+        ["\"orphan\"", "database \"postgres\"", "s old", "ROLLBACK PREPARED 'orphan'", "127.0.0.1"]
+    {
         assert!(cause.contains(part), "{part} is not in {cause}");
     }
     assert!(!cause.contains('\n'));
@@ -200,17 +223,24 @@ async fn a_publication_that_is_dropped_takes_no_rows_from_readers() {
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert!(rows().contains("70,kept"), "{}", rows());
 
-    // Writes without a publication can never be decoded, so a new publication alone does not help. The message must say so.
+    // Writes without a publication can never be decoded, so a new publication alone does not help.
+    // The message must say so.
     b.execute("INSERT INTO t VALUES (71, 'unpublished')").await;
     let stopped = |status: &Value| {
-        status["streams"][1]["cause"].as_str().is_some_and(|cause| cause.contains("untorn recopy --server shard-b"))
+        status["streams"][1]["cause"]
+            .as_str()
+            .is_some_and(|cause| cause.contains("untorn recopy --server shard-b"))
     };
     daemon.until_status("shard-b says the way on", stopped).await;
     assert!(rows().contains("70,kept"), "{}", rows());
     b.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let output = daemon.admin_command(&["recopy", "--tablet", "shard-b"]);
     assert!(output.status.success(), "{output:?}");
-    daemon.until("all rows", || (rows().contains("70,kept") && rows().contains("71,unpublished")).then_some(())).await;
+    daemon
+        .until("all rows", || {
+            (rows().contains("70,kept") && rows().contains("71,unpublished")).then_some(())
+        })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,8 +248,10 @@ async fn tablets_and_pullers_that_hang_are_named() {
     let servers = servers(2).await;
     let (a, b) = (&servers[0], &servers[1]);
     let (tablet, port) = Daemon::tablets(&["r0"]);
-    let replica =
-        format!("[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \"http://127.0.0.1:{port}\"\n");
+    let replica = format!(
+        "[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \
+         \"http://127.0.0.1:{port}\"\n"
+    );
     let daemon = running(&servers, &replica).await;
 
     prepare(a, "decided", 1).await;
@@ -244,16 +276,28 @@ async fn a_stream_whose_process_died_is_named() {
     let servers = servers(2).await;
     let a = &servers[0];
     let (_tablet, port) = Daemon::tablets(&["r0"]);
-    let replica =
-        format!("[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \"http://127.0.0.1:{port}\"\n");
-    let pulls = |stream: &str| source_of(&servers).replacen("\n", &format!("\npoll = [\"{stream}\"]\n"), 1);
+    let replica = format!(
+        "[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \
+         \"http://127.0.0.1:{port}\"\n"
+    );
+    let pulls =
+        |stream: &str| source_of(&servers).replacen("\n", &format!("\npoll = [\"{stream}\"]\n"), 1);
     let port = free_port();
-    let mut leader = Daemon::new(&format!("{}{replica}[leader]\nlisten = \"127.0.0.1:{port}\"\n", pulls("shard-a")));
-    let mut puller =
-        Daemon::new(&format!("{}{replica}[leader]\nurl = \"http://127.0.0.1:{port}\"\n", pulls("shard-b")));
+    let mut leader = Daemon::new(&format!(
+        "{}{replica}[leader]\nlisten = \"127.0.0.1:{port}\"\n",
+        pulls("shard-a")
+    ));
+    let mut puller = Daemon::new(&format!(
+        "{}{replica}[leader]\nurl = \"http://127.0.0.1:{port}\"\n",
+        pulls("shard-b")
+    ));
     leader.start();
     let early = write("shard-a", a, 1).await;
-    leader.until_status("nobody pulls shard-b", |status| status["streams"][1]["cause"] == "nobody pulls it yet").await;
+    leader
+        .until_status("nobody pulls shard-b", |status| {
+            status["streams"][1]["cause"] == "nobody pulls it yet"
+        })
+        .await;
     puller.start();
     leader.until_ready().await;
     leader.until_finished(&early).await;
@@ -278,14 +322,23 @@ struct FrozenDisk(LoopDisk);
 
 impl FrozenDisk {
     fn freeze(disk: LoopDisk) -> Self {
-        assert!(Command::new("fsfreeze").arg("--freeze").arg(&disk.mounted).status().unwrap().success());
+        assert!(
+            Command::new("fsfreeze").arg("--freeze").arg(&disk.mounted).status().unwrap().success()
+        );
         Self(disk)
     }
 }
 
 impl Drop for FrozenDisk {
     fn drop(&mut self) {
-        assert!(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.mounted).status().unwrap().success());
+        assert!(
+            Command::new("fsfreeze")
+                .arg("--unfreeze")
+                .arg(&self.0.mounted)
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 }
 
@@ -295,7 +348,8 @@ async fn a_log_whose_disk_hangs_is_named() {
     let disk = LoopDisk::new(64 << 20);
     let log = format!("[log]\npath = {:?}\n", disk.mounted.join("log"));
     let daemon = running(&servers, &log).await;
-    // The table's first row puts its schema into the transaction log. Until that is durable, nothing more is received.
+    // The table's first row puts its schema into the transaction log. Until that is durable,
+    // nothing more is received.
     write("shard-a", &servers[0], 1).await;
     until_rows(&daemon, 1).await;
     let frozen = FrozenDisk::freeze(disk);

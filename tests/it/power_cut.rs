@@ -1,8 +1,15 @@
-//! Cuts the power while a transaction log is appended to. Nothing that was acknowledged may be missing afterwards.
+//! Cuts the power while a transaction log is appended to. Nothing that was acknowledged may be
+//! missing afterwards.
 //!
-//! A process appends to a log on a small dedicated ext4 file system and reports each acknowledgment over a pipe. Then the file system is shut down as in a power cut (`EXT4_IOC_SHUTDOWN` without flushing its journal), the process exits, the file system is mounted again, and the log is compared with what was acknowledged. This does not cover what a disk would lose in addition if its cache ignored flushes.
+//! A process appends to a log on a small dedicated ext4 file system and reports each acknowledgment
+//! over a pipe. Then the file system is shut down as in a power cut (`EXT4_IOC_SHUTDOWN` without
+//! flushing its journal), the process exits, the file system is mounted again, and the log is
+//! compared with what was acknowledged. This does not cover what a disk would lose in addition if
+//! its cache ignored flushes.
 //!
-//! Only acknowledgments from before the shutdown request must hold. Unlike a power cut, a shutdown leaves processes running, and an `fdatasync` that races with it may still return success. Later acknowledgments are counted, but prove nothing.
+//! Only acknowledgments from before the shutdown request must hold. Unlike a power cut, a shutdown
+//! leaves processes running, and an `fdatasync` that races with it may still return success. Later
+//! acknowledgments are counted, but prove nothing.
 //!
 //! `UNTORN_POWER_CUTS` sets the number of cuts.
 
@@ -46,7 +53,8 @@ pub(crate) const APPENDER: &str = "power_cut::appender";
 
 /// Appends until the power goes off.
 pub(crate) async fn append() {
-    let mut log = log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(DIRECTORY).unwrap()));
+    let mut log =
+        log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(DIRECTORY).unwrap()));
     let opened = log.open("appender").await.unwrap();
     let report = |what: &str, number: u64| {
         let mut out = std::io::stdout().lock();
@@ -72,7 +80,8 @@ pub(crate) async fn append() {
     }
 }
 
-/// Returns the entry for `position`. Lengths vary, so that some entries span several of an engine's pages.
+/// Returns the entry for `position`. Lengths vary, so that some entries span several of an engine's
+/// pages.
 fn entry(position: LogPosition) -> Bytes {
     let length = position.0 * 7_919 % 20_000;
     (0..length).map(|i| (i + position.0) as u8).collect()
@@ -98,10 +107,14 @@ pub(crate) async fn cut_power(name: &str, seed: u64, cuts: u64) {
         overtaken += after.entry.saturating_sub(last);
         println!("{name}: cut {cut}, {last} entries, nothing lost of {before:?}");
     }
-    println!("{name}: {cuts} cuts, nothing lost; {overtaken} acknowledgements were overtaken by the shutdown");
+    println!(
+        "{name}: {cuts} cuts, nothing lost; {overtaken} acknowledgements were overtaken by the \
+         shutdown"
+    );
 }
 
-/// Runs the appender, and cuts the power after a number of acknowledgments that varies with `cut`. Returns what was acknowledged before the cut began, and what was acknowledged in total.
+/// Runs the appender, and cuts the power after a number of acknowledgments that varies with `cut`.
+/// Returns what was acknowledged before the cut began, and what was acknowledged in total.
 fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Acknowledged) {
     let mut power = disk.power_switch(Cut::NothingFlushed);
     let mut appender = Command::new(std::env::current_exe().unwrap())
@@ -131,7 +144,8 @@ fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Ack
         }
     }
     power.cut();
-    // The appender has hit an I/O error, which is fatal for a log. SQLite treats what it reads from a dead disk as corruption.
+    // The appender has hit an I/O error, which is fatal for a log. SQLite treats what it reads from
+    // a dead disk as corruption.
     let output = appender.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_final = stderr.contains("Poisoned") || stderr.contains("Damaged");
@@ -145,14 +159,18 @@ async fn check(name: &str, dir: &Path, before: &Acknowledged, after: &Acknowledg
     assert!(opened.epoch > Epoch(before.epoch), "the epoch went back: {opened:?}, {before:?}");
     let last = opened.last.0;
     assert!(last >= before.entry, "entries up to {last}, {before:?}, {after:?}");
-    assert!(last <= after.entry.max(before.entry) + 1, "entries that were not asked for: {last}, {after:?}");
+    assert!(
+        last <= after.entry.max(before.entry) + 1,
+        "entries that were not asked for: {last}, {after:?}"
+    );
     let stored = log.read_snapshot().await.unwrap();
     let at = stored.as_ref().map_or(0, |held| held.position.0);
     assert!(at >= before.snapshot, "the snapshot is of {at}, {before:?}");
     if let Some(stored) = stored {
         assert!(stored.state == entry(stored.position).repeat(10), "the snapshot is another");
     }
-    // The next trim may already have happened. It retains the entries after the snapshot's position minus ten.
+    // The next trim may already have happened. It retains the entries after the snapshot's position
+    // minus ten.
     let mut from = at.saturating_sub(10) + 1;
     while from <= last {
         for record in log.read(LogPosition(from), 1 << 20).await.unwrap() {

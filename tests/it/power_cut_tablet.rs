@@ -1,6 +1,12 @@
-//! Cuts the power while tablets store and apply. Nothing that they acknowledged may be missing afterwards.
+//! Cuts the power while tablets store and apply. Nothing that they acknowledged may be missing
+//! afterwards.
 //!
-//! Only acknowledgments from *before* the file system's shutdown request must hold. A shutdown is not quite a power cut: it leaves processes running, and an `fdatasync` that races with it may still return success although the blocks that it allocated never reached the disk. (A plain file behaves the same: 26 of 600 cuts lost the last record for which `fdatasync` had returned, but never one from before the shutdown; with previously written blocks, none of 300 did.) This does not cover what a disk would lose in addition if its cache ignored flushes.
+//! Only acknowledgments from *before* the file system's shutdown request must hold. A shutdown is
+//! not quite a power cut: it leaves processes running, and an `fdatasync` that races with it may
+//! still return success although the blocks that it allocated never reached the disk. (A plain file
+//! behaves the same: 26 of 600 cuts lost the last record for which `fdatasync` had returned, but
+//! never one from before the shutdown; with previously written blocks, none of 300 did.) This does
+//! not cover what a disk would lose in addition if its cache ignored flushes.
 //!
 //! `UNTORN_POWER_CUTS` sets the number of cuts.
 
@@ -10,12 +16,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use untorn::record::{
-    BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
-    TransactionId, Write, WriteOp,
+    BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
+    SourceTabletId, TableId, TransactionId, Write, WriteOp,
 };
 use untorn::tablet::{
-    ApplyBatch, BranchWrites, Decided, ProvisionalBatch, ReadPoint, ReadRequest, TabletError, TabletLeader, Work,
-    embedded, engine::TabletOptions,
+    ApplyBatch, BranchWrites, Decided, ProvisionalBatch, ReadPoint, ReadRequest, TabletError,
+    TabletLeader, Work, embedded, engine::TabletOptions,
 };
 
 const CUTS: u64 = 10;
@@ -79,7 +85,12 @@ fn batch(stream_index: u64, number: u64) -> ProvisionalBatch {
         follows: if number == 1 { OpId::ZERO } else { OpId::end_of_term(number - 1) },
         upto: OpId::end_of_term(number),
         schemas: vec![],
-        branches: vec![BranchWrites { branch: branch(stream_index, number), xid: 0, writes, adopt: None }],
+        branches: vec![BranchWrites {
+            branch: branch(stream_index, number),
+            xid: 0,
+            writes,
+            adopt: None,
+        }],
         rolled_back: Vec::new(),
         report_conflicts: false,
     }
@@ -94,14 +105,22 @@ fn decisions(follows: u64, through: u64) -> ApplyBatch {
     let commit = |position| {
         let (stream_index, number) = decided(position);
         let (transaction, time) = (TransactionId(position), HybridTime::from_u64(position));
-        let work = Work::Commit { transaction, time, branches: vec![branch(stream_index, number)], tablets: vec![] };
+        let work = Work::Commit {
+            transaction,
+            time,
+            branches: vec![branch(stream_index, number)],
+            tablets: vec![],
+        };
         Decided { position: LogPosition(position), work }
     };
     ApplyBatch {
         owner: OWNER,
         follows: LogPosition(follows),
         through: LogPosition(through),
-        safe: Some(ReadPoint { position: LogPosition(follows), time: HybridTime::from_u64(follows) }),
+        safe: Some(ReadPoint {
+            position: LogPosition(follows),
+            time: HybridTime::from_u64(follows),
+        }),
         one_writer: false,
         awaited: Vec::new(),
         work: (follows + 1..=through).map(commit).collect(),
@@ -153,7 +172,8 @@ async fn verify_recovered(tablet: &dyn TabletLeader, number: u32) -> Counts {
     assert!(through >= counts.applied, "decisions were applied whose writes are gone: {counts:?}");
     tablet.apply(decisions(counts.applied, through)).await.unwrap();
     let at = ReadPoint { position: LogPosition(through), time: HybridTime::MAX };
-    let mut request = ReadRequest { table: TABLE, at, key: None, after: None, history: true, max_bytes: 1 << 20 };
+    let mut request =
+        ReadRequest { table: TABLE, at, key: None, after: None, history: true, max_bytes: 1 << 20 };
     let mut actual = Vec::new();
     loop {
         let page = tablet.read(request.clone()).await.unwrap();
@@ -178,7 +198,8 @@ fn open_tablets(dir: &Path) -> (Vec<Arc<dyn TabletLeader>>, Vec<std::thread::Joi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tablets_keep_what_they_acknowledged() {
-    cut_power(0, std::env::var("UNTORN_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap())).await;
+    cut_power(0, std::env::var("UNTORN_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap()))
+        .await;
 }
 
 /// Cuts the power `cuts` times. The seed determines when.
@@ -196,13 +217,20 @@ pub(crate) async fn cut_power(seed: u64, cuts: u64) {
             let counts = verify_recovered(tablet.as_ref(), number as u32).await;
             let (old, late) = (all_before[number], all_after[number]);
             for stream_index in 0..STREAMS as usize {
-                assert!(counts.stored[stream_index] >= old.stored[stream_index], "cut {cut}: {counts:?}, acknowledged {old:?}");
+                assert!(
+                    counts.stored[stream_index] >= old.stored[stream_index],
+                    "cut {cut}: {counts:?}, acknowledged {old:?}"
+                );
             }
             assert!(counts.applied >= old.applied, "cut {cut}: {counts:?}, acknowledged {old:?}");
-            let lost_late = (0..2).any(|stream_index| counts.stored[stream_index] < late.stored[stream_index]) || counts.applied < late.applied;
+            let lost_late = (0..2)
+                .any(|stream_index| counts.stored[stream_index] < late.stored[stream_index])
+                || counts.applied < late.applied;
             *overtaken.lock().unwrap() += u64::from(lost_late);
             let now = Acknowledged::default();
-            (0..2).for_each(|stream_index| now.stored[stream_index].store(counts.stored[stream_index], Ordering::SeqCst));
+            (0..2).for_each(|stream_index| {
+                now.stored[stream_index].store(counts.stored[stream_index], Ordering::SeqCst)
+            });
             let received = tablet.sync().await.unwrap().received;
             now.applied.store(received.0, Ordering::SeqCst);
             acknowledged.push(Arc::new(now));
@@ -210,10 +238,17 @@ pub(crate) async fn cut_power(seed: u64, cuts: u64) {
         if cut == cuts {
             break;
         }
-        let switch = disk.power_switch(if cut % 2 == 0 { Cut::NothingFlushed } else { Cut::JournalFlushed });
+        let switch =
+            disk.power_switch(if cut % 2 == 0 { Cut::NothingFlushed } else { Cut::JournalFlushed });
         let mut tasks = tokio::task::JoinSet::new();
         for (tablet, acknowledged) in tablets.into_iter().zip(&acknowledged) {
-            (0..STREAMS).for_each(|stream_index| drop(tasks.spawn(store(Arc::clone(&tablet), stream_index, Arc::clone(acknowledged)))));
+            (0..STREAMS).for_each(|stream_index| {
+                drop(tasks.spawn(store(
+                    Arc::clone(&tablet),
+                    stream_index,
+                    Arc::clone(acknowledged),
+                )))
+            });
             tasks.spawn(apply(tablet, Arc::clone(acknowledged)));
         }
         tokio::time::sleep(Duration::from_millis((seed + cut) * 37 % 90)).await;
@@ -229,5 +264,8 @@ pub(crate) async fn cut_power(seed: u64, cuts: u64) {
         disk.mount_again();
     }
     let overtaken = overtaken.into_inner().unwrap();
-    println!("{cuts} cuts, nothing lost of {all_before:?}; {overtaken} tablets had acknowledged more during a cut");
+    println!(
+        "{cuts} cuts, nothing lost of {all_before:?}; {overtaken} tablets had acknowledged more \
+         during a cut"
+    );
 }

@@ -1,4 +1,6 @@
-//! untorn as several processes: a leader served over gRPC, pullers, and tablet servers on both sides, each killed at a random time. Readers must always see transactions atomically, and in the end everything must be present exactly once.
+//! untorn as several processes: a leader served over gRPC, pullers, and tablet servers on both
+//! sides, each killed at a random time. Readers must always see transactions atomically, and in the
+//! end everything must be present exactly once.
 
 use crate::support::constellation::Deployment;
 use crate::support::process::Process;
@@ -25,36 +27,55 @@ async fn scan(url: &str, at: ScanAt) -> Result<Balances, ClientError> {
     let mut seen = Balances::new();
     while let Some(page) = rows.next().await? {
         for row in page {
-            let number =
-                |cell: usize| std::str::from_utf8(row.cells[cell].as_ref().unwrap()).unwrap().parse::<i64>().unwrap();
-            assert!(seen.insert(number(0) as usize, (number(1), row.time)).is_none(), "a row is there twice");
+            let number = |cell: usize| {
+                std::str::from_utf8(row.cells[cell].as_ref().unwrap())
+                    .unwrap()
+                    .parse::<i64>()
+                    .unwrap()
+            };
+            assert!(
+                seen.insert(number(0) as usize, (number(1), row.time)).is_none(),
+                "a row is there twice"
+            );
         }
     }
     Ok(seen)
 }
 
-/// Checks that `safe` returns the source's state after some transaction, and never an earlier state than before.
+/// Checks that `safe` returns the source's state after some transaction, and never an earlier state
+/// than before.
 fn check_safe(seen: &Balances, before: &mut HybridTime, history: &History) {
     let newest = seen.values().map(|(_, time)| *time).max().unwrap_or(HybridTime::MIN);
     assert!(newest >= *before, "safe goes back from {before} to {newest}");
     *before = newest;
-    let balances: BTreeMap<_, _> = seen.iter().map(|(account, (balance, _))| (*account, *balance)).collect();
+    let balances: BTreeMap<_, _> =
+        seen.iter().map(|(account, (balance, _))| (*account, *balance)).collect();
     assert_eq!(balances, history.at(newest), "safe shows what the source never was");
     assert!(seen.is_empty() || (seen.len() == ACCOUNTS && balances.values().sum::<i64>() == TOTAL));
 }
 
-/// Checks that `latest` is atomic, although it promises no order: if one write of a transaction is visible, no account that it wrote has an older version. A later read must never return an older version either.
+/// Checks that `latest` is atomic, although it promises no order: if one write of a transaction is
+/// visible, no account that it wrote has an older version. A later read must never return an older
+/// version either.
 fn check_latest(seen: &Balances, before: &mut Balances, history: &History) {
     for (account, (_, time)) in seen {
-        let Some(written) = history.written_at(*time) else { panic!("nothing was committed at {time}") };
+        let Some(written) = history.written_at(*time) else {
+            panic!("nothing was committed at {time}")
+        };
         for other in written {
             let visible_time = seen.get(&other).map_or(HybridTime::MIN, |(_, time)| *time);
-            assert!(visible_time >= *time, "torn: account {account} shows {time}, account {other} {visible_time}");
+            assert!(
+                visible_time >= *time,
+                "torn: account {account} shows {time}, account {other} {visible_time}"
+            );
         }
     }
     for (account, (_, time)) in &*before {
         let visible_time = seen.get(account).map_or(HybridTime::MIN, |(_, time)| *time);
-        assert!(visible_time >= *time, "latest goes back: account {account} showed {time}, now {visible_time}");
+        assert!(
+            visible_time >= *time,
+            "latest goes back: account {account} showed {time}, now {visible_time}"
+        );
     }
     before.clone_from(seen);
 }
@@ -83,15 +104,21 @@ fn audit(url: String, history: Arc<History>) -> (JoinHandle<()>, Arc<AtomicU64>)
 /// Asserts that nothing is lost or duplicated, and that the final state equals the source's.
 async fn assert_equal(world: &Deployment) {
     let versions = world.upstream.history.versions();
-    assert!(world.upstream.stored().await == versions, "the source's tablets do not hold what was committed");
+    assert!(
+        world.upstream.stored().await == versions,
+        "the source's tablets do not hold what was committed"
+    );
     let replicated = world.replicated().await;
-    let lost: Vec<_> = versions.iter().filter(|(at, balance)| replicated.get(at) != Some(balance)).collect();
-    let spurious: Vec<_> = replicated.iter().filter(|(at, balance)| versions.get(at) != Some(balance)).collect();
+    let lost: Vec<_> =
+        versions.iter().filter(|(at, balance)| replicated.get(at) != Some(balance)).collect();
+    let spurious: Vec<_> =
+        replicated.iter().filter(|(at, balance)| versions.get(at) != Some(balance)).collect();
     assert!(lost.is_empty() && spurious.is_empty(), "lost: {lost:?}\nmade up: {spurious:?}");
     assert_all_visible(world, &world.at.admin_url()).await;
 }
 
-/// Asserts that `safe` and `latest` equal the source's final state, row by row and including commit times.
+/// Asserts that `safe` and `latest` equal the source's final state, row by row and including commit
+/// times.
 async fn assert_all_visible(world: &Deployment, url: &str) {
     let mut newest = Balances::new();
     for ((account, time), balance) in world.upstream.history.versions() {
@@ -101,7 +128,8 @@ async fn assert_all_visible(world: &Deployment, url: &str) {
     assert_eq!(scan(url, ScanAt::Latest).await.unwrap(), newest);
 }
 
-/// Waits until transaction `number` is waiting because of `cause`, and returns the tablet that it waits for.
+/// Waits until transaction `number` is waiting because of `cause`, and returns the tablet that it
+/// waits for.
 async fn until_waits_for(url: &str, number: u64, cause: Cause) -> Option<String> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
@@ -109,8 +137,9 @@ async fn until_waits_for(url: &str, number: u64, cause: Cause) -> Option<String>
         // The source names each transaction by its number, as eight bytes.
         let found = client.explain(&format!("{number:016x}")).await;
         if let Ok(found) = &found
-            && let Some(waits_for) =
-                found.iter().find_map(|known| known.waits_for.as_ref().filter(|waits| waits.cause == cause))
+            && let Some(waits_for) = found
+                .iter()
+                .find_map(|known| known.waits_for.as_ref().filter(|waits| waits.cause == cause))
         {
             return waits_for.tablet.clone();
         }
@@ -129,9 +158,14 @@ async fn every_process_may_be_killed_and_nothing_is_torn_lost_or_repeated() {
     world.chain();
     let (first, second) = (world.at.admin_url(), world.at.chained_url());
     world.caught_up(&first).await;
-    let auditors = [&first, &second].map(|url| audit(url.clone(), Arc::clone(&world.upstream.history)));
+    let auditors =
+        [&first, &second].map(|url| audit(url.clone(), Arc::clone(&world.upstream.history)));
     let check = |world: &Deployment| {
-        assert!(auditors.iter().all(|(task, _)| !task.is_finished()), "an auditor found something\n{}", world.log_tails());
+        assert!(
+            auditors.iter().all(|(task, _)| !task.is_finished()),
+            "an auditor found something\n{}",
+            world.log_tails()
+        );
     };
     for killed in 0..world.processes.len() {
         world.processes[killed].kill();
@@ -170,7 +204,8 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
     world.upstream.pause(true);
     world.caught_up(&url).await;
 
-    // A transaction that every stream has acknowledged is garbage-collected, even if no record follows it.
+    // A transaction that every stream has acknowledged is garbage-collected, even if no record
+    // follows it.
     let last = world.upstream.history.committed().len();
     let deadline = Instant::now() + Duration::from_secs(60);
     for number in last.saturating_sub(20)..=last {
@@ -189,18 +224,26 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
     // The streams of a dead process are no longer pulled.
     world.processes[2].kill();
     let is_waiting = |status: &Status| {
-        status.streams.iter().map(|stream| stream.state == StreamCondition::Waiting).eq([false, false, true, true])
+        status
+            .streams
+            .iter()
+            .map(|stream| stream.state == StreamCondition::Waiting)
+            .eq([false, false, true, true])
     };
     world.status(&url, "a dead puller is told of", is_waiting).await;
     world.upstream.pause(false);
-    let is_blocked = |status: &Status| matches!(status.held_by.as_deref(), Some("shard-2" | "shard-3"));
+    let is_blocked =
+        |status: &Status| matches!(status.held_by.as_deref(), Some("shard-2" | "shard-3"));
     world.status(&url, "the streams that nobody pulls hold safe time", is_blocked).await;
     let committed = world.upstream.history.committed();
     let half_pulled = |one: &&Transaction| {
         let pulled = |account: &usize| home(*account) < 2;
         one.writes.keys().any(pulled) && !one.writes.keys().all(pulled)
     };
-    let waits = committed[last..].iter().find(half_pulled).expect("some transaction is written on both sides");
+    let waits = committed[last..]
+        .iter()
+        .find(half_pulled)
+        .expect("some transaction is written on both sides");
     let tablet = until_waits_for(&url, waits.number, Cause::NotPolled).await;
     assert!(matches!(tablet.as_deref(), Some("shard-2" | "shard-3")), "{tablet:?}");
     world.processes[2].start();
@@ -214,7 +257,8 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
 async fn a_leader_that_slept_through_a_takeover_changes_nothing_and_ends() {
     let mut world = Deployment::start();
     world.all_run(&world.at.admin_url()).await;
-    // A process that is suspended during a write would retain SQLite's lock, so suspend it between writes.
+    // A process that is suspended during a write would retain SQLite's lock, so suspend it between
+    // writes.
     world.upstream.pause(true);
     world.caught_up(&world.at.admin_url()).await;
     sleep(Duration::from_secs(3)).await;
@@ -259,24 +303,32 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     // A replica tablet hangs: the streams that write to it report it as the cause.
     world.processes[8].signal("STOP");
     let named = |status: &Status| {
-        let waits =
-            |stream: &StreamStatus| stream.cause.as_ref().is_some_and(|cause| cause.to_string().contains("replica-1"));
+        let waits = |stream: &StreamStatus| {
+            stream.cause.as_ref().is_some_and(|cause| cause.to_string().contains("replica-1"))
+        };
         status.streams.iter().any(waits)
     };
     world.status(&url, "the hung replica tablet is named", named).await;
     world.processes[8].signal("CONT");
     let end = world.upstream.history.end();
-    world.status(&url, "it goes on", |status| status.safe_time.is_some_and(|safe| safe >= end)).await;
+    world
+        .status(&url, "it goes on", |status| status.safe_time.is_some_and(|safe| safe >= end))
+        .await;
 
     // A source tablet hangs: it holds back safe time, and the other streams advance.
     world.processes[5].signal("STOP");
     let named = |status: &Status| {
-        let cause = status.streams[2].cause.as_ref().is_some_and(|cause| cause.to_string().contains("shard-2"));
+        let cause = status.streams[2]
+            .cause
+            .as_ref()
+            .is_some_and(|cause| cause.to_string().contains("shard-2"));
         cause && status.held_by.as_deref() == Some("shard-2")
     };
     let before = world.status(&url, "the hung source tablet is named", named).await;
     let index = |status: &Status, stream: usize| status.streams[stream].durable.gauge();
-    let others = |status: &Status| [0, 1, 3].iter().all(|other| index(status, *other) > index(&before, *other));
+    let others = |status: &Status| {
+        [0, 1, 3].iter().all(|other| index(status, *other) > index(&before, *other))
+    };
     world.status(&url, "the other streams go on", others).await;
     let committed = world.upstream.history.committed();
     let half_arrived = |one: &&Transaction| {
@@ -284,14 +336,22 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
         let after = before.safe_time.is_some_and(|safe| one.time > safe);
         after && one.writes.keys().any(hung) && !one.writes.keys().all(hung)
     };
-    let waits = committed.iter().rfind(half_arrived).expect("some transaction is written on the hung tablet too");
-    // On a busy machine the transaction first waits for other streams, whose records are merely in flight.
+    let waits = committed
+        .iter()
+        .rfind(half_arrived)
+        .expect("some transaction is written on the hung tablet too");
+    // On a busy machine the transaction first waits for other streams, whose records are merely in
+    // flight.
     let waits_for_the_hung = async {
-        while until_waits_for(&url, waits.number, Cause::NotPolled).await.as_deref() != Some("shard-2") {
+        while until_waits_for(&url, waits.number, Cause::NotPolled).await.as_deref()
+            != Some("shard-2")
+        {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(Duration::from_secs(60), waits_for_the_hung).await.expect("it waits for the hung tablet");
+    timeout(Duration::from_secs(60), waits_for_the_hung)
+        .await
+        .expect("it waits for the hung tablet");
     world.processes[5].signal("CONT");
 
     world.upstream.pause(true);

@@ -16,14 +16,20 @@ fn the_generated_code_is_that_of_the_protocol_files() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let descriptors = protox::compile(PROTOCOLS, [root.join("proto")]).unwrap();
     let generated = tempfile::tempdir().unwrap();
-    tonic_prost_build::configure().bytes(".").out_dir(generated.path()).compile_fds(descriptors).unwrap();
+    tonic_prost_build::configure()
+        .bytes(".")
+        .out_dir(generated.path())
+        .compile_fds(descriptors)
+        .unwrap();
     let committed = root.join("src/proto/generated");
     let names = |dir: &PathBuf| {
-        let mut names: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> =
+            std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         names.sort();
         names
     };
-    let (generated, is_blessed) = (generated.path().to_path_buf(), std::env::var_os("UNTORN_BLESS").is_some());
+    let (generated, is_blessed) =
+        (generated.path().to_path_buf(), std::env::var_os("UNTORN_BLESS").is_some());
     assert_eq!(names(&generated).len(), PROTOCOLS.len());
     for name in names(&generated) {
         let code = std::fs::read_to_string(generated.join(&name)).unwrap();
@@ -31,7 +37,11 @@ fn the_generated_code_is_that_of_the_protocol_files() {
         if std::fs::read_to_string(&path).is_ok_and(|existing| existing == code) {
             continue;
         }
-        assert!(is_blessed, "{} is old: write it with UNTORN_BLESS=1 cargo test --test it protocol", path.display());
+        assert!(
+            is_blessed,
+            "{} is old: write it with UNTORN_BLESS=1 cargo test --test it protocol",
+            path.display()
+        );
         std::fs::write(&path, code).unwrap();
     }
     assert_eq!(names(&committed), names(&generated), "a file of no protocol is left");

@@ -1,4 +1,6 @@
-//! What a transaction leader requires of pullers, in whichever process they run: they stop when a replica tablet rejects a decision, pause when they run too far ahead, query their source about orphans, and yield a stream to the puller that took it over.
+//! What a transaction leader requires of pullers, in whichever process they run: they stop when a
+//! replica tablet rejects a decision, pause when they run too far ahead, query their source about
+//! orphans, and yield a stream to the puller that took it over.
 
 use crate::runtime::{TIMEOUT, World, assert_complete};
 use crate::script::{ORPHAN, Script, name};
@@ -20,8 +22,9 @@ use untorn::coordinator::{Coordinator, Settings};
 use untorn::proto::transport;
 use untorn::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
 use untorn::tablet::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, ProvisionalBatch, ReadPage,
-    ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest,
+    ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader,
+    TabletStats,
 };
 
 /// How a tablet responds to decisions.
@@ -40,7 +43,12 @@ struct ControlledTablet {
 
 #[async_trait]
 impl TabletLeader for ControlledTablet {
-    async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
+    async fn announce(
+        &self,
+        log_id: &str,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced, TabletError> {
         self.inner.announce(log_id, tablet, owner).await
     }
 
@@ -152,8 +160,10 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
     let _puller = puller(&world, tablets, &url, "the puller").await;
     world.finish();
     let refused = |status: &Status| {
-        let cause =
-            |cause: &String| cause.contains("replica tablet replica-0: ") && cause.contains("\"note\" does not exist");
+        let cause = |cause: &String| {
+            cause.contains("replica tablet replica-0: ")
+                && cause.contains("\"note\" does not exist")
+        };
         status.streams.iter().any(|stream| {
             stream.state == StreamCondition::Stopped
                 && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
@@ -162,13 +172,24 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
     until(&leader, "stopped by name", refused).await;
     // Which transactions involve the tablet depends on whose records arrived first.
     let explain_all = |machine: &Coordinator| {
-        machine.state().transactions.iter().flat_map(|one| machine.explain(&one.id.to_string())).collect::<Vec<_>>()
+        machine
+            .state()
+            .transactions
+            .iter()
+            .flat_map(|one| machine.explain(&one.id.to_string()))
+            .collect::<Vec<_>>()
     };
     let explained = leader.inspector().query(move |machine, _| explain_all(machine)).await.unwrap();
-    assert!(explained.iter().any(|one| one.text.contains("replica-0 cannot continue")), "{explained:?}");
+    assert!(
+        explained.iter().any(|one| one.text.contains("replica-0 cannot continue")),
+        "{explained:?}"
+    );
     mode_sender.send_replace(ApplyMode::Accept);
     assert_complete(&leader, &world.script).await;
-    until(&leader, "all run", |s| s.streams.iter().all(|stream| stream.state == StreamCondition::Running)).await;
+    until(&leader, "all run", |s| {
+        s.streams.iter().all(|stream| stream.state == StreamCondition::Running)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,7 +200,9 @@ async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_st
     let settings = Settings { apply_window: 8, max_transactions: 50, ..Settings::default() };
     let (leader, url) = leader(&world, tablets.clone(), settings).await;
     let _puller = puller(&world, tablets, &url, "the puller").await;
-    let in_memory = async || leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap();
+    let in_memory = async || {
+        leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap()
+    };
     let paused = |status: &Status| {
         let cause = "its writes wait for replica-0";
         status
@@ -212,7 +235,9 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     let (leader, url) = leader(&world, tablets.clone(), Settings::default()).await;
     let first = puller(&world, tablets.clone(), &url, "the first").await;
     world.sources.iter().for_each(|source| source.advance(100));
-    let running = |status: &Status| status.streams.iter().all(|stream| stream.state == StreamCondition::Running);
+    let running = |status: &Status| {
+        status.streams.iter().all(|stream| stream.state == StreamCondition::Running)
+    };
     until(&first, "running", running).await;
     let second = puller(&world, tablets, &url, "the second").await;
     let yields = |status: &Status| {
@@ -233,7 +258,10 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     let epochs = pullers().await;
     sleep(Duration::from_secs(6)).await;
     assert_eq!(pullers().await, epochs, "nobody takes a stream whose puller lives");
-    assert!((0..2).all(|stream| second.inspector().progress(&name(stream)).unwrap().state == StreamState::Running));
+    assert!(
+        (0..2).all(|stream| second.inspector().progress(&name(stream)).unwrap().state
+            == StreamState::Running)
+    );
     // The waiting puller takes over when the other one exits.
     drop(second);
     until(&first, "running again", running).await;
@@ -252,8 +280,13 @@ async fn an_orphan_is_discarded_by_fact_though_its_puller_lives_elsewhere() {
     let _puller = puller(&world, tablets, &url, "the puller").await;
     world.finish();
     assert_complete(&leader, &world.script).await;
-    let known =
-        async || leader.inspector().query(|machine, _| machine.explain(&format!("t{ORPHAN}")).len()).await.unwrap();
+    let known = async || {
+        leader
+            .inspector()
+            .query(|machine, _| machine.explain(&format!("t{ORPHAN}")).len())
+            .await
+            .unwrap()
+    };
     assert_eq!(known().await, 1, "nobody has said that it cannot commit");
     world.sources.iter().for_each(|source| source.nothing_runs.store(true, Ordering::SeqCst));
     let discarded = async {

@@ -33,13 +33,15 @@ fn every_command_of_the_quick_start_does_what_it_says() {
         .env("UNTORN_ADMIN", format!("http://{admin}"))
         .output()
         .expect("bash starts");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (stdout, stderr) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
     let mut rest = &*stdout;
     let expected = blocks("text");
     assert_eq!(expected.len(), 2);
     for block in expected {
-        let at = rest.find(block).unwrap_or_else(|| panic!("{block} is not shown:\n{stdout}{stderr}"));
+        let at =
+            rest.find(block).unwrap_or_else(|| panic!("{block} is not shown:\n{stdout}{stderr}"));
         rest = &rest[at + block.len()..];
     }
     assert!(rest.contains("equal: 1 table"), "{rest}");

@@ -1,4 +1,5 @@
-//! Data that a released version stored opens intact with the current code, without its source servers.
+//! Data that a released version stored opens intact with the current code, without its source
+//! servers.
 
 use super::support::daemon::{Daemon, source_tablet};
 use std::path::{Path, PathBuf};
@@ -9,18 +10,28 @@ async fn assert_has_every_row(daemon: &Daemon, dir: &Path) {
     for table in ["orders", "log_lines"] {
         let expected = std::fs::read_to_string(dir.join(format!("{table}.jsonl"))).unwrap();
         let name = format!("public.{table}");
-        let rows = daemon.until(&format!("{table} can be read"), || daemon.scan(&name, "safe", "json").ok()).await;
+        let rows = daemon
+            .until(&format!("{table} can be read"), || daemon.scan(&name, "safe", "json").ok())
+            .await;
         let mut rows: Vec<&str> = rows.lines().collect();
         rows.sort_unstable();
         let mut expected: Vec<&str> = expected.lines().collect();
         expected.sort_unstable();
-        assert!(!expected.is_empty() && rows == expected, "{table}: {} rows instead of {}", rows.len(), expected.len());
+        assert!(
+            !expected.is_empty() && rows == expected,
+            "{table}: {} rows instead of {}",
+            rows.len(),
+            expected.len()
+        );
     }
 }
 
-/// The data directory contains a transaction that waits for its other server. Checks that it is still waiting.
+/// The data directory contains a transaction that waits for its other server. Checks that it is
+/// still waiting.
 async fn still_waits(daemon: &Daemon) {
-    let waits = |status: &serde_json::Value| status["transactions"]["waiting_to_commit"].as_u64() == Some(1);
+    let waits = |status: &serde_json::Value| {
+        status["transactions"]["waiting_to_commit"].as_u64() == Some(1)
+    };
     daemon.until_status("one transaction waits", waits).await;
 }
 
@@ -28,16 +39,24 @@ async fn still_waits(daemon: &Daemon) {
 async fn a_released_data_directory_opens_and_has_every_row() {
     let archive = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/released/a3343b6.tar.gz");
     let unpacked = tempfile::tempdir().unwrap();
-    let tar = Command::new("tar").arg("xzf").arg(&archive).arg("-C").arg(unpacked.path()).status().unwrap();
+    let tar = Command::new("tar")
+        .arg("xzf")
+        .arg(&archive)
+        .arg("-C")
+        .arg(unpacked.path())
+        .status()
+        .unwrap();
     assert!(tar.success(), "{} cannot be unpacked", archive.display());
     let dir = unpacked.path().join("a3343b6");
     // Nothing listens on this port.
     let shards = [0, 1].map(|shard| {
-        let tablet = source_tablet(&format!("shard-{shard}"), "postgres://postgres@127.0.0.1:1/postgres");
+        let tablet =
+            source_tablet(&format!("shard-{shard}"), "postgres://postgres@127.0.0.1:1/postgres");
         tablet.replace(&format!("untorn_shard_{shard}"), &format!("untorn_{shard}"))
     });
     let sections = format!(
-        "[source]\nkind = \"postgres\"\n{}[replica]\nkind = \"embedded\"\ntablet_count = 2\n[log]\nkind = \"sled\"\n",
+        "[source]\nkind = \"postgres\"\n{}[replica]\nkind = \"embedded\"\ntablet_count = 2\n\
+         [log]\nkind = \"sled\"\n",
         shards.concat()
     );
     let mut daemon = Daemon::new(&sections);

@@ -1,4 +1,5 @@
-//! Tables and servers are added, and tables are copied again, while clients read a PostgreSQL replica. They never see a partial copy, nor a transaction that a copy has torn.
+//! Tables and servers are added, and tables are copied again, while clients read a PostgreSQL
+//! replica. They never see a partial copy, nor a transaction that a copy has torn.
 
 use crate::postgres_copies::BlockedCopies;
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
@@ -18,8 +19,13 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn start(replica: &Postgres, sql: &str, allowed: impl Fn(&str) -> bool + Send + 'static) -> Self {
-        let (client, sql, stop) = (replica.connect().await, sql.to_owned(), Arc::new(AtomicBool::new(false)));
+    async fn start(
+        replica: &Postgres,
+        sql: &str,
+        allowed: impl Fn(&str) -> bool + Send + 'static,
+    ) -> Self {
+        let (client, sql, stop) =
+            (replica.connect().await, sql.to_owned(), Arc::new(AtomicBool::new(false)));
         let stopping = Arc::clone(&stop);
         let task = tokio::spawn(async move {
             let mut seen: Vec<String> = Vec::new();
@@ -49,7 +55,9 @@ async fn copies_become_visible_atomically_while_clients_read() {
     let servers = bank(3, 3_000).await;
     let (old, _) = servers.split_at(2);
     for server in &servers {
-        server.execute("DROP PUBLICATION untorn; CREATE PUBLICATION untorn FOR TABLE accounts, legs").await;
+        server
+            .execute("DROP PUBLICATION untorn; CREATE PUBLICATION untorn FOR TABLE accounts, legs")
+            .await;
     }
     let replica = empty_bank(&[]).await;
     let mut daemon = Daemon::new(&into(&replica, old, "missing_tables = \"create\"\n"));
@@ -68,7 +76,8 @@ async fn copies_become_visible_atomically_while_clients_read() {
         until_equal(&daemon, &replica, &old[..=number], &["filler"]).await;
     }
 
-    // A table that only the first server has, and the replica lacks: it is created and becomes visible atomically.
+    // A table that only the first server has, and the replica lacks: it is created and becomes
+    // visible atomically.
     old[0]
         .execute(
             "CREATE TABLE notes (id int PRIMARY KEY, body text, large text);
@@ -79,7 +88,10 @@ async fn copies_become_visible_atomically_while_clients_read() {
         )
         .await;
     let body = |round: usize| {
-        format!("UPDATE notes SET body = 'round {round} ' || id WHERE id > 100 AND id % 3 = {}", round % 3)
+        format!(
+            "UPDATE notes SET body = 'round {round} ' || id WHERE id > 100 AND id % 3 = {}",
+            round % 3
+        )
     };
     for round in 0..20 {
         // The large values are not sent, so they are filled in from the copied rows.
@@ -100,11 +112,14 @@ async fn copies_become_visible_atomically_while_clients_read() {
     let verified = daemon.admin_command(&["verify", "--table", "public.notes", "--format", "json"]);
     let report = &json_lines(&verified)[0]["tables"][0];
     let found = report["differences"].as_array().unwrap().iter();
-    let mut found: Vec<String> = found.map(|one| format!("{} {}", one["kind"], one["key"])).collect();
+    let mut found: Vec<String> =
+        found.map(|one| format!("{} {}", one["kind"], one["key"])).collect();
     found.sort_unstable();
-    let all = [r#""changed" [["id","5"]]"#, r#""extra" [["id","-1"]]"#, r#""missing" [["id","7"]]"#];
+    let all =
+        [r#""changed" [["id","5"]]"#, r#""extra" [["id","-1"]]"#, r#""missing" [["id","7"]]"#];
     assert!(!verified.status.success() && found == all, "{verified:?}");
-    let count_watcher = Watcher::start(&replica, "SELECT count(*) FROM notes", |count| count == "4000").await;
+    let count_watcher =
+        Watcher::start(&replica, "SELECT count(*) FROM notes", |count| count == "4000").await;
     for round in 0..3 {
         let blocked = if round == 1 { Some(BlockedCopies::at(&old[..1]).await) } else { None };
         let output = daemon.admin_command(&["recopy", "--table", "public.notes"]);
@@ -116,26 +131,32 @@ async fn copies_become_visible_atomically_while_clients_read() {
         for update in 0..10 {
             old[0].execute(&body(round * 10 + update)).await;
             // Keys change, and change back.
-            old[0].execute("UPDATE notes SET id = id + 10000 WHERE id > 100 AND id % 100 = 3").await;
+            old[0]
+                .execute("UPDATE notes SET id = id + 10000 WHERE id > 100 AND id % 100 = 3")
+                .await;
             old[0].execute("UPDATE notes SET id = id - 10000 WHERE id > 10000").await;
         }
         until_equal(&daemon, &replica, &old[..1], &["notes"]).await;
     }
     assert_eq!(count_watcher.stop().await, ["4000"]);
 
-    // A table that several servers have is replaced atomically on all of them, whichever one the recopy names. Transfers continue meanwhile.
+    // A table that several servers have is replaced atomically on all of them, whichever one the
+    // recopy names. Transfers continue meanwhile.
     replica.execute("INSERT INTO filler VALUES (-1, 'nobody')").await;
     for target in [["--tablet", "shard-a"], ["--table", "public.accounts"]] {
         let blocked = BlockedCopies::at(old).await;
         let output = daemon.admin_command(&["recopy", target[0], target[1], "--format", "json"]);
-        let of_b = |line: &serde_json::Value| line["tablet"] == "shard-b" && line["table"] == "public.accounts";
+        let of_b = |line: &serde_json::Value| {
+            line["tablet"] == "shard-b" && line["table"] == "public.accounts"
+        };
         assert!(json_lines(&output).iter().any(of_b), "{output:?}");
         blocked.kill_during_copy(&mut daemon).await;
         daemon.until_ready().await;
     }
     until_equal(&daemon, &replica, old, &["filler"]).await;
 
-    // Add a column whose values no stream reports for existing rows, and replace a table with another of the same name.
+    // Add a column whose values no stream reports for existing rows, and replace a table with
+    // another of the same name.
     old[0].execute("ALTER TABLE notes ADD COLUMN kind text NOT NULL DEFAULT 'plain'").await;
     replica.execute("ALTER TABLE notes ADD COLUMN kind text").await;
     until_equal(&daemon, &replica, &old[..1], &["notes"]).await;
@@ -173,18 +194,20 @@ async fn copies_become_visible_atomically_while_clients_read() {
     until_equal(&daemon, &replica, old, &["accounts", "legs", "filler"]).await;
     assert!(auditor.stop().await > 0);
 
-    // A third server joins while money is transferred from and to it. All of its rows become visible atomically.
+    // A third server joins while money is transferred from and to it. All of its rows become
+    // visible atomically.
     for server in &servers {
         server.execute("DELETE FROM legs").await;
     }
     until_equal(&daemon, &replica, old, &["legs"]).await;
     let three = format!("{},{}", 3 * ACCOUNTS, 3 * ACCOUNTS * BALANCE);
     let (expected, two) = (three.clone(), format!("{},", 2 * ACCOUNTS));
-    let watcher =
-        Watcher::start(&replica, "SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts", move |seen| {
-            seen == three || seen.starts_with(&two)
-        })
-        .await;
+    let watcher = Watcher::start(
+        &replica,
+        "SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts",
+        move |seen| seen == three || seen.starts_with(&two),
+    )
+    .await;
     let tellers = Tellers::start(&servers, 3);
     daemon.reconfigure(&into(&replica, &servers, "missing_tables = \"create\"\n"));
     for _ in 0..3 {

@@ -1,4 +1,5 @@
-//! Large transactions are written to a PostgreSQL replica while still in progress, and stay invisible until they commit.
+//! Large transactions are written to a PostgreSQL replica while still in progress, and stay
+//! invisible until they commit.
 
 use crate::replica_postgres::{into, until_equal};
 use crate::support::daemon::{Daemon, WAIT_TIMEOUT};
@@ -6,12 +7,14 @@ use crate::support::postgres::{Postgres, execute};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const TABLES: &str = "CREATE TABLE big (id int PRIMARY KEY, body text); CREATE TABLE small (id int PRIMARY KEY, n int)";
+const TABLES: &str = "CREATE TABLE big (id int PRIMARY KEY, body text); CREATE TABLE small (id \
+     int PRIMARY KEY, n int)";
 /// Finds the sessions that have written such uncommitted rows.
-const EARLY: &str =
-    "SELECT pid FROM pg_stat_activity WHERE application_name = 'untorn early' AND backend_xid IS NOT NULL";
+const EARLY: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = 'untorn early' \
+     AND backend_xid IS NOT NULL";
 
-/// Starts a source that streams large in-progress transactions, its replica, and a daemon that has passed its first cut.
+/// Starts a source that streams large in-progress transactions, its replica, and a daemon that has
+/// passed its first cut.
 async fn pair() -> ([Postgres; 1], Postgres, Daemon) {
     let source = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
     let replica = Postgres::start().await;
@@ -19,7 +22,8 @@ async fn pair() -> ([Postgres; 1], Postgres, Daemon) {
     source[0].execute(TABLES).await;
     source[0]
         .execute(
-            "INSERT INTO small SELECT i, 0 FROM generate_series(1, 99) i; CREATE PUBLICATION untorn FOR ALL TABLES",
+            "INSERT INTO small SELECT i, 0 FROM generate_series(1, 99) i; CREATE PUBLICATION \
+             untorn FOR ALL TABLES",
         )
         .await;
     let mut daemon = Daemon::new(&into(&replica, &source, ""));
@@ -37,7 +41,9 @@ async fn until(daemon: &Daemon, server: &Postgres, query: &str, what: &str) {
 }
 
 fn rows(from: u32, to: u32) -> String {
-    format!("INSERT INTO big SELECT i, repeat(md5(i::text), 32) FROM generate_series({from}, {to}) i")
+    format!(
+        "INSERT INTO big SELECT i, repeat(md5(i::text), 32) FROM generate_series({from}, {to}) i"
+    )
 }
 
 /// Detects early writes by the table's size: the rows take up space even while invisible.
@@ -47,14 +53,27 @@ const IS_WRITTEN: &str = "SELECT 1 WHERE pg_relation_size('big') > 10000000";
 async fn a_large_transaction_is_written_before_it_ends_and_seen_after() {
     let (source, replica, daemon) = pair().await;
     let large = source[0].connect().await;
-    execute(&large, &format!("BEGIN; UPDATE small SET n = 1 WHERE id = 7; {}", rows(1, 20_000))).await;
+    execute(&large, &format!("BEGIN; UPDATE small SET n = 1 WHERE id = 7; {}", rows(1, 20_000)))
+        .await;
     // Other transactions are not blocked by the large one.
-    source[0].execute("UPDATE small SET n = 2 WHERE id = 8; UPDATE small SET n = id WHERE id > 50").await;
+    source[0]
+        .execute("UPDATE small SET n = 2 WHERE id = 8; UPDATE small SET n = id WHERE id > 50")
+        .await;
     until(&daemon, &replica, IS_WRITTEN, "nothing is written before the transaction ends").await;
-    until(&daemon, &replica, "SELECT 1 FROM small WHERE id = 99 AND n = 99", "the others wait for it").await;
+    until(
+        &daemon,
+        &replica,
+        "SELECT 1 FROM small WHERE id = 99 AND n = 99",
+        "the others wait for it",
+    )
+    .await;
     assert_eq!(replica.execute("SELECT count(*) FROM big").await, ["0"]);
     assert_eq!(replica.execute("SELECT n FROM small WHERE id = 7").await, ["0"]);
-    execute(&large, &format!("{}; DELETE FROM big WHERE id % 100 = 0; COMMIT", rows(20_001, 22_000))).await;
+    execute(
+        &large,
+        &format!("{}; DELETE FROM big WHERE id % 100 = 0; COMMIT", rows(20_001, 22_000)),
+    )
+    .await;
     until_equal(&daemon, &replica, &source, &["big", "small"]).await;
     assert!(replica.execute(EARLY).await.is_empty(), "{}", daemon.log());
 }
@@ -63,7 +82,8 @@ async fn a_large_transaction_is_written_before_it_ends_and_seen_after() {
 async fn what_was_rolled_back_of_it_is_not_there() {
     let (source, replica, daemon) = pair().await;
     let large = source[0].connect().await;
-    execute(&large, &format!("BEGIN; {}; SAVEPOINT a; {}", rows(1, 15_000), rows(15_001, 30_000))).await;
+    execute(&large, &format!("BEGIN; {}; SAVEPOINT a; {}", rows(1, 15_000), rows(15_001, 30_000)))
+        .await;
     until(&daemon, &replica, IS_WRITTEN, "nothing is written before the transaction ends").await;
     execute(&large, "ROLLBACK TO a; UPDATE big SET body = 'short' WHERE id < 100; COMMIT").await;
     until_equal(&daemon, &replica, &source, &["big"]).await;
@@ -74,7 +94,8 @@ async fn what_was_rolled_back_of_it_is_not_there() {
     until(
         &daemon,
         &replica,
-        "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'untorn early')",
+        "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = \
+         'untorn early')",
         "what was rolled back keeps its session",
     )
     .await;
@@ -100,7 +121,11 @@ async fn it_arrives_atomically_whichever_process_dies_in_the_middle() {
     let large = source[0].connect().await;
     for round in 0..3 {
         let from = round * 30_000;
-        execute(&large, &format!("BEGIN; UPDATE small SET n = n + 1; {}", rows(from, from + 20_000))).await;
+        execute(
+            &large,
+            &format!("BEGIN; UPDATE small SET n = n + 1; {}", rows(from, from + 20_000)),
+        )
+        .await;
         until(&daemon, &replica, EARLY, "it is not written early").await;
         match round {
             0 => daemon.kill(),
@@ -123,7 +148,8 @@ async fn it_arrives_atomically_whichever_process_dies_in_the_middle() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_came_with_it_is_known_to_write_to_the_table() {
-    let source = [Postgres::start().await, Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
+    let source =
+        [Postgres::start().await, Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
     let replica = Postgres::start().await;
     for server in source.iter().chain([&replica]) {
         server.execute(TABLES).await;
@@ -143,7 +169,10 @@ async fn a_server_that_came_with_it_is_known_to_write_to_the_table() {
     until_equal(&daemon, &replica, &source, &["big"]).await;
     source[0].execute("TRUNCATE big").await;
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !daemon.status().is_some_and(|status| status.to_string().contains("several source servers write")) {
+    while !daemon
+        .status()
+        .is_some_and(|status| status.to_string().contains("several source servers write"))
+    {
         assert!(Instant::now() < deadline, "the TRUNCATE is not refused\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
     }
@@ -156,19 +185,32 @@ async fn one_that_ended_before_the_first_cut_is_in_no_other_s_way() {
     let replica = Postgres::start().await;
     replica.execute(TABLES).await;
     source[0].execute(TABLES).await;
-    source[0].execute("INSERT INTO small VALUES (1, 1); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    source[0]
+        .execute("INSERT INTO small VALUES (1, 1); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     let lock = replica.connect().await;
     execute(&lock, "BEGIN; LOCK TABLE small IN ACCESS EXCLUSIVE MODE").await;
     let mut daemon = Daemon::new(&into(&replica, &source, ""));
     daemon.start();
-    until(&daemon, &replica, "SELECT 1 FROM pg_locks WHERE NOT granted", "the first cut is not written").await;
+    until(
+        &daemon,
+        &replica,
+        "SELECT 1 FROM pg_locks WHERE NOT granted",
+        "the first cut is not written",
+    )
+    .await;
     source[0].execute(&rows(1, 20_000)).await;
     execute(&lock, "COMMIT").await;
     until_equal(&daemon, &replica, &source, &["big", "small"]).await;
     let large = source[0].connect().await;
     execute(&large, &format!("BEGIN; {}", rows(20_001, 40_000))).await;
-    until(&daemon, &replica, "SELECT 1 WHERE pg_relation_size('big') > 35000000", "the next one is not written early")
-        .await;
+    until(
+        &daemon,
+        &replica,
+        "SELECT 1 WHERE pg_relation_size('big') > 35000000",
+        "the next one is not written early",
+    )
+    .await;
     execute(&large, "COMMIT").await;
     until_equal(&daemon, &replica, &source, &["big"]).await;
 }

@@ -1,4 +1,5 @@
-//! A PostgreSQL replica in operation: it is temporarily unreachable, temporarily read-only, and a second daemon is started on it.
+//! A PostgreSQL replica in operation: it is temporarily unreachable, temporarily read-only, and a
+//! second daemon is started on it.
 
 use crate::postgres_e2e::{ACCOUNTS, Tellers, bank};
 use crate::replica_postgres::{Auditor, empty_bank, into, until_equal, until_stream};
@@ -12,21 +13,28 @@ use untorn::limits::{STORE_CACHE_BYTES, STORE_UNWRITTEN_BYTES_MAX};
 const MIB: u64 = 1 << 20;
 const BUDGET: &str = "memory_budget = \"64MiB\"
 ";
-/// The most memory that a daemon may use: that budget, its store's cache and write buffers, and 128 MiB.
+/// The most memory that a daemon may use: that budget, its store's cache and write buffers, and 128
+/// MiB.
 const MEMORY_MAX: u64 = (64 << 20) + STORE_CACHE_BYTES + STORE_UNWRITTEN_BYTES_MAX + (128 << 20);
 
 /// Waits until the source's slots have been confirmed past everything that it has written so far.
 async fn until_confirmed(daemon: &Daemon, server: &Postgres) {
     let head = server.execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
-    let unconfirmed = format!("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn < '{head}'");
+    let unconfirmed =
+        format!("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn < '{head}'");
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !server.execute(&unconfirmed).await.is_empty() {
-        assert!(Instant::now() < deadline, "the source keeps what is stored here\n{}", daemon.log());
+        assert!(
+            Instant::now() < deadline,
+            "the source keeps what is stored here\n{}",
+            daemon.log()
+        );
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Changes that arrive while the replica is unreachable go to disk: the source's slot advances, and memory does not grow. Once the replica is back, all of them become visible.
+/// Changes that arrive while the replica is unreachable go to disk: the source's slot advances, and
+/// memory does not grow. Once the replica is back, all of them become visible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     let (bank, mut replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
@@ -48,7 +56,8 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
             let (first, last) = (from + first, from + last);
             server
                 .execute(&format!(
-                    "INSERT INTO filler {} ON CONFLICT (id) DO UPDATE SET body = 'changed ' || excluded.id",
+                    "INSERT INTO filler {} ON CONFLICT (id) DO UPDATE SET body = 'changed ' || \
+                     excluded.id",
                     noise(first, last)
                 ))
                 .await;
@@ -70,7 +79,8 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     let caught_up = daemon.resident();
     assert!(caught_up < MEMORY_MAX, "from {} to {} MiB", before / MIB, caught_up / MIB);
     eprintln!(
-        "{moved} transfers; memory {} MiB, {} while it was away, {} once it had caught up after {:?}; disk from {} to {} MiB",
+        "{moved} transfers; memory {} MiB, {} while it was away, {} once it had caught up after \
+         {:?}; disk from {} to {} MiB",
         before / MIB,
         while_down / MIB,
         caught_up / MIB,
@@ -82,7 +92,9 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// A second daemon on the same replica and sources is refused with an explicit error, whether it has its own data directory or shares one, and the first daemon continues. The first also survives the replica server being temporarily read-only.
+/// A second daemon on the same replica and sources is refused with an explicit error, whether it
+/// has its own data directory or shares one, and the first daemon continues. The first also
+/// survives the replica server being temporarily read-only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     let (bank, replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
@@ -97,15 +109,21 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     second.start();
     let another = "was not made by this untorn";
     until_stream(&second, "stopped", another).await;
-    second.until("the replica is another's", || second.log().contains("belongs to another untorn").then_some(())).await;
+    second
+        .until("the replica is another's", || {
+            second.log().contains("belongs to another untorn").then_some(())
+        })
+        .await;
     assert!(second.status().is_none_or(|status| status["ready"] == false), "{}", second.log());
     let same = daemon.with_same_data_dir(&sections).config_command(&["run"]);
     let stderr = String::from_utf8_lossy(&same.stderr);
     assert!(
-        !same.status.success() && stderr.contains("is in use by another process; stop it, or use another folder"),
+        !same.status.success()
+            && stderr.contains("is in use by another process; stop it, or use another folder"),
         "{stderr}"
     );
-    // The slots are refused to the second daemon even while no process reads them, and even after it restarts.
+    // The slots are refused to the second daemon even while no process reads them, and even after
+    // it restarts.
     daemon.kill();
     second.kill();
     second.start();
@@ -132,12 +150,14 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// In a table without a primary key, each update and delete affects exactly one row. If that row is missing, the stream stops with an explicit error.
+/// In a table without a primary key, each update and delete affects exactly one row. If that row is
+/// missing, the stream stops with an explicit error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_without_a_key_are_changed_one_by_one() {
     let (source, replica) = ([Postgres::start().await], Postgres::start().await);
     let [server] = &source;
-    let table = "CREATE TABLE lines (line text, n int, more json, at timestamptz, price numeric(8, 2))";
+    let table =
+        "CREATE TABLE lines (line text, n int, more json, at timestamptz, price numeric(8, 2))";
     server
         .execute(&format!(
             "{table}; ALTER TABLE lines REPLICA IDENTITY FULL; CREATE TABLE items (id int PRIMARY KEY);
@@ -147,11 +167,17 @@ async fn rows_without_a_key_are_changed_one_by_one() {
              INSERT INTO lines VALUES ('', NULL, NULL, NULL, NULL), (NULL, NULL, NULL, NULL, NULL)"
         ))
         .await;
-    replica.execute(&format!("{table}; CREATE TABLE items (id int PRIMARY KEY); CREATE INDEX ON lines (n)")).await;
+    replica
+        .execute(&format!(
+            "{table}; CREATE TABLE items (id int PRIMARY KEY); CREATE INDEX ON lines (n)"
+        ))
+        .await;
     let mut daemon = Daemon::new(&into(&replica, &source, ""));
     daemon.start();
     daemon.until_ready().await;
-    let one = |n: &str| format!("(SELECT ctid FROM lines WHERE n IS NOT DISTINCT FROM {n} ORDER BY line LIMIT 1)");
+    let one = |n: &str| {
+        format!("(SELECT ctid FROM lines WHERE n IS NOT DISTINCT FROM {n} ORDER BY line LIMIT 1)")
+    };
     let changes = format!(
         "BEGIN; DELETE FROM lines WHERE ctid = {}; DELETE FROM lines WHERE ctid = {};
          UPDATE lines SET n = 7 WHERE ctid = {}; INSERT INTO lines VALUES ('new', 1); UPDATE lines SET n = 2 WHERE line = 'new';
@@ -171,18 +197,26 @@ async fn rows_without_a_key_are_changed_one_by_one() {
         until_equal(&daemon, &replica, &source, &["lines", "items"]).await;
     }
     // Another client inserts one row at the replica and deletes another.
-    replica.execute("INSERT INTO lines VALUES ('nobody', 1); DELETE FROM lines WHERE line = 'y'").await;
+    replica
+        .execute("INSERT INTO lines VALUES ('nobody', 1); DELETE FROM lines WHERE line = 'y'")
+        .await;
     let verified = daemon.admin_command(&["verify", "--table", "public.lines", "--format", "json"]);
     let report = &json_lines(&verified)[0]["tables"][0];
     let found = report["differences"].as_array().unwrap().iter();
-    let mut found: Vec<String> = found.map(|one| format!("{} {}", one["kind"], one["key"][0][1])).collect();
+    let mut found: Vec<String> =
+        found.map(|one| format!("{} {}", one["kind"], one["key"][0][1])).collect();
     found.sort_unstable();
     assert_eq!(found, [r#""extra" "nobody""#, r#""missing" "y""#], "{verified:?}");
-    replica.execute("DELETE FROM lines WHERE line = 'nobody'; INSERT INTO lines VALUES ('y', 1)").await;
+    replica
+        .execute("DELETE FROM lines WHERE line = 'nobody'; INSERT INTO lines VALUES ('y', 1)")
+        .await;
     // A large transaction, whose old rows conflict with its new ones in a unique index.
     replica.execute("CREATE UNIQUE INDEX ON lines (n) WHERE line = 'large'").await;
     server
-        .execute("INSERT INTO lines SELECT 'large', n, to_json(repeat('x', 900)) FROM generate_series(10, 9000) n")
+        .execute(
+            "INSERT INTO lines SELECT 'large', n, to_json(repeat('x', 900)) FROM \
+             generate_series(10, 9000) n",
+        )
         .await;
     server.execute("UPDATE lines SET price = 1 WHERE line = 'large'").await;
     until_equal(&daemon, &replica, &source, &["lines"]).await;
@@ -192,7 +226,8 @@ async fn rows_without_a_key_are_changed_one_by_one() {
     replica.execute("ALTER TABLE lines ADD COLUMN later int").await;
     server
         .execute(
-            "DELETE FROM lines WHERE line = 'y'; UPDATE lines SET n = 5 WHERE ctid = (SELECT min(ctid) FROM lines)",
+            "DELETE FROM lines WHERE line = 'y'; UPDATE lines SET n = 5 WHERE ctid = (SELECT \
+             min(ctid) FROM lines)",
         )
         .await;
     server
@@ -241,13 +276,17 @@ async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
              CREATE TABLE prices (price numeric); ALTER TABLE prices REPLICA IDENTITY FULL; INSERT INTO prices VALUES (1.5), (1.5)"
         ))
         .await;
-    let others = "CREATE TABLE items (id int PRIMARY KEY); CREATE TABLE prices (price numeric(8, 2))";
+    let others =
+        "CREATE TABLE items (id int PRIMARY KEY); CREATE TABLE prices (price numeric(8, 2))";
     replica.execute(&format!("{table}; {others}")).await;
     let mut daemon = Daemon::new(&into(&replica, &source, ""));
     daemon.start();
     daemon.until_ready().await;
     server
-        .execute("DELETE FROM prices WHERE ctid = (SELECT min(ctid) FROM prices); INSERT INTO items VALUES (0)")
+        .execute(
+            "DELETE FROM prices WHERE ctid = (SELECT min(ctid) FROM prices); INSERT INTO items \
+             VALUES (0)",
+        )
         .await;
     until_equal(&daemon, &replica, &source, &["lines", "items"]).await;
     assert_eq!(
@@ -256,7 +295,9 @@ async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
         "found with the precision that it has here"
     );
     replica.execute("DELETE FROM lines WHERE line = 'b'").await;
-    server.execute("BEGIN; INSERT INTO items VALUES (1); DELETE FROM lines WHERE line = 'b'; COMMIT").await;
+    server
+        .execute("BEGIN; INSERT INTO items VALUES (1); DELETE FROM lines WHERE line = 'b'; COMMIT")
+        .await;
     until_equal(&daemon, &replica, &source, &["lines", "items"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

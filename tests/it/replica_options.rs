@@ -1,7 +1,8 @@
-//! What untorn does, depending on its configuration, when a PostgreSQL replica lacks, rejects or loses something.
+//! What untorn does, depending on its configuration, when a PostgreSQL replica lacks, rejects or
+//! loses something.
 
 use crate::replica_postgres::{into, refused, until_equal, until_stream};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT, isolate_in, binary};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT, binary, isolate_in};
 use crate::support::postgres::{Postgres, execute};
 use crate::support::small_disk::SmallDisk;
 use std::time::Duration;
@@ -14,7 +15,11 @@ const DOCUMENTS: &str = "CREATE TABLE documents (id int8 PRIMARY KEY, body text)
 /// Waits until the replica has a table.
 async fn until_created(daemon: &Daemon, replica: &Postgres, table: &str) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while replica.execute(&format!("SELECT FROM pg_class WHERE relname = '{table}'")).await.is_empty() {
+    while replica
+        .execute(&format!("SELECT FROM pg_class WHERE relname = '{table}'"))
+        .await
+        .is_empty()
+    {
         assert!(Instant::now() < deadline, "{table} is not made\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
     }
@@ -26,13 +31,15 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     let [source] = &servers;
     source.execute(DOCUMENTS).await;
     let mut replica = Postgres::start_with(&["wal_writer_delay=10s", "fsync=on"]).await;
-    let options = "synchronous_commit = false\nmissing_tables = \"create\"\nmissing_columns = \"add\"\n";
+    let options =
+        "synchronous_commit = false\nmissing_tables = \"create\"\nmissing_columns = \"add\"\n";
     let mut daemon = Daemon::new(&into(&replica, &servers, options));
     daemon.start();
     daemon.until_ready().await;
     until_created(&daemon, &replica, "documents").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
-    // The first cut contains copied rows and no decision. It must not be lost either, once those rows are no longer staged.
+    // The first cut contains copied rows and no decision. It must not be lost either, once those
+    // rows are no longer staged.
     sleep(Duration::from_secs(1)).await;
     replica.kill();
     replica.start_server().await;
@@ -41,8 +48,14 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     // New rows (written by COPY), existing rows, and both in one run.
     for round in 1..=5 {
         let (from, to) = (round * 1_000, round * 1_000 + 999);
-        source.execute(&format!("INSERT INTO documents SELECT id, 'a\\b' FROM generate_series({from}, {to}) id")).await;
-        source.execute(&format!("UPDATE documents SET body = body || '{round}' WHERE id % 3 = 0")).await;
+        source
+            .execute(&format!(
+                "INSERT INTO documents SELECT id, 'a\\b' FROM generate_series({from}, {to}) id"
+            ))
+            .await;
+        source
+            .execute(&format!("UPDATE documents SET body = body || '{round}' WHERE id % 3 = 0"))
+            .await;
         source.execute(&format!("DELETE FROM documents WHERE id = {from}")).await;
         if round % 2 == 0 {
             // The crash loses what the server had committed but not flushed.
@@ -55,7 +68,8 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
     source
         .execute(
-            "CREATE TABLE late (a text, b int, n numeric, PRIMARY KEY (a, b)); INSERT INTO late VALUES ('x', 1, 2.50)",
+            "CREATE TABLE late (a text, b int, n numeric, PRIMARY KEY (a, b)); INSERT INTO late \
+             VALUES ('x', 1, 2.50)",
         )
         .await;
     source.execute("ALTER TABLE documents ADD COLUMN more timestamptz").await;
@@ -63,10 +77,18 @@ async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     until_created(&daemon, &replica, "late").await;
     until_equal(&daemon, &replica, &servers, &["late", "documents"]).await;
     // A replica that stores no commit times returns null for them.
-    let output = daemon.admin_command(&["scan", "--table", "public.late", "--with-time", "--format", "json"]);
+    let output = daemon.admin_command(&[
+        "scan",
+        "--table",
+        "public.late",
+        "--with-time",
+        "--format",
+        "json",
+    ]);
     let scanned = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(scanned, "{\"a\":\"x\",\"b\":1,\"n\":\"2.50\",\"_hybrid_time\":null}\n");
-    // Everything is durable after a clean shutdown too: the server crashes while the daemon is down.
+    // Everything is durable after a clean shutdown too: the server crashes while the daemon is
+    // down.
     assert!(daemon.terminate().success(), "{}", daemon.log());
     replica.kill();
     replica.start_server().await;
@@ -81,7 +103,11 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     let servers = [Postgres::start().await];
     let [source] = &servers;
     source.execute(DOCUMENTS).await;
-    source.execute("CREATE TABLE names (name text PRIMARY KEY); INSERT INTO names VALUES ('a'), ('A')").await;
+    source
+        .execute(
+            "CREATE TABLE names (name text PRIMARY KEY); INSERT INTO names VALUES ('a'), ('A')",
+        )
+        .await;
     let replica = Postgres::start().await;
     replica
         .execute(
@@ -93,17 +119,33 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     let disk = SmallDisk::mount(replica.socket_dir().join("small"), "8m");
     disk.chown("postgres");
     replica
-        .execute(&format!("CREATE TABLESPACE small LOCATION '{}'", replica.socket_dir().join("small").display()))
+        .execute(&format!(
+            "CREATE TABLESPACE small LOCATION '{}'",
+            replica.socket_dir().join("small").display()
+        ))
         .await;
-    replica.execute("CREATE TABLE documents (id int4 PRIMARY KEY, body varchar(10000)) TABLESPACE small").await;
+    replica
+        .execute(
+            "CREATE TABLE documents (id int4 PRIMARY KEY, body varchar(10000)) TABLESPACE small",
+        )
+        .await;
     let sections = into(&replica, &servers, "");
     let mut daemon = Daemon::new(&sections);
     let check = daemon.config_command(&["check", "--connect"]);
     let report = String::from_utf8_lossy(&check.stderr).into_owned();
     let remedy = "ALTER TABLE \"public\".\"documents\" ALTER COLUMN \"id\" TYPE \"int8\"";
-    assert!(!check.status.success() && report.contains("int4 in its key column") && report.contains(remedy), "{report}");
-    let collate = "ALTER TABLE \"public\".\"names\" ALTER COLUMN \"name\" TYPE \"text\" COLLATE \"C\";";
-    assert!(report.contains("takes different texts for equal") && report.contains(collate), "{report}");
+    assert!(
+        !check.status.success()
+            && report.contains("int4 in its key column")
+            && report.contains(remedy),
+        "{report}"
+    );
+    let collate =
+        "ALTER TABLE \"public\".\"names\" ALTER COLUMN \"name\" TYPE \"text\" COLLATE \"C\";";
+    assert!(
+        report.contains("takes different texts for equal") && report.contains(collate),
+        "{report}"
+    );
     replica.execute(collate).await;
     // The daemon reports the same problem, and resumes once it is fixed.
     daemon.start();
@@ -121,18 +163,28 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
 
     source
-        .execute("INSERT INTO documents SELECT id, repeat(md5(id::text), 100) FROM generate_series(2000, 6000) id")
+        .execute(
+            "INSERT INTO documents SELECT id, repeat(md5(id::text), 100) FROM \
+             generate_series(2000, 6000) id",
+        )
         .await;
-    source.execute("UPDATE documents SET body = (SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 100) WHERE documents.id > 0) WHERE id >= 2000").await;
+    source
+        .execute(
+            "UPDATE documents SET body = (SELECT string_agg(md5(random()::text), '') FROM \
+         generate_series(1, 100) WHERE documents.id > 0) WHERE id >= 2000",
+        )
+        .await;
     until_stream(&daemon, "waiting", "disk is full").await;
     disk.resize("200m");
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
 
-    // An owner is killed while its session waits for a lock. The next owner terminates that session.
+    // An owner is killed while its session waits for a lock. The next owner terminates that
+    // session.
     let locker = replica.connect().await;
     execute(&locker, "BEGIN; LOCK TABLE documents IN SHARE MODE").await;
     source.execute("UPDATE documents SET body = 'after' WHERE id < 10").await;
-    let waiting = "SELECT pid FROM pg_locks JOIN untorn.progress ON pid = backend WHERE NOT granted";
+    let waiting =
+        "SELECT pid FROM pg_locks JOIN untorn.progress ON pid = backend WHERE NOT granted";
     let old = loop {
         if let [pid] = &replica.execute(waiting).await[..] {
             break pid.clone();
@@ -146,7 +198,10 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     while replica.execute(owner_backend).await == [old.clone()] {
         sleep(Duration::from_millis(20)).await;
     }
-    assert!(replica.execute(&old_session).await.is_empty(), "the new owner is there, and the old one's session as well");
+    assert!(
+        replica.execute(&old_session).await.is_empty(),
+        "the new owner is there, and the old one's session as well"
+    );
     execute(&locker, "COMMIT").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
@@ -157,7 +212,11 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
     let servers = [Postgres::start().await];
     servers[0].execute(DOCUMENTS).await;
     servers[0].execute("CREATE TABLE late (a text, b int, PRIMARY KEY (a, b))").await;
-    servers[0].execute("CREATE TABLE events (id int8 GENERATED ALWAYS AS IDENTITY PRIMARY KEY, number int8)").await;
+    servers[0]
+        .execute(
+            "CREATE TABLE events (id int8 GENERATED ALWAYS AS IDENTITY PRIMARY KEY, number int8)",
+        )
+        .await;
     let replica = Postgres::start().await;
     replica
         .execute(
@@ -171,8 +230,10 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
              END $$",
         )
         .await;
-    let sections = into(&replica, &servers, "")
-        .replace(&replica.url("postgres"), &replica.url("postgres").replace("postgres@", "applier@"));
+    let sections = into(&replica, &servers, "").replace(
+        &replica.url("postgres"),
+        &replica.url("postgres").replace("postgres@", "applier@"),
+    );
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("untorn.toml");
     std::fs::write(&file, format!("data_dir = {:?}\n{sections}", dir.path().join("data"))).unwrap();
@@ -180,13 +241,19 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
     let mut rounds = 0;
     loop {
         let mut command = binary();
-        isolate_in(command.args(["check", "--connect", "--format", "json", "--config"]).arg(&file), dir.path());
+        isolate_in(
+            command.args(["check", "--connect", "--format", "json", "--config"]).arg(&file),
+            dir.path(),
+        );
         let output = tokio::task::block_in_place(|| command.output()).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         let errors = report["faults"].as_array().unwrap();
         if errors.is_empty() {
             let summary = report["servers"][1].as_str().unwrap();
-            assert!(summary.contains("3 of 3 tables exist; nothing was replicated here yet"), "{report}");
+            assert!(
+                summary.contains("3 of 3 tables exist; nothing was replicated here yet"),
+                "{report}"
+            );
             break;
         }
         let session = replica.connect().await;
@@ -238,28 +305,49 @@ async fn what_the_role_may_not_create_is_listed_and_a_dropped_slot_is_reported()
              ALTER ROLE applier SET default_transaction_read_only = on",
         )
         .await;
-    let sections = into(&replica, &servers, "missing_tables = \"create\"\nmissing_columns = \"add\"\n")
-        .replace(&replica.url("postgres"), &replica.url("postgres").replace("postgres@", "applier@"));
+    let sections =
+        into(&replica, &servers, "missing_tables = \"create\"\nmissing_columns = \"add\"\n")
+            .replace(
+                &replica.url("postgres"),
+                &replica.url("postgres").replace("postgres@", "applier@"),
+            );
     let mut daemon = Daemon::new(&sections);
     let checked = |daemon: &Daemon| {
         let output = daemon.config_command(&["check", "--connect"]);
-        String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout)
+        String::from_utf8_lossy(&output.stderr).into_owned()
+            + &String::from_utf8_lossy(&output.stdout)
     };
     let report = checked(&daemon);
     let remedy = "ALTER ROLE applier RESET default_transaction_read_only;";
-    assert!(report.contains("is float4 here and float8 at the source") && report.contains(remedy), "{report}");
+    assert!(
+        report.contains("is float4 here and float8 at the source") && report.contains(remedy),
+        "{report}"
+    );
     replica.execute(remedy).await;
     daemon.start();
     until_equal(&daemon, &replica, &servers, &["prices"]).await;
 
-    source.execute("ALTER TABLE prices ADD COLUMN note text; INSERT INTO prices VALUES (2, 1, 'later')").await;
-    until_stream(&daemon, "stopped", "may not add them; run there:\nALTER TABLE \"public\".\"prices\" ADD COLUMN")
+    source
+        .execute(
+            "ALTER TABLE prices ADD COLUMN note text; INSERT INTO prices VALUES (2, 1, 'later')",
+        )
         .await;
+    until_stream(
+        &daemon,
+        "stopped",
+        "may not add them; run there:\nALTER TABLE \"public\".\"prices\" ADD COLUMN",
+    )
+    .await;
     replica.execute("ALTER TABLE prices ADD COLUMN note text").await;
     daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &["prices"]).await;
     source.execute("CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (1)").await;
-    until_stream(&daemon, "stopped", "may not create it; run there:\nCREATE TABLE \"public\".\"late\"").await;
+    until_stream(
+        &daemon,
+        "stopped",
+        "may not create it; run there:\nCREATE TABLE \"public\".\"late\"",
+    )
+    .await;
     let report = checked(&daemon);
     assert!(report.contains("GRANT USAGE, CREATE ON SCHEMA \"public\" TO \"applier\""), "{report}");
     replica.execute("GRANT CREATE ON SCHEMA public TO applier").await;
@@ -270,5 +358,10 @@ async fn what_the_role_may_not_create_is_listed_and_a_dropped_slot_is_reported()
     assert!(daemon.terminate().success(), "{}", daemon.log());
     source.drop_slot("shard_a").await;
     let report = checked(&daemon);
-    assert!(report.contains("slot \"shard_a\" is gone, and the replica shows transactions of \"shard-a\""), "{report}");
+    assert!(
+        report.contains(
+            "slot \"shard_a\" is gone, and the replica shows transactions of \"shard-a\""
+        ),
+        "{report}"
+    );
 }

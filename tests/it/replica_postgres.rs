@@ -1,4 +1,5 @@
-//! PostgreSQL as the replica: ordinary clients read it, and it is never torn, whichever process is killed.
+//! PostgreSQL as the replica: ordinary clients read it, and it is never torn, whichever process is
+//! killed.
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
 use crate::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
@@ -15,7 +16,8 @@ use tokio::time::sleep;
 pub fn into(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
     let url = replica.url("postgres");
     format!(
-        "{}[replica]\nkind = \"postgres\"\n{more}[[replica.tablets]]\nname = \"reports\"\nurl = \"{url}\"\n",
+        "{}[replica]\nkind = \"postgres\"\n{more}[[replica.tablets]]\nname = \"reports\"\nurl = \
+         \"{url}\"\n",
         source_of(servers)
     )
 }
@@ -33,7 +35,8 @@ pub async fn empty_bank(settings: &[&str]) -> Postgres {
     replica
 }
 
-/// A PostgreSQL client that repeatedly sums up all accounts and transfers, and asserts that no read is torn.
+/// A PostgreSQL client that repeatedly sums up all accounts and transfers, and asserts that no read
+/// is torn.
 pub struct Auditor {
     stop: Arc<AtomicBool>,
     seen: Arc<AtomicU64>,
@@ -48,9 +51,12 @@ impl Auditor {
             let sums = "SELECT (SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts),
                                (SELECT count(*) FROM (SELECT transfer FROM legs GROUP BY transfer
                                                       HAVING count(*) <> max(of)) torn)";
-            let (none, complete) = ("0,0|0".to_owned(), format!("{accounts},{}|0", accounts * BALANCE));
+            let (none, complete) =
+                ("0,0|0".to_owned(), format!("{accounts},{}|0", accounts * BALANCE));
             while !stopping.load(Ordering::Relaxed) {
-                let Ok((session, connection)) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await else {
+                let Ok((session, connection)) =
+                    tokio_postgres::connect(&url, tokio_postgres::NoTls).await
+                else {
                     sleep(Duration::from_millis(50)).await;
                     continue;
                 };
@@ -94,39 +100,57 @@ async fn rows(servers: &[&Postgres], table: &str) -> Vec<String> {
     rows
 }
 
-/// Returns a table's row count and the sum of its rows' hashes over all of `servers`. While two digests differ, there is no need to fetch the rows.
+/// Returns a table's row count and the sum of its rows' hashes over all of `servers`. While two
+/// digests differ, there is no need to fetch the rows.
 async fn digest(servers: &[&Postgres], table: &str) -> (i64, i128) {
-    let sql = format!("SELECT count(*), coalesce(sum(hashtextextended(t::text, 0)), 0) FROM {table} t");
+    let sql =
+        format!("SELECT count(*), coalesce(sum(hashtextextended(t::text, 0)), 0) FROM {table} t");
     let mut digest = (0, 0);
     for server in servers {
         let result = server.execute(&sql).await.remove(0);
         let (count, sum) = result.split_once('|').unwrap();
-        digest = (digest.0 + count.parse::<i64>().unwrap(), digest.1 + sum.parse::<i128>().unwrap());
+        digest =
+            (digest.0 + count.parse::<i64>().unwrap(), digest.1 + sum.parse::<i128>().unwrap());
     }
     digest
 }
 
 /// Waits until the replica's tables equal those of the source servers.
-pub async fn until_equal(daemon: &Daemon, replica: &Postgres, servers: &[Postgres], tables: &[&str]) {
+pub async fn until_equal(
+    daemon: &Daemon,
+    replica: &Postgres,
+    servers: &[Postgres],
+    tables: &[&str],
+) {
     until_equal_over(daemon, &[replica], servers, tables).await;
 }
 
 /// Like `until_equal`, for tables that are spread over several replica servers.
-pub async fn until_equal_over(daemon: &Daemon, replica: &[&Postgres], servers: &[Postgres], tables: &[&str]) {
+pub async fn until_equal_over(
+    daemon: &Daemon,
+    replica: &[&Postgres],
+    servers: &[Postgres],
+    tables: &[&str],
+) {
     let servers: Vec<&Postgres> = servers.iter().collect();
     for table in tables {
         let started_at = Instant::now();
         let expected = digest(&servers, table).await;
         loop {
             let polled_at = Instant::now();
-            if digest(replica, table).await == expected && rows(replica, table).await == rows(&servers, table).await {
+            if digest(replica, table).await == expected
+                && rows(replica, table).await == rows(&servers, table).await
+            {
                 break;
             }
             if started_at.elapsed() > WAIT_TIMEOUT {
                 let (actual, expected) = (rows(replica, table).await, rows(&servers, table).await);
                 let differs = actual.iter().zip(&expected).find(|(held, wanted)| held != wanted);
                 let (actual, expected) = (actual.len(), expected.len());
-                panic!("{table}: {actual} rows here, {expected} there, {differs:.200?}\n{}", daemon.log());
+                panic!(
+                    "{table}: {actual} rows here, {expected} there, {differs:.200?}\n{}",
+                    daemon.log()
+                );
             }
             back_off(started_at, polled_at).await;
         }
@@ -138,7 +162,8 @@ async fn it_is_ready_only_once_the_first_cut_can_be_read() {
     let (source, replica) = ([Postgres::start().await], Postgres::start().await);
     source[0]
         .execute(
-            "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES",
+            "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION \
+             untorn FOR ALL TABLES",
         )
         .await;
     replica.execute("CREATE TABLE t (id int PRIMARY KEY)").await;
@@ -200,7 +225,8 @@ async fn readers_of_the_server_never_see_a_part_of_a_transaction() {
     let moved = tellers.stop().await;
     until_equal(&daemon, &replica, &bank, &["accounts", "legs", "filler"]).await;
     let seen = auditor.stop().await;
-    // When several servers write to a table, it is unknown which rows a TRUNCATE removed. It is refused, and can be skipped.
+    // When several servers write to a table, it is unknown which rows a TRUNCATE removed. It is
+    // refused, and can be skipped.
     bank[0].execute("TRUNCATE filler").await;
     until_stream(&daemon, "stopped", "several source servers").await;
     bank[0].execute("INSERT INTO filler VALUES (1, 'after')").await;
@@ -217,7 +243,9 @@ pub async fn until_stream(daemon: &Daemon, state: &str, cause: &str) {
     daemon
         .until_status(&format!("a stream is {state}: {cause}"), |status| {
             let streams = status["streams"].as_array().expect("streams");
-            let fits = |stream: &serde_json::Value| stream["cause"].as_str().is_some_and(|text| text.contains(cause));
+            let fits = |stream: &serde_json::Value| {
+                stream["cause"].as_str().is_some_and(|text| text.contains(cause))
+            };
             streams.iter().any(|stream| stream["state"] == state && fits(stream))
         })
         .await;
@@ -261,11 +289,14 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         .await;
     let servers = [source];
     let url = replica.url("postgres").replace("postgres@", "applier@");
-    // The source terminates idle sessions, which must not prevent a table that is added later from being discovered.
-    let source =
-        source_of(&servers).replace("sslmode=disable", "sslmode=disable&options=-c%20idle_session_timeout=300");
-    let sections =
-        format!("{source}[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"shop\"\nurl = \"{url}\"\n");
+    // The source terminates idle sessions, which must not prevent a table that is added later from
+    // being discovered.
+    let source = source_of(&servers)
+        .replace("sslmode=disable", "sslmode=disable&options=-c%20idle_session_timeout=300");
+    let sections = format!(
+        "{source}[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"shop\"\nurl = \
+         \"{url}\"\n"
+    );
     let mut daemon = Daemon::new(&sections);
     daemon.start();
     daemon.until_ready().await;
@@ -289,8 +320,11 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     // A scan through the daemon returns the replica's rows, but cannot read at a given time.
     let scanned = daemon.scan("public.items", "safe", "csv").expect("a scan");
     assert_eq!(scanned.lines().count(), 50);
-    assert!(daemon.scan("public.items", &daemon.safe_time(), "csv").unwrap_err().contains("one moment"));
-    // Two tables linked by a foreign key are truncated and refilled. A reader with an older snapshot still sees all old rows.
+    assert!(
+        daemon.scan("public.items", &daemon.safe_time(), "csv").unwrap_err().contains("one moment")
+    );
+    // Two tables linked by a foreign key are truncated and refilled. A reader with an older
+    // snapshot still sees all old rows.
     let reader = replica.connect().await;
     execute(&reader, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM notes LIMIT 1").await;
     source
@@ -304,13 +338,20 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     assert_eq!(replica.execute(counted).await, ["50|1"]);
     assert_eq!(execute(&reader, &format!("{counted}; COMMIT")).await, ["50|16"]);
 
-    // The replica rejects a row. The cause names its key, the statement, PostgreSQL's message and the transaction.
+    // The replica rejects a row. The cause names its key, the statement, PostgreSQL's message and
+    // the transaction.
     replica.execute("INSERT INTO items VALUES (-1, 'taken', 0, NULL)").await;
     source.execute("INSERT INTO items VALUES (60, 'taken', 1, 'of the source')").await;
     until_stream(&daemon, "stopped", "(60)").await;
     let status = daemon.status().expect("a status");
     let cause = status["streams"][0]["cause"].as_str().expect("a cause").to_owned();
-    for part in ["\"public\".\"items\" (60)", "INSERT INTO", "duplicate key", "items_name_key", "transaction x"] {
+    for part in [
+        "\"public\".\"items\" (60)",
+        "INSERT INTO",
+        "duplicate key",
+        "items_name_key",
+        "transaction x",
+    ] {
         assert!(cause.contains(part), "{part} in {cause}");
     }
     source.execute("UPDATE items SET price = 2 WHERE id = 60").await;
@@ -324,30 +365,45 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     source.execute("UPDATE items SET price = 50 WHERE id = 8").await;
     let status = daemon.status().expect("a status");
     let cause = status["streams"][0]["cause"].as_str().expect("a cause");
-    let transaction =
-        cause.split("transaction ").nth(1).and_then(|rest| rest.split([',', ':']).next()).expect("its id");
+    let transaction = cause
+        .split("transaction ")
+        .nth(1)
+        .and_then(|rest| rest.split([',', ':']).next())
+        .expect("its id");
     assert!(!daemon.admin_command(&["skip", "x999999"]).status.success());
     let skipped = daemon.admin_command(&["skip", transaction]);
     let stdout = String::from_utf8_lossy(&skipped.stdout).into_owned();
-    assert!(skipped.status.success() && stdout.contains(&format!("skipped: {transaction}")), "{stdout}");
+    assert!(
+        skipped.status.success() && stdout.contains(&format!("skipped: {transaction}")),
+        "{stdout}"
+    );
     until_equal(&daemon, &replica, &servers, &all).await;
     assert_eq!(replica.execute("SELECT transaction FROM untorn.skipped").await, [transaction]);
     // The streams have resumed, and the audit log records the requests, including the refused one.
-    let runs =
-        |status: &serde_json::Value| status["streams"].as_array().unwrap().iter().all(|s| s["state"] == "running");
+    let runs = |status: &serde_json::Value| {
+        status["streams"].as_array().unwrap().iter().all(|s| s["state"] == "running")
+    };
     daemon.until_status("every stream runs", runs).await;
     let log = daemon.log();
-    // The retry's subject is the tablet `shop`, or only `shard-a` if the tablet had just retried by itself.
+    // The retry's subject is the tablet `shop`, or only `shard-a` if the tablet had just retried by
+    // itself.
     for (what, subject, outcome) in
         [("retry", "sh", "done"), ("skip", "x999999", "failed"), ("skip", transaction, "done")]
     {
         let fits = |line: &&str| {
             let has_field = |name: &str, value: &str| {
-                line.contains(&format!("{name}=\"{value}")) || line.contains(&format!("{name}={value}"))
+                line.contains(&format!("{name}=\"{value}"))
+                    || line.contains(&format!("{name}={value}"))
             };
-            line.contains("untorn::audit") && has_field("what", what) && has_field("subject", subject) && has_field("outcome", outcome)
+            line.contains("untorn::audit")
+                && has_field("what", what)
+                && has_field("subject", subject)
+                && has_field("outcome", outcome)
         };
-        assert!(log.lines().any(|line| fits(&line)), "no audit line of {what} {subject}: {outcome}\n{log}");
+        assert!(
+            log.lines().any(|line| fits(&line)),
+            "no audit line of {what} {subject}: {outcome}\n{log}"
+        );
     }
 
     // Transient problems are reported and waited out.
@@ -361,7 +417,11 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     read_only("off").await;
     until_equal(&daemon, &replica, &servers, &all).await;
     let locker = replica.connect().await;
-    execute(&locker, "SET application_name = 'a long report'; BEGIN; LOCK TABLE items IN SHARE MODE").await;
+    execute(
+        &locker,
+        "SET application_name = 'a long report'; BEGIN; LOCK TABLE items IN SHARE MODE",
+    )
+    .await;
     source.execute("INSERT INTO items VALUES (62, 'sixty-two', 1, '')").await;
     until_stream(&daemon, "waiting", "a long report").await;
     // After PREPARE, no process holds the lock.
@@ -379,7 +439,12 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     until_equal(&daemon, &replica, &servers, &all).await;
 
     // Missing columns and tables are reported with the SQL that creates them.
-    source.execute("ALTER TABLE notes ADD COLUMN extra int; INSERT INTO notes (body, extra) VALUES ('third', 3)").await;
+    source
+        .execute(
+            "ALTER TABLE notes ADD COLUMN extra int; INSERT INTO notes (body, extra) VALUES \
+         ('third', 3)",
+        )
+        .await;
     until_stream(&daemon, "stopped", "ADD COLUMN \"extra\" \"int4\"").await;
     replica.execute("ALTER TABLE notes ADD COLUMN extra int").await;
     daemon.admin_command(&["retry"]);
@@ -390,8 +455,11 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &["late"]).await;
 
-    // A partition that is detached at the source is still attached at the replica, where copying the parent would empty it.
-    source.execute("ALTER TABLE parted DETACH PARTITION parted_1; INSERT INTO parted_1 VALUES (7, 1)").await;
+    // A partition that is detached at the source is still attached at the replica, where copying
+    // the parent would empty it.
+    source
+        .execute("ALTER TABLE parted DETACH PARTITION parted_1; INSERT INTO parted_1 VALUES (7, 1)")
+        .await;
     let detach = "ALTER TABLE \"public\".\"parted\" DETACH PARTITION \"public\".\"parted_1\"";
     until_stream(&daemon, "stopped", detach).await;
     replica.execute(&format!("{detach}; TRUNCATE parted_1")).await;
@@ -402,11 +470,14 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     daemon.until_status("every stream runs", runs).await;
 
     // A second daemon is started on the same replica, and changes nothing.
-    execute(&locker, "BEGIN; CREATE TABLE halfway (); PREPARE TRANSACTION 'untorn other shop 1.1'").await;
+    execute(&locker, "BEGIN; CREATE TABLE halfway (); PREPARE TRANSACTION 'untorn other shop 1.1'")
+        .await;
     let mut second = Daemon::new(&sections);
     second.start();
     second
-        .until("the second daemon is refused", || second.log().contains("belongs to another untorn").then_some(()))
+        .until("the second daemon is refused", || {
+            second.log().contains("belongs to another untorn").then_some(())
+        })
         .await;
     assert!(second.log().contains("ROLLBACK PREPARED 'untorn other shop 1.1'"), "{}", second.log());
     execute(&locker, "ROLLBACK PREPARED 'untorn other shop 1.1'").await;
@@ -430,7 +501,10 @@ async fn the_first_cut_completes_however_much_precedes_it() {
     }
     let replica = Postgres::start().await;
     replica
-        .execute("CREATE TABLE busy (id int PRIMARY KEY, n int NOT NULL); CREATE TABLE late (LIKE busy INCLUDING ALL)")
+        .execute(
+            "CREATE TABLE busy (id int PRIMARY KEY, n int NOT NULL); CREATE TABLE late (LIKE \
+             busy INCLUDING ALL)",
+        )
         .await;
     // This transaction blocks the slot's creation, and nothing is visible until every slot exists.
     let blocker = servers[1].connect().await;
@@ -441,7 +515,8 @@ async fn the_first_cut_completes_however_much_precedes_it() {
     daemon.until_status("the busy server's tables are copied", copied).await;
     let writer = servers[0].connect().await;
     execute(&writer, "SET synchronous_commit = off").await;
-    let busy = "DO $$ BEGIN FOR t IN 1..90000 LOOP UPDATE busy SET n = n + 1 WHERE id = 1 + t % 1000; COMMIT; END LOOP; END $$";
+    let busy = "DO $$ BEGIN FOR t IN 1..90000 LOOP UPDATE busy SET n = n + 1 WHERE id = 1 + t % 1000; \
+         COMMIT; END LOOP; END $$";
     execute(&writer, busy).await;
     execute(&blocker, "COMMIT").await;
     until_equal(&daemon, &replica, &servers[..1], &["busy"]).await;

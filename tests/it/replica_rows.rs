@@ -1,4 +1,5 @@
-//! How a change finds its row at a PostgreSQL replica: keys that are equal but spelled differently, rows that were never sent, and text in a database without an encoding.
+//! How a change finds its row at a PostgreSQL replica: keys that are equal but spelled differently,
+//! rows that were never sent, and text in a database without an encoding.
 
 use crate::replica_postgres::{into, until_equal};
 use crate::support::daemon::{Daemon, source_of};
@@ -11,10 +12,12 @@ async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
     let tables = "CREATE EXTENSION citext;
                   CREATE TABLE names (name citext, version numeric, body text, n int, PRIMARY KEY (name, version));
                   ALTER TABLE names ALTER body SET STORAGE EXTERNAL; CREATE TABLE seen_names (LIKE names INCLUDING ALL)";
-    let names = "SELECT name, n, repeat('x', 9000), n FROM unnest('{Ada,Bea,Cid,Dan,Eve}'::text[]) WITH ORDINALITY AS u (name, n)";
+    let names = "SELECT name, n, repeat('x', 9000), n FROM unnest('{Ada,Bea,Cid,Dan,Eve}'::text[]) WITH \
+         ORDINALITY AS u (name, n)";
     source
         .execute(&format!(
-            "{tables}; INSERT INTO names {names}; INSERT INTO seen_names {names}; CREATE PUBLICATION untorn FOR ALL TABLES"
+            "{tables}; INSERT INTO names {names}; INSERT INTO seen_names {names}; CREATE \
+             PUBLICATION untorn FOR ALL TABLES"
         ))
         .await;
     // One table has triggers that fire, so its changes are applied one at a time.
@@ -60,21 +63,30 @@ async fn rows_that_were_never_sent_come_with_a_copy() {
         ))
         .await;
     replica
-        .execute(&format!("{tables}; CREATE TABLE parts_2 PARTITION OF parts FOR VALUES FROM (1000) TO (2000)"))
+        .execute(&format!(
+            "{tables}; CREATE TABLE parts_2 PARTITION OF parts FOR VALUES FROM (1000) TO (2000)"
+        ))
         .await;
     let mut daemon = Daemon::new(&into(&replica, &servers, ""));
     daemon.start();
     daemon.until_ready().await;
-    source.execute("ALTER TABLE parts ATTACH PARTITION parts_2 FOR VALUES FROM (1000) TO (2000)").await;
     source
-        .execute("UPDATE parts SET note = 'u' WHERE id IN (1, 1001); UPDATE parts SET id = 1500 WHERE id = 1002")
+        .execute("ALTER TABLE parts ATTACH PARTITION parts_2 FOR VALUES FROM (1000) TO (2000)")
+        .await;
+    source
+        .execute(
+            "UPDATE parts SET note = 'u' WHERE id IN (1, 1001); UPDATE parts SET id = 1500 WHERE \
+             id = 1002",
+        )
         .await;
     source.execute("ALTER PUBLICATION untorn SET TABLE parts, lines, few").await;
     source.execute("UPDATE few SET note = 'u' WHERE id % 2 = 0").await;
     until_equal(&daemon, &replica, &servers, &["parts", "few"]).await;
     // A row that was deleted at the replica does not stop the stream either.
     replica.execute("DELETE FROM lines WHERE a = 1; DELETE FROM few WHERE id = 12").await;
-    source.execute("UPDATE lines SET b = 'y' WHERE a < 3; UPDATE few SET note = 'v' WHERE id = 12").await;
+    source
+        .execute("UPDATE lines SET b = 'y' WHERE a < 3; UPDATE few SET note = 'v' WHERE id = 12")
+        .await;
     until_equal(&daemon, &replica, &servers, &["parts", "few", "lines"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
@@ -82,28 +94,44 @@ async fn rows_that_were_never_sent_come_with_a_copy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn texts_without_an_encoding_move_and_are_verified() {
     let (server, replica) = (Postgres::start().await, Postgres::start().await);
-    let tables = "CREATE TABLE names (name text PRIMARY KEY, body text, n int); ALTER TABLE names ALTER body SET STORAGE EXTERNAL";
+    let tables = "CREATE TABLE names (name text PRIMARY KEY, body text, n int); ALTER TABLE names ALTER \
+         body SET STORAGE EXTERNAL";
     for server in [&server, &replica] {
-        server.execute("CREATE DATABASE bytes ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0").await;
+        server
+            .execute("CREATE DATABASE bytes ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
+            .await;
         execute(&server.connect_to("bytes").await, tables).await;
     }
     let source = server.connect_to("bytes").await;
-    let rows = "INSERT INTO names SELECT E'\\xe4' || n, repeat(E'\\xf6', 9000), n FROM generate_series(1, 9) n";
+    let rows = "INSERT INTO names SELECT E'\\xe4' || n, repeat(E'\\xf6', 9000), n FROM \
+         generate_series(1, 9) n";
     execute(&source, &format!("{rows}; CREATE PUBLICATION untorn FOR ALL TABLES")).await;
     let sections = format!(
         "{}[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"reports\"\nurl = \"{}\"\n",
-        source_of(std::slice::from_ref(&server)).replace(&server.url("postgres"), &server.url("bytes")),
+        source_of(std::slice::from_ref(&server))
+            .replace(&server.url("postgres"), &server.url("bytes")),
         replica.url("bytes")
     );
     let mut daemon = Daemon::new(&sections);
     daemon.start();
     daemon.until_ready().await;
-    execute(&source, "UPDATE names SET name = E'\\xfc' WHERE n = 1; UPDATE names SET n = 22 WHERE n = 2").await;
+    execute(
+        &source,
+        "UPDATE names SET name = E'\\xfc' WHERE n = 1; UPDATE names SET n = 22 WHERE n = 2",
+    )
+    .await;
     let copy = replica.connect_to("bytes").await;
-    let expected =
-        execute(&source, "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names").await;
+    let expected = execute(
+        &source,
+        "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names",
+    )
+    .await;
     let deadline = std::time::Instant::now() + crate::support::daemon::WAIT_TIMEOUT;
-    while execute(&copy, "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names").await
+    while execute(
+        &copy,
+        "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names",
+    )
+    .await
         != expected
     {
         assert!(std::time::Instant::now() < deadline, "{:?}\n{}", daemon.status(), daemon.log());

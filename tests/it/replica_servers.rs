@@ -1,4 +1,5 @@
-//! Several PostgreSQL servers as one replica: changes become visible on all of them or on none, whichever process is killed, and no transaction is left prepared.
+//! Several PostgreSQL servers as one replica: changes become visible on all of them or on none,
+//! whichever process is killed, and no transaction is left prepared.
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
 use crate::replica_postgres::{Auditor, empty_bank, until_equal, until_equal_over, until_stream};
@@ -9,7 +10,8 @@ use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Returns the configuration sections that replicate `servers` into two replica servers: `legs` to the second, everything else to the first.
+/// Returns the configuration sections that replicate `servers` into two replica servers: `legs` to
+/// the second, everything else to the first.
 fn into_both(first: &Postgres, second: &Postgres, servers: &[Postgres]) -> String {
     format!(
         "{}[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"first\"\nurl = \"{}\"\n\
@@ -28,20 +30,28 @@ async fn until_prepared(daemon: &Daemon, server: &Postgres, expected: &[&str]) {
         if prepared == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "{prepared:?} is prepared, not {expected:?}\n{}", daemon.log());
+        assert!(
+            Instant::now() < deadline,
+            "{prepared:?} is prepared, not {expected:?}\n{}",
+            daemon.log()
+        );
         sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn servers_commit_together_and_nothing_stays_prepared() {
-    let (bank, mut first, mut second) =
-        (bank(2, 200).await, empty_bank(&[]).await, empty_bank(&["max_prepared_transactions=0"]).await);
+    let (bank, mut first, mut second) = (
+        bank(2, 200).await,
+        empty_bank(&[]).await,
+        empty_bank(&["max_prepared_transactions=0"]).await,
+    );
     let sections = into_both(&first, &second, &bank);
     let mut daemon = Daemon::new(&sections);
     // A server that cannot prepare transactions is reported.
     let checked = daemon.config_command(&["check", "--connect"]);
-    let text = String::from_utf8_lossy(&checked.stderr).into_owned() + &String::from_utf8_lossy(&checked.stdout);
+    let text = String::from_utf8_lossy(&checked.stderr).into_owned()
+        + &String::from_utf8_lossy(&checked.stdout);
     assert!(!checked.status.success() && text.contains("max_prepared_transactions is 0"), "{text}");
     daemon.start();
     daemon
@@ -52,7 +62,10 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
     second.set("max_prepared_transactions=1");
     second.restart().await;
     first
-        .execute("CREATE TABLE theirs (id int); BEGIN; INSERT INTO theirs VALUES (1); PREPARE TRANSACTION 'theirs'")
+        .execute(
+            "CREATE TABLE theirs (id int); BEGIN; INSERT INTO theirs VALUES (1); PREPARE \
+             TRANSACTION 'theirs'",
+        )
         .await;
     daemon.until_ready().await;
 
@@ -75,11 +88,12 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
             }
         }
     }
-    // The second server refuses to prepare: the joint commit is rolled back on the first, reported, and retried.
+    // The second server refuses to prepare: the joint commit is rolled back on the first, reported,
+    // and retried.
     let blocker = second.connect().await;
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let theirs =
-        "CREATE TABLE IF NOT EXISTS theirs (id int); BEGIN; INSERT INTO theirs VALUES (1); PREPARE TRANSACTION 'hers'";
+    let theirs = "CREATE TABLE IF NOT EXISTS theirs (id int); BEGIN; INSERT INTO theirs VALUES (1); \
+         PREPARE TRANSACTION 'hers'";
     while blocker.simple_query(theirs).await.is_err() {
         execute(&blocker, "ROLLBACK").await;
         assert!(Instant::now() < deadline, "the one place is never free");
@@ -113,21 +127,23 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
     until_stream(&daemon, "stopped", "is kept there already").await;
 }
 
-/// Returns the configuration sections that shard the bank's tables over two servers by hash, and `notes` by range.
+/// Returns the configuration sections that shard the bank's tables over two servers by hash, and
+/// `notes` by range.
 fn sharded(first: &Postgres, second: &Postgres, servers: &[Postgres]) -> String {
     format!(
-        "{}[replica]\nkind = \"postgres\"\nmissing_tables = \"create\"\n\
-         [[replica.tablets]]\nname = \"first\"\nurl = \"{}\"\n\
-         [[replica.tablets]]\nname = \"second\"\nurl = \"{}\"\ntables = []\n\
-         [[replica.sharded]]\ntables = [\"public.accounts\", \"public.legs\"]\nservers = [\"first\", \"second\"]\n\
-         [[replica.sharded]]\ntables = [\"public.notes\"]\nservers = [\"second\", \"first\"]\nfrom_keys = [\"1000\"]\n",
+        "{}[replica]\nkind = \"postgres\"\nmissing_tables = \"create\"\n[[replica.tablets]]\n\
+         name = \"first\"\nurl = \"{}\"\n[[replica.tablets]]\nname = \"second\"\nurl = \"{}\"\n\
+         tables = []\n[[replica.sharded]]\ntables = [\"public.accounts\", \"public.legs\"]\n\
+         servers = [\"first\", \"second\"]\n[[replica.sharded]]\ntables = [\"public.notes\"]\n\
+         servers = [\"second\", \"first\"]\nfrom_keys = [\"1000\"]\n",
         source_of(servers),
         first.url("postgres"),
         second.url("postgres")
     )
 }
 
-/// Returns the number of accounts, the total balance and the number of torn transfers, summed over both servers. Returns `None` unless both are at the same position of the transaction log.
+/// Returns the number of accounts, the total balance and the number of torn transfers, summed over
+/// both servers. Returns `None` unless both are at the same position of the transaction log.
 async fn combined_sums(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3]> {
     let sums =
         "SELECT position, (SELECT count(*) FROM accounts), (SELECT coalesce(sum(balance), 0)::int8 FROM accounts),
@@ -142,7 +158,8 @@ async fn combined_sums(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
-    let (bank, first, second) = (bank(2, 200).await, Postgres::start_with(&[]).await, Postgres::start_with(&[]).await);
+    let (bank, first, second) =
+        (bank(2, 200).await, Postgres::start_with(&[]).await, Postgres::start_with(&[]).await);
     bank[0]
         .execute(
             "CREATE TABLE notes (id int PRIMARY KEY, body text, large text);
@@ -156,7 +173,10 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     let mut daemon = Daemon::new(&sections.replace("[\"1000\"]", "[\"m\"]"));
     let checked = daemon.config_command(&["check", "--connect"]);
     let text = String::from_utf8_lossy(&checked.stderr).into_owned();
-    assert!(text.contains("replica.sharded[1].from_keys: [\"m\"] are not all whole numbers"), "{text}");
+    assert!(
+        text.contains("replica.sharded[1].from_keys: [\"m\"] are not all whole numbers"),
+        "{text}"
+    );
     daemon.reconfigure(&sections);
     let checked = daemon.config_command(&["check", "--connect"]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
@@ -174,9 +194,15 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
                 assert_eq!(sums, expected, "a torn release");
                 seen += 1;
             }
-            // Rows move between the servers, along with their large values, which the source does not send.
-            let (by, condition) = if round % 2 == 0 { ("+ 1000", "< 1000") } else { ("- 1000", ">= 1800") };
-            bank[0].execute(&format!("UPDATE notes SET id = id {by}, body = 'round {round}' WHERE id {condition}")).await;
+            // Rows move between the servers, along with their large values, which the source does
+            // not send.
+            let (by, condition) =
+                if round % 2 == 0 { ("+ 1000", "< 1000") } else { ("- 1000", ">= 1800") };
+            bank[0]
+                .execute(&format!(
+                    "UPDATE notes SET id = id {by}, body = 'round {round}' WHERE id {condition}"
+                ))
+                .await;
         }
         scans += audit(&daemon, 2);
         daemon.kill();
@@ -190,10 +216,13 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     assert!(moved > 0 && seen > 0 && scans > 0, "{moved} transfers, {seen} sums, {scans} scans");
 
     // Every row is where the documentation says.
-    let share = |column: &str| format!("substr(sha256({column}::text::bytea)::text, 2, 9)::bit(32)::int8 % 2");
+    let share = |column: &str| {
+        format!("substr(sha256({column}::text::bytea)::text, 2, 9)::bit(32)::int8 % 2")
+    };
     for (number, server) in both.iter().enumerate() {
         for (table, column) in [("accounts", "id"), ("legs", "transfer")] {
-            let found = server.execute(&format!("SELECT DISTINCT {} FROM {table}", share(column))).await;
+            let found =
+                server.execute(&format!("SELECT DISTINCT {} FROM {table}", share(column))).await;
             assert_eq!(found, [number.to_string()], "{table}");
         }
     }
@@ -212,12 +241,19 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     // One server rejects a row, and its transaction is skipped on both.
     second.execute("ALTER TABLE notes ADD CHECK (body <> 'bad')").await;
     bank[0]
-        .execute("BEGIN; INSERT INTO notes VALUES (5000, 'good'); INSERT INTO notes VALUES (5, 'bad'); COMMIT")
+        .execute(
+            "BEGIN; INSERT INTO notes VALUES (5000, 'good'); INSERT INTO notes VALUES (5, \
+             'bad'); COMMIT",
+        )
         .await;
     until_stream(&daemon, "stopped", "row \"public\".\"notes\" (5)").await;
     let status = daemon.admin_command(&["status"]);
     let text = String::from_utf8_lossy(&status.stdout).into_owned();
-    let transaction = text.split("untorn skip ").nth(1).and_then(|rest| rest.split('`').next()).expect("the way on");
+    let transaction = text
+        .split("untorn skip ")
+        .nth(1)
+        .and_then(|rest| rest.split('`').next())
+        .expect("the way on");
     assert!(daemon.admin_command(&["skip", transaction]).status.success());
     bank[0].execute("DELETE FROM notes WHERE id IN (5, 5000)").await;
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;
@@ -231,8 +267,10 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;
     let now = bank[0].execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
     for server in both {
-        let in_range =
-            format!("SELECT (streams->>'shard-a')::pg_lsn > '{written}' AND (streams->>'shard-a')::pg_lsn <= '{now}'");
+        let in_range = format!(
+            "SELECT (streams->>'shard-a')::pg_lsn > '{written}' AND \
+             (streams->>'shard-a')::pg_lsn <= '{now}'"
+        );
         let both_there = "AND streams ? 'shard-b' FROM untorn.progress";
         assert_eq!(server.execute(&format!("{in_range} {both_there}")).await, ["t"]);
     }

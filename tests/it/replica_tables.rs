@@ -1,4 +1,6 @@
-//! Replica tables in real-world setups: inheritance, triggers and rules that fire, names that have a meaning in SQL, types in other schemas. Each table must equal its source, and see each change once.
+//! Replica tables in real-world setups: inheritance, triggers and rules that fire, names that have
+//! a meaning in SQL, types in other schemas. Each table must equal its source, and see each change
+//! once.
 
 use crate::replica_postgres::into;
 use crate::support::daemon::{Daemon, WAIT_TIMEOUT};
@@ -16,7 +18,11 @@ async fn until_returns(daemon: &Daemon, replica: &Postgres, query: &str, expecte
             return;
         }
         let status = daemon.status().unwrap_or_default();
-        assert!(Instant::now() < deadline, "{query}:\n{actual:?}\n{expected:?}\n{status}\n{}", daemon.log());
+        assert!(
+            Instant::now() < deadline,
+            "{query}:\n{actual:?}\n{expected:?}\n{status}\n{}",
+            daemon.log()
+        );
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -24,7 +30,8 @@ async fn until_returns(daemon: &Daemon, replica: &Postgres, query: &str, expecte
 /// Waits until `query` returns the same at the replica as at the source.
 async fn until_same(daemon: &Daemon, replica: &Postgres, source: &Postgres, query: &str) {
     let expected = source.execute(query).await;
-    until_returns(daemon, replica, query, &expected.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    until_returns(daemon, replica, query, &expected.iter().map(String::as_str).collect::<Vec<_>>())
+        .await;
 }
 
 const TABLES: &str = "
@@ -71,7 +78,8 @@ async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
          DELETE FROM ONLY lines WHERE ctid = '(0,1)'; DELETE FROM u WHERE ctid = '(0,1)'; UPDATE u SET h = 'x' WHERE h IS NULL;
          UPDATE excluded SET u = 'x' WHERE t = 1; INSERT INTO excluded VALUES (3, 'a', 'b', 'c');
          UPDATE topics SET n = 2 WHERE path::text = 'a.b'; UPDATE prices SET price = 11 WHERE id = 1; INSERT INTO prices VALUES (3, 30)",
-        "TRUNCATE ONLY cities; TRUNCATE ONLY lines; DELETE FROM topics WHERE path::text = 'a.c'; DELETE FROM prices WHERE id = 2",
+        "TRUNCATE ONLY cities; TRUNCATE ONLY lines; DELETE FROM topics WHERE path::text = 'a.c'; \
+         DELETE FROM prices WHERE id = 2",
     ];
     for changed in changes {
         source.execute(changed).await;
@@ -96,7 +104,8 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
                   CREATE TABLE later (id int PRIMARY KEY, email text)";
     source
         .execute(&format!(
-            "{tables}; INSERT INTO people VALUES (1, 'old', 'b'); CREATE PUBLICATION untorn FOR ALL TABLES"
+            "{tables}; INSERT INTO people VALUES (1, 'old', 'b'); CREATE PUBLICATION untorn FOR \
+             ALL TABLES"
         ))
         .await;
     replica
@@ -139,7 +148,8 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
         "DELETE|2|NULL",
     ];
     until_returns(&daemon, &replica, seen, &expected).await;
-    // A row that a trigger suppresses is not treated as missing, even if its large value is not sent again. A row whose key changes retains its unique value.
+    // A row that a trigger suppresses is not treated as missing, even if its large value is not
+    // sent again. A row whose key changes retains its unique value.
     source
         .execute(
             "INSERT INTO people SELECT n, 'x' || n, repeat('x', 9000) FROM generate_series(1000, 1002) n;
@@ -179,7 +189,11 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
              INSERT INTO visits SELECT n, repeat('x', 3000) FROM generate_series(1, 300) n; CREATE PUBLICATION untorn FOR ALL TABLES"
         ))
         .await;
-    replica.execute(&format!("{tables}; DROP TABLE \"my.app\".secret; ALTER TABLE visits SET UNLOGGED")).await;
+    replica
+        .execute(&format!(
+            "{tables}; DROP TABLE \"my.app\".secret; ALTER TABLE visits SET UNLOGGED"
+        ))
+        .await;
     let config = into(&replica, &servers, "");
     let config = config.replacen("[source]\n", "[source]\nexclude = ['\"my.app\".secret']\n", 1);
     assert!(config.contains("secret"), "{config}");
@@ -189,10 +203,16 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
         (checked.status.success(), String::from_utf8_lossy(&checked.stderr).into_owned())
     };
     let (is_success, stderr) = check();
-    assert!(is_success && stderr.contains("visits\" is UNLOGGED") && !stderr.contains("ALTER TYPE"), "{stderr}");
+    assert!(
+        is_success && stderr.contains("visits\" is UNLOGGED") && !stderr.contains("ALTER TYPE"),
+        "{stderr}"
+    );
     source.execute("ALTER TYPE mood ADD VALUE 'so so' BEFORE 'bad'").await;
     let (is_success, stderr) = check();
-    assert!(is_success && stderr.contains("ALTER TYPE public.mood ADD VALUE 'so so' AFTER 'ok';"), "{stderr}");
+    assert!(
+        is_success && stderr.contains("ALTER TYPE public.mood ADD VALUE 'so so' AFTER 'ok';"),
+        "{stderr}"
+    );
     daemon.start();
     daemon.until_ready().await;
     let all = "SELECT 'dot', id::text FROM \"my.app\".t UNION ALL SELECT 'none', id::text FROM my.\"app.t\"
@@ -205,10 +225,13 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
     }
     let verified = daemon.admin_command(&["verify", "--table", "\"my.app\".t"]);
     assert!(verified.status.success(), "{verified:?}");
-    // The server recovers without the unlogged table's rows, and a changed row has a large value that is not sent again.
+    // The server recovers without the unlogged table's rows, and a changed row has a large value
+    // that is not sent again.
     replica.kill();
     replica.start_server().await;
-    source.execute("UPDATE visits SET id = 1000 WHERE id = 1; UPDATE visits SET id = id WHERE id = 2").await;
+    source
+        .execute("UPDATE visits SET id = 1000 WHERE id = 1; UPDATE visits SET id = id WHERE id = 2")
+        .await;
     until_same(&daemon, &replica, source, all).await;
     daemon.until_ready().await;
     // The loss is also noticed if nothing is written to the table.
@@ -216,7 +239,9 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
     replica.start_server().await;
     until_same(&daemon, &replica, source, all).await;
     source.execute("INSERT INTO moods VALUES (1, 'so so')").await;
-    let refused = daemon.until_status("a label is missing", |status| status["streams"][0]["state"] == "stopped").await;
+    let refused = daemon
+        .until_status("a label is missing", |status| status["streams"][0]["state"] == "stopped")
+        .await;
     let cause = refused["streams"][0]["cause"].as_str().unwrap();
     let remedy = "ALTER TYPE public.mood ADD VALUE 'so so';";
     assert!(cause.contains(remedy), "{cause}");

@@ -1,4 +1,5 @@
-//! Feeds batches directly to a PostgreSQL replica's tablet, to test orders of events that a daemon hits only by chance.
+//! Feeds batches directly to a PostgreSQL replica's tablet, to test orders of events that a daemon
+//! hits only by chance.
 
 use super::support::postgres::Postgres;
 use std::collections::BTreeMap;
@@ -6,8 +7,8 @@ use std::time::Duration;
 use untorn::coordinator::{Decided, ReadPoint, TableSwitch, Work};
 use untorn::postgres::Target;
 use untorn::record::{
-    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot, SourceTabletId,
-    TableId, TableSchema, TransactionId, Write, WriteOp,
+    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
+    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp, XidSnapshot,
 };
 use untorn::tablet::engine::TabletOptions;
 use untorn::tablet::keys::KeyKind;
@@ -15,7 +16,9 @@ use untorn::tablet::memory::{self, MemoryStore};
 use untorn::tablet::postgres::servers::{Placement, ServerTables, Servers};
 use untorn::tablet::postgres::{MissingPolicy, PostgresTablet, ReplicaOptions};
 use untorn::tablet::store::{Read, Space, Store, StoreBatch};
-use untorn::tablet::{ApplyBatch, BranchWrites, CopyBatch, ProvisionalBatch, TabletError, TabletLeader};
+use untorn::tablet::{
+    ApplyBatch, BranchWrites, CopyBatch, ProvisionalBatch, TabletError, TabletLeader,
+};
 
 const A: SourceTabletId = SourceTabletId(0);
 const B: SourceTabletId = SourceTabletId(1);
@@ -33,7 +36,11 @@ struct TabletRig {
     schema: TableSchema,
 }
 
-fn open(store: &MemoryStore, server: &Postgres, missing: MissingPolicy) -> PostgresTablet<MemoryStore> {
+fn open(
+    store: &MemoryStore,
+    server: &Postgres,
+    missing: MissingPolicy,
+) -> PostgresTablet<MemoryStore> {
     let (staging, workers) = memory::open(store.clone(), TabletOptions::default()).unwrap();
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let target = Target::parse("reports", &server.url("postgres"), None).unwrap();
@@ -62,8 +69,17 @@ fn time(time: u64) -> HybridTime {
 }
 
 fn schema(version: u32, columns: &[&str]) -> TableSchema {
-    let column = |name: &&str| Column { name: (*name).to_owned(), type_name: "text".into(), key: *name == "k" };
-    TableSchema { table: TABLE, name: "public.t".into(), version, columns: columns.iter().map(column).collect() }
+    let column = |name: &&str| Column {
+        name: (*name).to_owned(),
+        type_name: "text".into(),
+        key: *name == "k",
+    };
+    TableSchema {
+        table: TABLE,
+        name: "public.t".into(),
+        version,
+        columns: columns.iter().map(column).collect(),
+    }
 }
 
 impl TabletRig {
@@ -77,12 +93,14 @@ impl TabletRig {
         let store = MemoryStore::default();
         let tablet = open(&store, &server, missing);
         let schema = schema(1, &["k", "v"]);
-        let rig = Self { tablet, store, server, received: 0, write_counts: BTreeMap::new(), schema };
+        let rig =
+            Self { tablet, store, server, received: 0, write_counts: BTreeMap::new(), schema };
         rig.announce().await;
         rig
     }
 
-    /// Starts a tablet that already serves readers. A's table was added later, and is copied but not yet visible.
+    /// Starts a tablet that already serves readers. A's table was added later, and is copied but
+    /// not yet visible.
     async fn with_hidden_copy() -> Self {
         let mut rig = Self::start(&[]).await;
         rig.apply(vec![switch(A, TableSwitch::Hidden { time: time(5) })], Some(5)).await.unwrap();
@@ -98,11 +116,13 @@ impl TabletRig {
     /// Simulates a restart of the process.
     async fn restart(&mut self) {
         self.tablet = open(&self.store, &self.server, MissingPolicy::default());
-        self.received = self.tablet.announce("log", ReplicaTabletId(1), OWNER).await.unwrap().received.0;
+        self.received =
+            self.tablet.announce("log", ReplicaTabletId(1), OWNER).await.unwrap().received.0;
     }
 
     fn row(&self, name: &str, value: &str) -> Row {
-        let cells = self.schema.columns.iter().map(|column| text(if column.key { name } else { value }));
+        let cells =
+            self.schema.columns.iter().map(|column| text(if column.key { name } else { value }));
         Row { schema_version: self.schema.version, cells: cells.collect() }
     }
 
@@ -126,7 +146,9 @@ impl TabletRig {
     /// Stores a transaction with one write. If `value` is `None`, the write is a delete.
     async fn store(&mut self, stream: SourceTabletId, name: &str, value: Option<&str>) -> BranchId {
         let op = match value {
-            Some(value) => WriteOp::Put { row: self.row(name, value), fill_from: None, is_insert: false },
+            Some(value) => {
+                WriteOp::Put { row: self.row(name, value), fill_from: None, is_insert: false }
+            }
             None => WriteOp::Delete,
         };
         self.store_ops(stream, vec![(name, op)]).await
@@ -156,7 +178,8 @@ impl TabletRig {
         branch
     }
 
-    /// Applies the work of one transaction log entry. With a safe time, it may become visible to readers.
+    /// Applies the work of one transaction log entry. With a safe time, it may become visible to
+    /// readers.
     async fn apply(&mut self, work: Vec<Work>, safe: Option<u64>) -> Result<(), TabletError> {
         self.apply_awaiting(work, safe, Vec::new()).await
     }
@@ -183,19 +206,30 @@ impl TabletRig {
         Ok(())
     }
 
-    /// Like [`TabletRig::apply`], but expects the `refused` transactions to be rejected one after the other, and skips them.
+    /// Like [`TabletRig::apply`], but expects the `refused` transactions to be rejected one after
+    /// the other, and skips them.
     async fn apply_skipping(&mut self, work: Vec<Work>, refused: [u64; 2]) {
         for refused in refused.map(TransactionId) {
             let error = self.apply(work.clone(), None).await.unwrap_err();
-            assert!(matches!(&error, TabletError::RefusedWrite(write) if write.transaction == refused), "{error}");
+            assert!(
+                matches!(&error, TabletError::RefusedWrite(write) if write.transaction == refused),
+                "{error}"
+            );
             self.tablet.skip(refused).await.unwrap();
         }
         self.apply(work, None).await.unwrap();
     }
 
     /// Copies `rows` for a stream, starting at time `base`, and makes the copy visible.
-    async fn copy_and_make_visible(&mut self, stream: SourceTabletId, base: u64, rows: &[(&str, &str)]) {
-        self.apply(vec![switch(stream, TableSwitch::Started { base: time(base) })], None).await.unwrap();
+    async fn copy_and_make_visible(
+        &mut self,
+        stream: SourceTabletId,
+        base: u64,
+        rows: &[(&str, &str)],
+    ) {
+        self.apply(vec![switch(stream, TableSwitch::Started { base: time(base) })], None)
+            .await
+            .unwrap();
         self.copy(stream, base, rows).await;
         self.apply(vec![make_visible(stream, base)], None).await.unwrap();
     }
@@ -204,8 +238,10 @@ impl TabletRig {
     fn copy_of_store(&self) -> MemoryStore {
         let copy = MemoryStore::default();
         for space in [Space::Undecided, Space::Versions, Space::Wal] {
-            let entries: Vec<_> = self.store.scan(space, &[], &[u8::MAX]).map(Result::unwrap).collect();
-            let entries: Vec<_> = entries.iter().map(|(key, value)| (&key[..], &value[..])).collect();
+            let entries: Vec<_> =
+                self.store.scan(space, &[], &[u8::MAX]).map(Result::unwrap).collect();
+            let entries: Vec<_> =
+                entries.iter().map(|(key, value)| (&key[..], &value[..])).collect();
             copy.write(StoreBatch::of(space, &entries)).unwrap();
         }
         copy
@@ -244,17 +280,23 @@ fn commit(number: u64, at: u64, branch: BranchId) -> Work {
     Work::Commit { transaction, time: time(at), branches: vec![branch], tablets }
 }
 
-/// Decisions do not wait in memory for the first cut: they are applied and reported as applied. Neither a rejected cut nor a restart loses any of them.
+/// Decisions do not wait in memory for the first cut: they are applied and reported as applied.
+/// Neither a rejected cut nor a restart loses any of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_decided_before_the_first_cut_is_applied_and_made_visible_by_it() {
     let mut rig = TabletRig::start(&[]).await;
     rig.copy_and_make_visible(A, 10, &[("copied", "1"), ("gone", "1"), ("newer", "1")]).await;
-    for (number, (name, value)) in [("newer", Some("2")), ("gone", None), ("newer", Some("3"))].into_iter().enumerate()
+    for (number, (name, value)) in
+        [("newer", Some("2")), ("gone", None), ("newer", Some("3"))].into_iter().enumerate()
     {
         let branch = rig.store(A, name, value).await;
         rig.apply(vec![commit(number as u64, 20 + number as u64, branch)], None).await.unwrap();
     }
-    assert_eq!(rig.tablet.sync().await.unwrap().applied, LogPosition(rig.received), "it may be forgotten");
+    assert_eq!(
+        rig.tablet.sync().await.unwrap().applied,
+        LogPosition(rig.received),
+        "it may be forgotten"
+    );
     assert_eq!(rig.tablet.stats().await.unwrap().provisional_branches, 0);
     assert!(rig.rows().await.is_empty(), "nobody sees a part of it");
 
@@ -267,7 +309,8 @@ async fn what_is_decided_before_the_first_cut_is_applied_and_made_visible_by_it(
     rig.apply(Vec::new(), Some(30)).await.unwrap();
     assert_eq!(rig.rows().await, ["copied=1", "last=1", "newer=3"]);
 
-    // From now on decisions go to the server, and the rows that were transferred there are removed from staging.
+    // From now on decisions go to the server, and the rows that were transferred there are removed
+    // from staging.
     let branch = rig.store(A, "copied", Some("2")).await;
     rig.apply(vec![commit(10, 40, branch)], Some(40)).await.unwrap();
     assert_eq!(rig.rows().await, ["copied=2", "last=1", "newer=3"]);
@@ -275,7 +318,8 @@ async fn what_is_decided_before_the_first_cut_is_applied_and_made_visible_by_it(
     rig.work_ahead_until(|staged| staged == 0).await;
 }
 
-/// Otherwise a server that is restored to a point before the copy became visible would be mistaken for one that never had it, and would receive nothing.
+/// Otherwise a server that is restored to a point before the copy became visible would be mistaken
+/// for one that never had it, and would receive nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_rows_stay_until_it_is_noted_that_the_server_has_them() {
     let mut rig = TabletRig::start(&[]).await;
@@ -283,12 +327,16 @@ async fn copied_rows_stay_until_it_is_noted_that_the_server_has_them() {
     rig.apply(Vec::new(), Some(20)).await.unwrap();
     assert_eq!(rig.rows().await, ["a=1", "b=1"]);
     let early = rig.work_ahead_until(|staged| staged < 2);
-    assert!(tokio::time::timeout(Duration::from_millis(300), early).await.is_err(), "nothing is noted yet");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), early).await.is_err(),
+        "nothing is noted yet"
+    );
     rig.tablet.sync().await.unwrap();
     rig.work_ahead_until(|staged| staged == 0).await;
 }
 
-/// The staging store need not be durable when a copy becomes visible at the server, so a crash may lose that fact.
+/// The staging store need not be durable when a copy becomes visible at the server, so a crash may
+/// lose that fact.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_continues_when_a_crash_lost_that_it_is_visible() {
     let mut rig = TabletRig::with_hidden_copy().await;
@@ -327,14 +375,18 @@ async fn parts_of_a_table_that_become_visible_at_one_position_both_stay() {
     assert_eq!(rig.rows().await, ["a=2", "c=1"]);
 }
 
-/// A row moves from one server to another by two ordinary transactions while both parts are copied; the delete is decided last.
+/// A row moves from one server to another by two ordinary transactions while both parts are copied;
+/// the delete is decided last.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delete_of_one_stream_hides_no_copied_row_of_another() {
     let mut rig = TabletRig::start(&[]).await;
     let hidden = |stream| switch(stream, TableSwitch::Hidden { time: time(5) });
     rig.apply(vec![hidden(A), hidden(B)], Some(5)).await.unwrap();
     rig.apply(
-        vec![switch(A, TableSwitch::Started { base: time(10) }), switch(B, TableSwitch::Started { base: time(11) })],
+        vec![
+            switch(A, TableSwitch::Started { base: time(10) }),
+            switch(B, TableSwitch::Started { base: time(11) }),
+        ],
         None,
     )
     .await
@@ -343,22 +395,30 @@ async fn a_delete_of_one_stream_hides_no_copied_row_of_another() {
     rig.copy(B, 11, &[("moved", "new")]).await;
     let branch = rig.store(A, "moved", None).await;
     rig.apply(vec![commit(1, 20, branch)], None).await.unwrap();
-    rig.apply(vec![switch(A, TableSwitch::Visible { base: time(10), time: time(21) })], None).await.unwrap();
-    rig.apply(vec![switch(B, TableSwitch::Visible { base: time(11), time: time(22) })], None).await.unwrap();
+    rig.apply(vec![switch(A, TableSwitch::Visible { base: time(10), time: time(21) })], None)
+        .await
+        .unwrap();
+    rig.apply(vec![switch(B, TableSwitch::Visible { base: time(11), time: time(22) })], None)
+        .await
+        .unwrap();
     assert_eq!(rig.rows().await, ["a=1", "moved=new"]);
 }
 
-/// The server committed the transaction that makes a copy visible, but the response was lost. Later writes must go to the table.
+/// The server committed the transaction that makes a copy visible, but the response was lost. Later
+/// writes must go to the table.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_continues_when_the_commit_that_made_it_visible_loses_its_response() {
     let mut rig = TabletRig::with_hidden_copy().await;
-    // The commit waits for a synchronous standby that does not exist. It is durable, but its session is terminated before the client gets a response.
-    let settings = ["ALTER SYSTEM SET synchronous_standby_names = 'nobody'", "SELECT pg_reload_conf()"];
+    // The commit waits for a synchronous standby that does not exist. It is durable, but its
+    // session is terminated before the client gets a response.
+    let settings =
+        ["ALTER SYSTEM SET synchronous_standby_names = 'nobody'", "SELECT pg_reload_conf()"];
     for setting in settings {
         rig.server.execute(setting).await;
     }
     let terminate = async {
-        let waiting = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        let waiting =
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         while rig.server.execute(waiting).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -400,10 +460,15 @@ async fn all_refused_transactions_of_one_position_can_be_skipped() {
     }
     rig.apply_skipping(work, [1, 3]).await;
     assert_eq!(rig.rows().await, ["2=fine"]);
-    assert_eq!(rig.server.execute("SELECT transaction FROM untorn.skipped ORDER BY 1").await.len(), 2);
+    assert_eq!(
+        rig.server.execute("SELECT transaction FROM untorn.skipped ORDER BY 1").await.len(),
+        2
+    );
 }
 
-/// Within one entry, a row is deleted, inserted again (which the server rejects), and partially updated. Once the insert is skipped, the update has no row to change: it is passed over only if a copy of the table is awaited.
+/// Within one entry, a row is deleted, inserted again (which the server rejects), and partially
+/// updated. Once the insert is skipped, the update has no row to change: it is passed over only if
+/// a copy of the table is awaited.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_needs_a_skipped_row_waits_for_a_copy() {
     let mut rig = TabletRig::start(&[]).await;
@@ -420,7 +485,10 @@ async fn what_needs_a_skipped_row_waits_for_a_copy() {
         work.push(commit(number, 10 + number, branch));
     }
     let refused = rig.apply(work.clone(), None).await.unwrap_err();
-    assert!(matches!(&refused, TabletError::RefusedWrite(write) if write.transaction == TransactionId(2)), "{refused}");
+    assert!(
+        matches!(&refused, TabletError::RefusedWrite(write) if write.transaction == TransactionId(2)),
+        "{refused}"
+    );
     rig.tablet.skip(TransactionId(2)).await.unwrap();
     let missing_row = rig.apply(work.clone(), None).await.unwrap_err();
     assert!(matches!(missing_row, TabletError::MissingRow { .. }), "{missing_row}");
@@ -428,7 +496,8 @@ async fn what_needs_a_skipped_row_waits_for_a_copy() {
     assert_eq!(rig.rows().await, ["b=1"]);
 }
 
-/// Within one entry, two rows change their keys and retain values that are not sent: one before a column is dropped, and one after.
+/// Within one entry, two rows change their keys and retain values that are not sent: one before a
+/// column is dropped, and one after.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_move_while_a_table_is_altered_keep_their_own_values() {
     let mut rig = TabletRig::start(&[]).await;
@@ -437,7 +506,9 @@ async fn rows_that_move_while_a_table_is_altered_keep_their_own_values() {
     rig.copy_and_make_visible(A, 2, &[("a", "1"), ("b", "2")]).await;
     rig.apply(Vec::new(), Some(3)).await.unwrap();
     let mut work = Vec::new();
-    for (number, (from, to), columns) in [(1, ("a", "c"), &["k", "passing", "v"][..]), (2, ("b", "d"), &["k", "v"])] {
+    for (number, (from, to), columns) in
+        [(1, ("a", "c"), &["k", "passing", "v"][..]), (2, ("b", "d"), &["k", "v"])]
+    {
         rig.schema = schema(number as u32, columns);
         let cells = columns.iter().map(|column| match *column {
             "k" => text(to),
@@ -445,8 +516,10 @@ async fn rows_that_move_while_a_table_is_altered_keep_their_own_values() {
             _ => text("new"),
         });
         let row = Row { schema_version: number as u32, cells: cells.collect() };
-        let moved =
-            vec![(to, WriteOp::Put { row, fill_from: Some(key(from)), is_insert: false }), (from, WriteOp::Delete)];
+        let moved = vec![
+            (to, WriteOp::Put { row, fill_from: Some(key(from)), is_insert: false }),
+            (from, WriteOp::Delete),
+        ];
         let branch = rig.store_ops(A, moved).await;
         work.push(commit(number, 10 + number, branch));
     }
@@ -454,7 +527,8 @@ async fn rows_that_move_while_a_table_is_altered_keep_their_own_values() {
     assert_eq!(rig.rows().await, ["c=1", "d=2"]);
 }
 
-/// A replicated table is dropped at the replica. Its rows are lost, so later rows must not be mistaken for the complete table.
+/// A replicated table is dropped at the replica. Its rows are lost, so later rows must not be
+/// mistaken for the complete table.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_table_is_not_silently_recreated() {
     let mut rig = TabletRig::start(&[]).await;
@@ -464,7 +538,10 @@ async fn a_dropped_table_is_not_silently_recreated() {
     let branch = rig.store(A, "b", Some("1")).await;
     let work = vec![commit(1, 10, branch)];
     let error = rig.apply(work.clone(), None).await.unwrap_err().to_string();
-    assert!(error.contains("CREATE TABLE") && error.contains("untorn recopy --table public.t"), "{error}");
+    assert!(
+        error.contains("CREATE TABLE") && error.contains("untorn recopy --table public.t"),
+        "{error}"
+    );
     rig.server.execute("CREATE TABLE t (k text PRIMARY KEY, v text)").await;
     rig.apply(work, None).await.unwrap();
     rig.copy_and_make_visible(A, 20, &[("a", "1"), ("b", "1")]).await;
@@ -481,21 +558,28 @@ async fn a_dropped_table_is_not_silently_recreated() {
     assert_eq!(rig.rows().await, ["a=2"]);
 }
 
-/// A replicated column is dropped at the replica. Its values are lost, and must not be silently replaced by NULLs.
+/// A replicated column is dropped at the replica. Its values are lost, and must not be silently
+/// replaced by NULLs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_column_is_not_silently_recreated() {
-    let mut rig = TabletRig::start_as(MissingPolicy { add_columns: true, ..MissingPolicy::default() }, &[]).await;
+    let mut rig =
+        TabletRig::start_as(MissingPolicy { add_columns: true, ..MissingPolicy::default() }, &[])
+            .await;
     rig.copy_and_make_visible(A, 2, &[("a", "1")]).await;
     rig.apply(Vec::new(), Some(3)).await.unwrap();
     rig.server.execute("ALTER TABLE t DROP v").await;
     let branch = rig.store(A, "b", Some("1")).await;
     let work = vec![commit(1, 10, branch)];
     let error = rig.apply(work.clone(), None).await.unwrap_err().to_string();
-    assert!(error.contains("ADD COLUMN") && error.contains("untorn recopy --table public.t"), "{error}");
+    assert!(
+        error.contains("ADD COLUMN") && error.contains("untorn recopy --table public.t"),
+        "{error}"
+    );
     rig.server.execute("ALTER TABLE t ADD v text").await;
     rig.apply(work, None).await.unwrap();
 
-    // A copy delivers all values, so the column is added again. So is a column that the source adds.
+    // A copy delivers all values, so the column is added again. So is a column that the source
+    // adds.
     rig.server.execute("ALTER TABLE t DROP v").await;
     rig.copy_and_make_visible(A, 20, &[("a", "1"), ("b", "1")]).await;
     assert_eq!(rig.rows().await, ["a=1", "b=1"]);
@@ -505,7 +589,8 @@ async fn a_dropped_column_is_not_silently_recreated() {
     assert_eq!(rig.server.execute("SELECT k FROM t WHERE w = '1'").await, ["c"]);
 }
 
-/// A column that exists only at the replica retains its values when other rows are rejected. The rejected row is identified among many.
+/// A column that exists only at the replica retains its values when other rows are rejected. The
+/// rejected row is identified among many.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_column_of_the_server_s_own_outlives_a_refusal() {
     let mut rig = TabletRig::start(&[]).await;
@@ -518,17 +603,25 @@ async fn a_column_of_the_server_s_own_outlives_a_refusal() {
         schema_version: 1,
         cells: vec![text(name), text(if name == "row 700" { "refused" } else { "1" })],
     };
-    let ops =
-        names.iter().map(|name| (name.as_str(), WriteOp::Put { row: row(name), fill_from: None, is_insert: false }));
+    let ops = names.iter().map(|name| {
+        (name.as_str(), WriteOp::Put { row: row(name), fill_from: None, is_insert: false })
+    });
     let second = rig.store_ops(A, ops.collect()).await;
     rig.apply(vec![commit(1, 10, first)], None).await.unwrap();
     let work = vec![commit(2, 20, second)];
     let error = rig.apply(work, None).await.unwrap_err();
-    assert!(matches!(&error, TabletError::RefusedWrite(write) if write.key.contains("row 700")), "{error}");
-    assert_eq!(rig.server.execute("SELECT k || v || remark FROM t ORDER BY k").await, ["a2mine", "b1mine"]);
+    assert!(
+        matches!(&error, TabletError::RefusedWrite(write) if write.key.contains("row 700")),
+        "{error}"
+    );
+    assert_eq!(
+        rig.server.execute("SELECT k || v || remark FROM t ORDER BY k").await,
+        ["a2mine", "b1mine"]
+    );
 }
 
-/// The source table temporarily had an extra column, and the first write after a restart is a delete.
+/// The source table temporarily had an extra column, and the first write after a restart is a
+/// delete.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delete_needs_no_column_that_came_and_went() {
     let mut rig = TabletRig::start(&[]).await;

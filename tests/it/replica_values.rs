@@ -1,4 +1,5 @@
-//! Values are sent to a PostgreSQL replica in binary format where that can be derived from their text. Each must arrive unchanged.
+//! Values are sent to a PostgreSQL replica in binary format where that can be derived from their
+//! text. Each must arrive unchanged.
 
 use crate::replica_postgres::{into, until_equal};
 use crate::support::daemon::Daemon;
@@ -11,7 +12,8 @@ const TABLE: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE DOMAIN sha
     CREATE TABLE told (LIKE v INCLUDING ALL); ALTER TABLE told DROP i, DROP many, DROP m, DROP sh;
     CREATE TABLE altered (id int4 PRIMARY KEY, n int8)";
 
-/// Returns a row's column values as expressions of the number `n`, so that an update changes all of them.
+/// Returns a row's column values as expressions of the number `n`, so that an update changes all of
+/// them.
 fn values(n: &str) -> String {
     format!(
         "{n} % 3 = 0, ({n} * 257 % 65536 - 32768)::int2, {n} * -9007199254740993, ({n} / 3.0)::float4, exp({n}::float8 - 150),
@@ -25,7 +27,8 @@ fn values(n: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_of_every_type_arrive_as_they_are() {
-    let (servers, replica) = ([Postgres::start().await], Postgres::start_with(&["log_statement=mod"]).await);
+    let (servers, replica) =
+        ([Postgres::start().await], Postgres::start_with(&["log_statement=mod"]).await);
     let [source] = &servers;
     source.execute(&format!("{TABLE}; CREATE PUBLICATION untorn FOR ALL TABLES")).await;
     replica.execute(TABLE).await;
@@ -33,7 +36,9 @@ async fn values_of_every_type_arrive_as_they_are() {
     daemon.start();
     daemon.until_ready().await;
     // New rows first, then existing rows: they take different code paths.
-    source.execute(&format!("INSERT INTO v SELECT n, {} FROM generate_series(1, 300) n", values("n"))).await;
+    source
+        .execute(&format!("INSERT INTO v SELECT n, {} FROM generate_series(1, 300) n", values("n")))
+        .await;
     until_equal(&daemon, &replica, &servers, &["v"]).await;
     let columns = "b, s, l, f, d, n, p, u, x, j, jb, day, at, tz, t, vc, c, i, many, m, sh";
     source.execute(&format!("UPDATE v SET ({columns}) = (SELECT {})", values("(id + 1)"))).await;
@@ -61,10 +66,13 @@ async fn values_of_every_type_arrive_as_they_are() {
     until_equal(&daemon, &replica, &servers, &["altered"]).await;
     // Existing rows are also tried as inserts, so duplicate key errors are expected.
     let log = replica.log();
-    let refused: Vec<&str> =
-        log.lines().filter(|line| line.contains("ERROR:") && !line.contains("duplicate key")).collect();
+    let refused: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains("ERROR:") && !line.contains("duplicate key"))
+        .collect();
     assert!(refused.is_empty(), "{refused:?}");
-    let is_binary = |line: &str| line.contains("COPY \"public\".\"told\"") && line.contains("(FORMAT binary)");
+    let is_binary =
+        |line: &str| line.contains("COPY \"public\".\"told\"") && line.contains("(FORMAT binary)");
     assert!(log.lines().any(is_binary), "all went as texts");
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

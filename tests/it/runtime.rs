@@ -1,4 +1,5 @@
-//! The applier with in-memory transaction logs and tablets and a scripted source. Whatever happens to it, readers see transactions atomically, and in the end everything is present exactly once.
+//! The applier with in-memory transaction logs and tablets and a scripted source. Whatever happens
+//! to it, readers see transactions atomically, and in the end everything is present exactly once.
 
 use crate::script::{Script, ScriptedSource, TABLE};
 use rand::rngs::SmallRng;
@@ -11,7 +12,9 @@ use tokio::time::{sleep, timeout};
 use untorn::admin::Inspect;
 use untorn::admin::inspected::InspectedApplier;
 use untorn::applier::leader::StreamState;
-use untorn::applier::{Applier, Components, CopyOptions, ExitReason, Leadership, NamedTablet, Reader, Tablets};
+use untorn::applier::{
+    Applier, Components, CopyOptions, ExitReason, Leadership, NamedTablet, Reader, Tablets,
+};
 use untorn::coordinator::{Coordinator, ReadPoint, Settings, Wait};
 use untorn::problem::{Kind, Problem};
 use untorn::record::{Cell, HybridTime, LogPosition, SourceTabletId};
@@ -42,8 +45,10 @@ impl World {
 
     pub fn of(script: Script, tablets: usize) -> Self {
         let script = Arc::new(script);
-        let sources = (0..script.stream_count()).map(|stream| ScriptedSource::new(&script, stream)).collect();
-        Self { log: MemoryLog::default(), stores: Vec::new(), script, sources }.with_tablets(tablets)
+        let sources =
+            (0..script.stream_count()).map(|stream| ScriptedSource::new(&script, stream)).collect();
+        Self { log: MemoryLog::default(), stores: Vec::new(), script, sources }
+            .with_tablets(tablets)
     }
 
     fn with_tablets(mut self, tablets: usize) -> Self {
@@ -82,7 +87,11 @@ impl World {
         Components {
             leadership: Leadership::Local { log, settings: Settings::default() },
             tablets,
-            sources: self.sources.iter().map(|source| Arc::clone(source) as Arc<dyn Source>).collect(),
+            sources: self
+                .sources
+                .iter()
+                .map(|source| Arc::clone(source) as Arc<dyn Source>)
+                .collect(),
             pull: None,
             copy: CopyOptions { rate: None, parallel: 1 },
             memory_budget: 1 << 20,
@@ -104,7 +113,11 @@ fn balances(rows: &[VersionedRow]) -> BTreeMap<usize, i64> {
     rows.map(|row| (number(&row.cells[0]) as usize, number(&row.cells[1]))).collect()
 }
 
-async fn scan(reader: &Reader, at: ReadPoint, history: bool) -> Result<Vec<VersionedRow>, TabletError> {
+async fn scan(
+    reader: &Reader,
+    at: ReadPoint,
+    history: bool,
+) -> Result<Vec<VersionedRow>, TabletError> {
     let Some(table) = reader.table(TABLE) else { return Ok(Vec::new()) };
     let mut scan = reader.scan(table.table, at, history);
     let mut rows = Vec::new();
@@ -114,15 +127,19 @@ async fn scan(reader: &Reader, at: ReadPoint, history: bool) -> Result<Vec<Versi
     Ok(rows)
 }
 
-/// Describes a torn read, if `rows` is one. `latest` promises no order, but is atomic: if one write of a transaction is visible, no key that it wrote has an older version.
+/// Describes a torn read, if `rows` is one. `latest` promises no order, but is atomic: if one write
+/// of a transaction is visible, no key that it wrote has an older version.
 fn torn(rows: &[VersionedRow], at: ReadPoint, script: &Script) -> Option<String> {
     let account = |row: &VersionedRow| *balances(std::slice::from_ref(row)).keys().next().unwrap();
-    let seen: BTreeMap<usize, HybridTime> = rows.iter().map(|row| (account(row), row.time)).collect();
+    let seen: BTreeMap<usize, HybridTime> =
+        rows.iter().map(|row| (account(row), row.time)).collect();
     for (account, time) in &seen {
         for other in &script.writes[time] {
             let visible_time = seen.get(other).copied().unwrap_or(HybridTime::MIN);
             if visible_time < *time {
-                return Some(format!("at {at:?} account {account} shows {time:?}, account {other} {visible_time:?}"));
+                return Some(format!(
+                    "at {at:?} account {account} shows {time:?}, account {other} {visible_time:?}"
+                ));
             }
         }
     }
@@ -140,7 +157,11 @@ async fn audit(reader: Reader, script: Arc<Script>) {
         if let Ok(at) = reader.safe()
             && let Ok(rows) = scan(&reader, at, false).await
         {
-            assert_eq!(balances(&rows), script.at(at.time), "the replica at {at:?} is not the source then");
+            assert_eq!(
+                balances(&rows),
+                script.at(at.time),
+                "the replica at {at:?} is not the source then"
+            );
         }
         sleep(Duration::from_millis(2)).await;
     }
@@ -150,7 +171,8 @@ async fn until_safe_time(applier: &Applier, time: HybridTime) {
     let mut read_points = applier.reader().unwrap().read_state();
     let reached = read_points.wait_for(|shown| shown.safe.is_some_and(|safe| safe.time >= time));
     if timeout(TIMEOUT, reached).await.is_err() {
-        let oldest = applier.inspector().query(|machine, _| machine.oldest_waiting()).await.unwrap();
+        let oldest =
+            applier.inspector().query(|machine, _| machine.oldest_waiting()).await.unwrap();
         let status = InspectedApplier::new(applier.inspector(), false).status().await;
         panic!("safe time does not get to {time}:\n{status}\n{oldest:#?}");
     }
@@ -163,8 +185,10 @@ pub async fn assert_complete(applier: &Applier, script: &Script) {
     let at = reader.safe().unwrap();
     assert_eq!(balances(&scan(reader, at, false).await.unwrap()), script.at(script.end()));
     let history = scan(reader, at, true).await.unwrap();
-    let versions: BTreeSet<_> =
-        history.iter().map(|row| (*balances(std::slice::from_ref(row)).keys().next().unwrap(), row.time)).collect();
+    let versions: BTreeSet<_> = history
+        .iter()
+        .map(|row| (*balances(std::slice::from_ref(row)).keys().next().unwrap(), row.time))
+        .collect();
     assert_eq!(versions.len(), history.len(), "a version is there twice");
     assert_eq!(versions, script.versions, "versions are lost or made up");
 }
@@ -173,7 +197,8 @@ pub async fn assert_complete(applier: &Applier, script: &Script) {
 async fn everything_arrives_atomically_and_a_drain_leaves_nothing_behind() {
     let world = World::new(3, 2, 400, 7);
     let (tablets, threads) = world.tablets();
-    let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
+    let applier =
+        Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     let reader = applier.reader().unwrap();
     let auditor = tokio::spawn(audit(reader.clone(), Arc::clone(&world.script)));
     for _ in 0..200 {
@@ -191,9 +216,11 @@ async fn everything_arrives_atomically_and_a_drain_leaves_nothing_behind() {
     }
 }
 
-/// Runs an applier for `duration` and then simulates a crash: its tasks are dropped at once, but its stores survive.
+/// Runs an applier for `duration` and then simulates a crash: its tasks are dropped at once, but
+/// its stores survive.
 fn run_and_crash(world: &World, faults: FaultRates, seed: u64, duration: Duration) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (tablets, threads) = world.tablets();
     runtime.block_on(async {
         let log = Unreliable::new(world.log.clone(), faults, seed);
@@ -218,13 +245,19 @@ fn crash_again_and_again(faults: FaultRates, seed: u64) {
         for source in &world.sources {
             source.advance(rng.random_range(0..60));
         }
-        run_and_crash(&world, faults, seed << 8 | round, Duration::from_millis(rng.random_range(1..30)));
+        run_and_crash(
+            &world,
+            faults,
+            seed << 8 | round,
+            Duration::from_millis(rng.random_range(1..30)),
+        );
     }
     world.finish();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (tablets, _threads) = world.tablets();
     runtime.block_on(async {
-        let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
+        let applier =
+            Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
         assert_complete(&applier, &world.script).await;
     });
 }
@@ -239,7 +272,10 @@ fn crashes_lose_nothing_and_repeat_nothing() {
 #[test]
 fn crashes_with_a_log_that_loses_responses_lose_nothing() {
     for seed in 11..=12 {
-        crash_again_and_again(FaultRates { lost_request: 0.1, lost_response: 0.1, late: 0.05 }, seed);
+        crash_again_and_again(
+            FaultRates { lost_request: 0.1, lost_response: 0.1, late: 0.05 },
+            seed,
+        );
     }
 }
 
@@ -249,17 +285,23 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
     let (tablets, _threads) = world.tablets();
     world.sources[1].damaged.store(true, std::sync::atomic::Ordering::SeqCst);
     world.finish();
-    let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
+    let applier =
+        Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     let last = world.sources[0].clone();
     timeout(TIMEOUT, async {
-        while last.acknowledged.lock().unwrap().index < last.available.load(std::sync::atomic::Ordering::SeqCst) as u64 {
+        while last.acknowledged.lock().unwrap().index
+            < last.available.load(std::sync::atomic::Ordering::SeqCst) as u64
+        {
             sleep(Duration::from_millis(5)).await;
         }
     })
     .await
     .expect("the stream that is well does not go on");
-    let state = |stream: usize| applier.inspector().progress(&crate::script::name(stream)).unwrap().state;
-    let stopped = StreamState::Stopped { cause: Problem::new(Kind::SourceError, "record 7 cannot be decoded") };
+    let state =
+        |stream: usize| applier.inspector().progress(&crate::script::name(stream)).unwrap().state;
+    let stopped = StreamState::Stopped {
+        cause: Problem::new(Kind::SourceError, "record 7 cannot be decoded"),
+    };
     timeout(TIMEOUT, async {
         while state(1) != stopped {
             sleep(Duration::from_millis(5)).await;
@@ -269,11 +311,16 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
     .expect("the damaged stream does not stop by name");
     assert_eq!(state(0), StreamState::Running);
 
-    // The stream is reopened and stops as before. Transactions that wait for it report the same cause.
+    // The stream is reopened and stops as before. Transactions that wait for it report the same
+    // cause.
     let inspector = applier.inspector();
     let puller_and_wait = async || {
-        let waits = |machine: &Coordinator| machine.oldest_waiting().and_then(|oldest| oldest.waits_for);
-        inspector.query(move |machine, _| (machine.state().streams[1].puller, waits(machine))).await.unwrap()
+        let waits =
+            |machine: &Coordinator| machine.oldest_waiting().and_then(|oldest| oldest.waits_for);
+        inspector
+            .query(move |machine, _| (machine.state().streams[1].puller, waits(machine)))
+            .await
+            .unwrap()
     };
     let (first, _) = puller_and_wait().await;
     assert_eq!(inspector.retry().await.streams, [crate::script::name(1)]);
@@ -286,18 +333,21 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
     .expect("a stream that stops once more for the same cause counts as running");
 }
 
-/// Applies `changed` to a tablet's store between two runs, and returns the reason why the tablet then gets no decisions.
+/// Applies `changed` to a tablet's store between two runs, and returns the reason why the tablet
+/// then gets no decisions.
 async fn hold_cause_after(changed: StoreBatch) -> String {
     let world = World::new(2, 2, 200, 9);
     let (tablets, _threads) = world.tablets();
     world.finish();
-    let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
+    let applier =
+        Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     assert_complete(&applier, &world.script).await;
     assert_eq!(timeout(TIMEOUT, applier.drain()).await.unwrap(), ExitReason::Drained);
     world.stores[0].write(changed).unwrap();
 
     let (tablets, _threads) = world.tablets();
-    let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
+    let applier =
+        Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     let first_hold = async {
         loop {
             if let Some(hold) = applier.inspector().apply_failures().pop() {
@@ -311,7 +361,8 @@ async fn hold_cause_after(changed: StoreBatch) -> String {
     hold.cause.to_string()
 }
 
-/// The tablet is restored from an older copy of its directory that has the same position in the transaction log.
+/// The tablet is restored from an older copy of its directory that has the same position in the
+/// transaction log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tablet_that_lost_what_it_had_stored_gets_no_decision() {
     let mut older = StoreBatch::default();
@@ -334,9 +385,12 @@ async fn a_tablet_that_is_ahead_of_the_log_gets_no_decision() {
 async fn a_second_owner_ends_the_first() {
     let world = World::new(2, 2, 200, 5);
     let (tablets, _threads) = world.tablets();
-    let mut first = Applier::start(world.components(Box::new(world.log.clone()), tablets.clone())).await.unwrap();
+    let mut first = Applier::start(world.components(Box::new(world.log.clone()), tablets.clone()))
+        .await
+        .unwrap();
     world.sources.iter().for_each(|source| source.advance(100));
-    let second = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
+    let second =
+        Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     world.finish();
     assert!(matches!(timeout(TIMEOUT, first.wait()).await.unwrap(), ExitReason::Fenced(_)));
     assert_complete(&second, &world.script).await;

@@ -1,4 +1,6 @@
-//! A scripted source with a common clock. It produces transfers between accounts on several source tablets, randomly batched and delayed, including aborted transactions. Its history is known, so the replica's expected contents are exact.
+//! A scripted source with a common clock. It produces transfers between accounts on several source
+//! tablets, randomly batched and delayed, including aborted transactions. Its history is known, so
+//! the replica's expected contents are exact.
 
 use async_trait::async_trait;
 use rand::rngs::SmallRng;
@@ -8,10 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use untorn::record::{
-    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch, SourceTransactionId,
-    TableSchema, Write, WriteOp,
+    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch,
+    SourceTransactionId, TableSchema, Write, WriteOp,
 };
-use untorn::source::{Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent};
+use untorn::source::{
+    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent,
+};
 
 /// The table that every transfer writes to.
 pub const TABLE: &str = "public.accounts";
@@ -19,7 +23,8 @@ const ACCOUNTS: usize = 24;
 /// The transaction that never ends.
 pub const ORPHAN: u64 = 9_999_999;
 
-/// The content of one scripted record. It has no table ID, because the transaction log assigns those.
+/// The content of one scripted record. It has no table ID, because the transaction log assigns
+/// those.
 #[derive(Clone)]
 enum RecordKind {
     Put { account: usize, balance: i64 },
@@ -78,26 +83,39 @@ impl Script {
         while !open.is_empty() || next <= transactions {
             let busy: BTreeSet<usize> =
                 open.iter().flat_map(|o| o.writes.iter().map(|(account, _)| *account)).collect();
-            if next <= transactions && open.len() < 4 && !balances.is_empty() && rng.random_bool(0.3) {
-                let free: Vec<_> = (0..ACCOUNTS).filter(|account| !busy.contains(account)).collect();
+            if next <= transactions
+                && open.len() < 4
+                && !balances.is_empty()
+                && rng.random_bool(0.3)
+            {
+                let free: Vec<_> =
+                    (0..ACCOUNTS).filter(|account| !busy.contains(account)).collect();
                 let accounts = rng.random_range(2..=4).min(free.len());
                 if accounts >= 2 {
-                    let mut chosen: Vec<_> = (0..accounts).map(|_| free[rng.random_range(0..free.len())]).collect();
+                    let mut chosen: Vec<_> =
+                        (0..accounts).map(|_| free[rng.random_range(0..free.len())]).collect();
                     chosen.sort_unstable();
                     chosen.dedup();
-                    let mut amounts: Vec<i64> = chosen.iter().map(|_| rng.random_range(-9..=9)).collect();
+                    let mut amounts: Vec<i64> =
+                        chosen.iter().map(|_| rng.random_range(-9..=9)).collect();
                     let sum: i64 = amounts.iter().sum();
                     amounts[0] -= sum;
-                    let writes = chosen.iter().zip(amounts).map(|(account, by)| (*account, balances[account] + by));
+                    let writes = chosen
+                        .iter()
+                        .zip(amounts)
+                        .map(|(account, by)| (*account, balances[account] + by));
                     let writes = writes.collect();
                     open.push(script.begin(next, writes, rng.random_bool(0.1)));
                     next += 1;
                 }
                 continue;
             }
-            let Some(index) = (!open.is_empty()).then(|| rng.random_range(0..open.len())) else { continue };
+            let Some(index) = (!open.is_empty()).then(|| rng.random_range(0..open.len())) else {
+                continue;
+            };
             let transaction = &mut open[index];
-            // The source commits at a random point. The streams may carry the transaction's records before or after it.
+            // The source commits at a random point. The streams may carry the transaction's records
+            // before or after it.
             if transaction.time.is_none() && rng.random_bool(0.3) {
                 clock += rng.random_range(1..50);
                 let time = HybridTime::from_micros(clock);
@@ -110,9 +128,15 @@ impl Script {
                         balances.insert(*account, *balance);
                         script.versions.insert((*account, time));
                     }
-                    script.writes.insert(time, transaction.writes.iter().map(|(account, _)| *account).collect());
+                    script.writes.insert(
+                        time,
+                        transaction.writes.iter().map(|(account, _)| *account).collect(),
+                    );
                     script.model.insert(time, balances.clone());
-                    RecordKind::Commit { time, involved: transaction.counts.clone().into_iter().collect() }
+                    RecordKind::Commit {
+                        time,
+                        involved: transaction.counts.clone().into_iter().collect(),
+                    }
                 };
                 script.streams[home].push(Scripted { transaction: transaction.id, kind });
             } else if let Some(&stream) = {
@@ -131,10 +155,14 @@ impl Script {
                 open.remove(index);
             }
             // Safe time must be before every commit for which a stream still has records to carry.
-            let safe =
-                open.iter().filter_map(|o| o.time).min().map_or(HybridTime::from_micros(clock), HybridTime::previous);
+            let safe = open
+                .iter()
+                .filter_map(|o| o.time)
+                .min()
+                .map_or(HybridTime::from_micros(clock), HybridTime::previous);
             let stream = rng.random_range(0..streams);
-            script.streams[stream].push(Scripted { transaction: 0, kind: RecordKind::SafeTime(safe) });
+            script.streams[stream]
+                .push(Scripted { transaction: 0, kind: RecordKind::SafeTime(safe) });
         }
         for stream in &mut script.streams {
             let kind = RecordKind::SafeTime(HybridTime::from_micros(clock));
@@ -157,7 +185,9 @@ impl Script {
         for (account, balance) in &writes {
             let stream = account % self.streams.len();
             *counts.entry(stream).or_default() += 1;
-            rest.entry(stream).or_default().push(RecordKind::Put { account: *account, balance: *balance });
+            rest.entry(stream)
+                .or_default()
+                .push(RecordKind::Put { account: *account, balance: *balance });
         }
         let home = *counts.keys().next().unwrap();
         for (stream, rest) in &mut rest {
@@ -206,9 +236,12 @@ impl Script {
                 };
                 Record::Write { transaction, write }
             }
-            RecordKind::Applying { records } => {
-                Record::Applying { transaction, records: Some(records), prepared_at: None, label: None }
-            }
+            RecordKind::Applying { records } => Record::Applying {
+                transaction,
+                records: Some(records),
+                prepared_at: None,
+                label: None,
+            },
             RecordKind::Commit { time, involved } => Record::Commit {
                 transaction,
                 branch: None,
@@ -216,7 +249,10 @@ impl Script {
                 involved: Involved::Listed(
                     involved
                         .into_iter()
-                        .map(|(stream, records)| InvolvedTablet { tablet: name(stream), records: Some(records) })
+                        .map(|(stream, records)| InvolvedTablet {
+                            tablet: name(stream),
+                            records: Some(records),
+                        })
                         .collect(),
                 ),
             },
@@ -287,13 +323,27 @@ impl Source for ScriptedSource {
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
-        Ok(NewSlot { start: OpId::ZERO, identity: String::new(), snapshot: None, creation_guard: None })
+        Ok(NewSlot {
+            start: OpId::ZERO,
+            identity: String::new(),
+            snapshot: None,
+            creation_guard: None,
+        })
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
-        assert!(resume.after >= *self.acknowledged.lock().unwrap(), "{}: what was acknowledged is gone", self.name);
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+        assert!(
+            resume.after >= *self.acknowledged.lock().unwrap(),
+            "{}: what was acknowledged is gone",
+            self.name
+        );
         let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
-        let schema = catalog.table(TABLE, vec![column("id", true), column("balance", false)], None).await?;
+        let schema =
+            catalog.table(TABLE, vec![column("id", true), column("balance", false)], None).await?;
         let opened = self.opened.fetch_add(1, Ordering::SeqCst) as u64;
         if opened > 0 && self.damaged.load(Ordering::SeqCst) {
             return Err(decode_error());
@@ -320,7 +370,11 @@ impl Probe for ScriptedSource {
         transactions: Vec<SourceTransactionId>,
     ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
         let position = OpId::new(1, self.available.load(Ordering::SeqCst) as u64);
-        Ok(if self.nothing_runs.load(Ordering::SeqCst) { (transactions, position) } else { (Vec::new(), position) })
+        Ok(if self.nothing_runs.load(Ordering::SeqCst) {
+            (transactions, position)
+        } else {
+            (Vec::new(), position)
+        })
     }
 }
 
@@ -354,14 +408,18 @@ impl Stream for ScriptedStream {
                 if std::mem::take(&mut self.first) {
                     records.push((position(self.next), Record::Schema(self.schema.clone())));
                 }
-                records.extend(
-                    (self.next..to)
-                        .map(|index| (position(index), self.script.record(self.stream, index, &self.schema))),
-                );
+                records.extend((self.next..to).map(|index| {
+                    (position(index), self.script.record(self.stream, index, &self.schema))
+                }));
                 self.next = to;
                 let upto = position(to - 1);
                 let bytes = records.len() * 100;
-                return Ok(StreamEvent::Batch(SourceBatch { records, upto, bytes, ..SourceBatch::default() }));
+                return Ok(StreamEvent::Batch(SourceBatch {
+                    records,
+                    upto,
+                    bytes,
+                    ..SourceBatch::default()
+                }));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }

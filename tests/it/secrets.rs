@@ -1,4 +1,5 @@
-//! Passwords and row values appear in no output: not in a `trace` log, not in an error, and not in what a command prints about a daemon.
+//! Passwords and row values appear in no output: not in a `trace` log, not in an error, and not in
+//! what a command prints about a daemon.
 
 use crate::replica_postgres::refused;
 use crate::support::daemon::{Daemon, source_tablet};
@@ -17,7 +18,9 @@ const PLANTED: &str = "pl4nt3dw0rd";
 /// Returns the encodings in which that string could appear in a log.
 fn encodings() -> [String; 4] {
     let bytes = PLANTED.as_bytes();
-    let joined = |one: fn(&u8) -> String, between: &str| bytes.iter().map(one).collect::<Vec<_>>().join(between);
+    let joined = |one: fn(&u8) -> String, between: &str| {
+        bytes.iter().map(one).collect::<Vec<_>>().join(between)
+    };
     [
         PLANTED.to_owned(),
         joined(u8::to_string, ", "),
@@ -28,7 +31,9 @@ fn encodings() -> [String; 4] {
 
 fn untorn(arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG")) {
+    for (name, _) in
+        std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
+    {
         command.env_remove(name);
     }
     let output = tokio::task::block_in_place(|| command.args(arguments).output().unwrap());
@@ -53,13 +58,16 @@ async fn row_values_and_passwords_are_in_no_output() {
     let server = format!("[tablet]\nlisten = \"127.0.0.1:{tablet}\"\nnames = [\"r0\"]\n{trace}");
     let server = Process::new(home.path(), "tablet", "tablet", &server);
     let port = postgres.port();
-    let url = |word: &str| format!("postgres://reader:{PLANTED}-{word}@127.0.0.1:{}/postgres?sslmode=disable", port);
+    let url = |word: &str| {
+        format!("postgres://reader:{PLANTED}-{word}@127.0.0.1:{}/postgres?sslmode=disable", port)
+    };
     let config = |word: &str| {
         let source = source_tablet("shard-a", &url(word));
         format!(
-            "[source]\nkind = \"postgres\"\n{source}[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\n\
-             url = \"http://127.0.0.1:{tablet}\"\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n\
-             [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n{trace}"
+            "[source]\nkind = \"postgres\"\n{source}[replica]\nkind = \"grpc\"\n\
+             [[replica.tablets]]\nname = \"r0\"\nurl = \"http://127.0.0.1:{tablet}\"\n[admin]\n\
+             listen = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n\
+             {trace}"
         )
     };
     let daemon = Process::new(home.path(), "daemon", "run", &config("password"));
@@ -68,7 +76,12 @@ async fn row_values_and_passwords_are_in_no_output() {
     let until = async |what: &str, condition: &dyn Fn(&str) -> bool| {
         let deadline = Instant::now() + TIMEOUT;
         while !condition(&scan()) {
-            assert!(Instant::now() < deadline, "never: {what}\n{}{}", daemon.log_tail(), server.log_tail());
+            assert!(
+                Instant::now() < deadline,
+                "never: {what}\n{}{}",
+                daemon.log_tail(),
+                server.log_tail()
+            );
             sleep(Duration::from_millis(100)).await;
         }
     };
@@ -81,8 +94,10 @@ async fn row_values_and_passwords_are_in_no_output() {
          DELETE FROM items WHERE id = '{PLANTED}-key-7'"
     );
     postgres.execute(&change).await;
-    let branch =
-        format!("BEGIN; INSERT INTO items VALUES ('{PLANTED}-key-99', '{PLANTED}'); PREPARE TRANSACTION 'order-1'");
+    let branch = format!(
+        "BEGIN; INSERT INTO items VALUES ('{PLANTED}-key-99', '{PLANTED}'); PREPARE TRANSACTION \
+         'order-1'"
+    );
     postgres.execute(&branch).await;
     until("the changes", &|rows| keys(rows, "-changed") == 49).await;
     let mut all_output = untorn(&["explain", "order-1", "--admin", &at]);
@@ -103,7 +118,11 @@ async fn row_values_and_passwords_are_in_no_output() {
         let file = home.path().join("check.toml");
         std::fs::write(&file, format!("data_dir = \"d\"\n{}", config(word))).unwrap();
         let checked = untorn(&["check", "--connect", "--config", file.to_str().unwrap()]);
-        assert_eq!(checked.contains("password authentication failed"), word == "wrong", "{checked}");
+        assert_eq!(
+            checked.contains("password authentication failed"),
+            word == "wrong",
+            "{checked}"
+        );
         all_output += &checked;
     }
     all_output += &daemon.log();
@@ -139,7 +158,9 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
     source.execute(&tables("", "text")).await;
     source.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     for replica in &replicas {
-        replica.execute(&tables(" CHECK (body !~ 'refused')", "text CHECK (length(number) < 40)")).await;
+        replica
+            .execute(&tables(" CHECK (body !~ 'refused')", "text CHECK (length(number) < 40)"))
+            .await;
         replica.execute("CREATE UNIQUE INDEX ON items (mail)").await;
         // A trigger's warnings must not leak either.
         let loud = "CREATE FUNCTION loud() RETURNS trigger LANGUAGE plpgsql AS
@@ -152,11 +173,15 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
         replica.require_passwords().await;
     }
     let server = |name: &str, at: &Postgres, tables: &str| {
-        let url = format!("postgres://writer:{PLANTED}-password@127.0.0.1:{}/postgres?sslmode=disable", at.port());
+        let url = format!(
+            "postgres://writer:{PLANTED}-password@127.0.0.1:{}/postgres?sslmode=disable",
+            at.port()
+        );
         format!("[[replica.tablets]]\nname = \"{name}\"\nurl = \"{url}\"\n{tables}")
     };
     let config = format!(
-        "[source]\nkind = \"postgres\"\n{}[replica]\nkind = \"postgres\"\n{}{}[tracing]\nfilter = \"trace\"\n",
+        "[source]\nkind = \"postgres\"\n{}[replica]\nkind = \"postgres\"\n{}{}[tracing]\nfilter \
+         = \"trace\"\n",
         source_tablet("shard-a", &source.url("postgres")),
         server("reports", &replicas[0], ""),
         server("archive", &replicas[1], "tables = [\"public.events\"]\n"),
@@ -173,7 +198,9 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
         (format!("events VALUES (4713, '{PLANTED} refused', 'x')"), "4713"),
     ] {
         source.execute(&format!("INSERT INTO {row}")).await;
-        let cause = |status: &Value| status["streams"][0]["cause"].as_str().is_some_and(|cause| cause.contains(key));
+        let cause = |status: &Value| {
+            status["streams"][0]["cause"].as_str().is_some_and(|cause| cause.contains(key))
+        };
         daemon.until_status("the row is named by its key", cause).await;
         for arguments in [
             &["status"][..],

@@ -1,4 +1,5 @@
-//! The lifecycle of a slot: the WAL that it retains is reported, a lost slot causes an explicit error, and no slot is leaked.
+//! The lifecycle of a slot: the WAL that it retains is reported, a lost slot causes an explicit
+//! error, and no slot is leaked.
 
 use crate::support::daemon::{Daemon, json_lines, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -34,24 +35,44 @@ async fn slots_are_dropped_when_nobody_reads_them_or_by_force() {
     };
     let text = daemon.until("what the slots hold back shows", retained).await;
     assert!(text.contains("untorn_source_wal_safe_bytes{stream=\"shard-b\"} inf\n"), "{text}");
-    assert!(text.contains("untorn_source_prepared_oldest_seconds{stream=\"shard-b\"} 0\n"), "{text}");
+    assert!(
+        text.contains("untorn_source_prepared_oldest_seconds{stream=\"shard-b\"} 0\n"),
+        "{text}"
+    );
 
     let drop = |arguments: &[&str]| {
-        let output = daemon.config_command(&[&["source", "drop", "--format", "json"], arguments].concat());
+        let output =
+            daemon.config_command(&[&["source", "drop", "--format", "json"], arguments].concat());
         let slots = json_lines(&output);
-        let outcomes = slots.iter().map(|slot| format!("{} {}", slot["tablet"], slot["outcome"]).replace('"', ""));
-        (output.status.code().unwrap(), outcomes.collect::<Vec<_>>(), String::from_utf8(output.stderr).unwrap())
+        let outcomes = slots
+            .iter()
+            .map(|slot| format!("{} {}", slot["tablet"], slot["outcome"]).replace('"', ""));
+        (
+            output.status.code().unwrap(),
+            outcomes.collect::<Vec<_>>(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
     };
     let (code, outcomes, errors) = drop(&[]);
-    assert_eq!((code, outcomes), (1, vec!["shard-a stands".to_owned(), "shard-b stands".to_owned()]), "{errors}");
+    assert_eq!(
+        (code, outcomes),
+        (1, vec!["shard-a stands".to_owned(), "shard-b stands".to_owned()]),
+        "{errors}"
+    );
     assert_eq!(drop(&["--tablet", "shard-c"]).0, 1);
     let (code, outcomes, errors) = drop(&["--tablet", "shard-a", "--force"]);
     assert_eq!((code, outcomes), (0, vec!["shard-a dropped".to_owned()]), "{errors}");
     assert!(errors.contains("untorn::audit") && errors.contains("source drop"), "{errors}");
-    let stopped =
-        daemon.until_status("the stream stops by name", |status| status["streams"][0]["state"] == "stopped").await;
+    let stopped = daemon
+        .until_status("the stream stops by name", |status| {
+            status["streams"][0]["state"] == "stopped"
+        })
+        .await;
     let cause = stopped["streams"][0]["cause"].as_str().unwrap().to_owned();
-    assert!(cause.contains("is gone") && cause.contains("untorn recopy --server shard-a"), "{cause}");
+    assert!(
+        cause.contains("is gone") && cause.contains("untorn recopy --server shard-a"),
+        "{cause}"
+    );
     daemon.kill();
     let drop = || {
         let output = daemon.config_command(&["source", "drop"]);
@@ -64,7 +85,13 @@ async fn slots_are_dropped_when_nobody_reads_them_or_by_force() {
             result => break result,
         }
     };
-    assert_eq!(result, (0, "shard-a: slot \"shard_a\": not there\nshard-b: slot \"shard_b\": dropped\n".to_owned()));
+    assert_eq!(
+        result,
+        (
+            0,
+            "shard-a: slot \"shard_a\": not there\nshard-b: slot \"shard_b\": dropped\n".to_owned()
+        )
+    );
     assert_eq!(shards[1].execute(SLOTS).await, Vec::<String>::new());
 }
 
@@ -78,7 +105,11 @@ async fn a_slot_whose_copy_comes_to_nothing_is_not_left_behind() {
     let session = shards[0].connect().await;
     execute(&session, "BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE").await;
     daemon.start();
-    let slots = || tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(shards[0].execute(SLOTS)));
+    let slots = || {
+        tokio::task::block_in_place(|| {
+            tokio::runtime::Handle::current().block_on(shards[0].execute(SLOTS))
+        })
+    };
     daemon.until("the slot stands", || (slots() == ["shard_a"]).then_some(())).await;
     assert!(daemon.terminate().success());
     assert_eq!(slots(), Vec::<String>::new(), "{}", daemon.log());
@@ -99,14 +130,22 @@ async fn a_lost_slot_stops_its_stream_with_an_error_and_a_remedy() {
     daemon.until_ready().await;
     daemon.kill();
     while shards[0].execute("SELECT wal_status FROM pg_replication_slots").await != ["lost"] {
-        for statement in ["INSERT INTO t SELECT max(id) + 1 FROM t", "SELECT pg_switch_wal()", "CHECKPOINT"] {
+        for statement in
+            ["INSERT INTO t SELECT max(id) + 1 FROM t", "SELECT pg_switch_wal()", "CHECKPOINT"]
+        {
             shards[0].execute(&statement.replace("max(id)", "COALESCE(max(id), 0)")).await;
         }
     }
     daemon.start();
-    let status = daemon.until_status("the stream stops", |status| status["streams"][0]["state"] == "stopped").await;
+    let status = daemon
+        .until_status("the stream stops", |status| status["streams"][0]["state"] == "stopped")
+        .await;
     let cause = status["streams"][0]["cause"].as_str().unwrap();
-    assert!(cause.contains("slot \"shard_a\" is lost") && cause.contains("untorn recopy --server shard-a"), "{cause}");
+    assert!(
+        cause.contains("slot \"shard_a\" is lost")
+            && cause.contains("untorn recopy --server shard-a"),
+        "{cause}"
+    );
     assert!(daemon.admin_command(&["recopy", "--tablet", "shard-a"]).status.success());
     until_equal(&daemon, &shards, "public.t").await;
     shards[0].execute("INSERT INTO t SELECT max(id) + 1 FROM t").await;
@@ -116,7 +155,8 @@ async fn a_lost_slot_stops_its_stream_with_an_error_and_a_remedy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_that_is_older_than_its_slot_stops_with_an_error() {
-    let shards = [server(&[], "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await];
+    let shards =
+        [server(&[], "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await];
     let mut daemon = Daemon::new(&source_of(&shards));
     daemon.start();
     daemon.until_ready().await;
@@ -130,18 +170,29 @@ async fn a_data_directory_that_is_older_than_its_slot_stops_with_an_error() {
     let before = shards[0].execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
     shards[0].execute("INSERT INTO t VALUES (2)").await;
     until_equal(&daemon, &shards, "public.t").await;
-    shards[0].until_rows(&format!("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn > '{before}'")).await;
+    shards[0]
+        .until_rows(&format!(
+            "SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn > '{before}'"
+        ))
+        .await;
     assert!(daemon.terminate().success());
     let newest = daemon.data().with_extension("newest");
     std::fs::rename(daemon.data(), &newest).unwrap();
 
-    // The changes since the backup are never sent again. Without an error, the second row would be missing forever.
+    // The changes since the backup are never sent again. Without an error, the second row would be
+    // missing forever.
     std::fs::rename(&backup, daemon.data()).unwrap();
     daemon.start();
-    let status = daemon.until_status("the stream stops", |status| status["streams"][0]["state"] == "stopped").await;
+    let status = daemon
+        .until_status("the stream stops", |status| status["streams"][0]["state"] == "stopped")
+        .await;
     let cause = status["streams"][0]["cause"].as_str().unwrap();
-    let parts =
-        ["shard-a", "slot \"shard_a\" was confirmed up to", "is older than the slot", "recopy --server shard-a"];
+    let parts = [
+        "shard-a",
+        "slot \"shard_a\" was confirmed up to",
+        "is older than the slot",
+        "recopy --server shard-a",
+    ];
     assert!(parts.iter().all(|part| cause.contains(part)), "{cause}");
 
     daemon.kill();

@@ -1,4 +1,5 @@
-//! What happens to an ordinary source server over time: a renamed database, an upgrade, a managed service, slots created by other tools.
+//! What happens to an ordinary source server over time: a renamed database, an upgrade, a managed
+//! service, slots created by other tools.
 
 use crate::support::daemon::{Daemon, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -14,12 +15,15 @@ async fn until_rows(daemon: &Daemon, rows: &str) {
         rows.sort();
         rows.join(" ")
     };
-    let seen = || daemon.scan("public.t", "safe", "csv").ok().filter(|text| sorted(text.clone()) == rows);
+    let seen =
+        || daemon.scan("public.t", "safe", "csv").ok().filter(|text| sorted(text.clone()) == rows);
     daemon.until(rows, seen).await;
 }
 
 async fn until_stopped(daemon: &Daemon, why: &str) {
-    let stopped = |status: &Value| status["streams"][0]["cause"].as_str().is_some_and(|cause| cause.contains(why));
+    let stopped = |status: &Value| {
+        status["streams"][0]["cause"].as_str().is_some_and(|cause| cause.contains(why))
+    };
     daemon.until_status(why, stopped).await;
 }
 
@@ -27,8 +31,8 @@ async fn until_stopped(daemon: &Daemon, why: &str) {
 async fn a_source_goes_on_after_its_database_was_renamed_and_its_server_upgraded() {
     let mut server = Postgres::start().await;
     server.execute("CREATE DATABASE shop").await;
-    let tables =
-        "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES";
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION \
+         untorn FOR ALL TABLES";
     execute(&server.connect_to("shop").await, tables).await;
     let mut daemon = Daemon::new(&source(&server, "shop"));
     daemon.start();
@@ -50,9 +54,17 @@ async fn a_source_goes_on_after_its_database_was_renamed_and_its_server_upgraded
     server.stop();
     server.upgrade();
     server.start_server().await;
-    until_stopped(&daemon, "pg_create_logical_replication_slot('shard_a', 'pgoutput', false, true)").await;
+    until_stopped(
+        &daemon,
+        "pg_create_logical_replication_slot('shard_a', 'pgoutput', false, true)",
+    )
+    .await;
     let store = server.connect_to("store").await;
-    execute(&store, "SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput', false, true)").await;
+    execute(
+        &store,
+        "SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput', false, true)",
+    )
+    .await;
     execute(&store, "INSERT INTO t VALUES (3)").await;
     assert!(daemon.admin_command(&["retry"]).status.success());
     until_rows(&daemon, "1 2 3").await;
@@ -73,15 +85,25 @@ async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
              CREATE ROLE app LOGIN REPLICATION IN ROLE plain; ALTER ROLE app SET role = plain; CREATE ROLE nobody LOGIN",
         )
         .await;
-    let as_user = |user: &str| source(&server, "postgres").replace("postgres@", &format!("{user}@"));
+    let as_user =
+        |user: &str| source(&server, "postgres").replace("postgres@", &format!("{user}@"));
     let mut daemon = Daemon::new(&as_user("app"));
     let check = |daemon: &Daemon| {
         let output = daemon.config_command(&["check", "--connect"]);
-        (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        (
+            output.status.code().unwrap(),
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        )
     };
     let (code, text) = check(&daemon);
-    assert!(code == 0 && !text.contains("may not replicate") && !text.contains("ALTER SYSTEM"), "{text}");
-    assert!(text.contains("Amazon RDS has it in the parameter group: max_slot_wal_keep_size = 64GB"), "{text}");
+    assert!(
+        code == 0 && !text.contains("may not replicate") && !text.contains("ALTER SYSTEM"),
+        "{text}"
+    );
+    assert!(
+        text.contains("Amazon RDS has it in the parameter group: max_slot_wal_keep_size = 64GB"),
+        "{text}"
+    );
     daemon.reconfigure(&as_user("nobody"));
     let (code, text) = check(&daemon);
     assert!(code == 64 && text.contains("GRANT \"rds_replication\" TO \"nobody\";"), "{text}");

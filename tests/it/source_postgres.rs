@@ -5,7 +5,9 @@ use crate::support::replay::Replay;
 use std::sync::Arc;
 use std::time::Duration;
 use untorn::postgres::Target;
-use untorn::source::postgres::{GidPattern, GidWatch, Pattern, PostgresSource, Rename, SourceOptions, TableRules};
+use untorn::source::postgres::{
+    GidPattern, GidWatch, Pattern, PostgresSource, Rename, SourceOptions, TableRules,
+};
 use untorn::source::{Probe, Source, SourceError};
 
 fn options(url: String) -> SourceOptions {
@@ -42,9 +44,14 @@ async fn ordinary_and_prepared_transactions_come_with_their_ends() {
     assert_eq!(replay.table("public.accounts"), ["1|100", "2|200"]);
 
     postgres
-        .execute("BEGIN; UPDATE accounts SET balance = 90 WHERE id = 1; INSERT INTO accounts VALUES (3, 10); COMMIT")
+        .execute(
+            "BEGIN; UPDATE accounts SET balance = 90 WHERE id = 1; INSERT INTO accounts VALUES \
+             (3, 10); COMMIT",
+        )
         .await;
-    postgres.execute("BEGIN; UPDATE accounts SET balance = 0 WHERE id = 2; PREPARE TRANSACTION 'pay-1'").await;
+    postgres
+        .execute("BEGIN; UPDATE accounts SET balance = 0 WHERE id = 2; PREPARE TRANSACTION 'pay-1'")
+        .await;
     postgres.execute("BEGIN; DELETE FROM accounts WHERE id = 3; PREPARE TRANSACTION 'pay-2'").await;
     postgres.execute("COMMIT PREPARED 'pay-1'").await;
     postgres.execute("ROLLBACK PREPARED 'pay-2'").await;
@@ -62,7 +69,10 @@ async fn ordinary_and_prepared_transactions_come_with_their_ends() {
         "pay-2 aborted",
     ];
     assert_eq!(replay.transcript, expected);
-    assert_eq!(replay.positions.iter().map(|at| at.index).collect::<Vec<_>>(), [1, 2, 3, 4, 1, 2, 1, 2, 1, 1]);
+    assert_eq!(
+        replay.positions.iter().map(|at| at.index).collect::<Vec<_>>(),
+        [1, 2, 3, 4, 1, 2, 1, 2, 1, 1]
+    );
     assert_eq!(replay.table("public.accounts"), ["1|90", "2|0", "3|10"]);
 }
 
@@ -82,27 +92,38 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
     let (postgres, source) = server(ACCOUNTS).await;
     let source = Arc::new(source);
     let mut replay = Replay::new();
-    // Creating a slot waits twice: for the transactions that run at first, and then for those that have started in the meantime.
+    // Creating a slot waits twice: for the transactions that run at first, and then for those that
+    // have started in the meantime.
     let first = postgres.connect().await;
-    let first_id = execute(&first, "BEGIN; INSERT INTO accounts VALUES (1, 1); SELECT txid_current()").await;
+    let first_id =
+        execute(&first, "BEGIN; INSERT INTO accounts VALUES (1, 1); SELECT txid_current()").await;
     let creating = tokio::spawn({
         let source = source.clone();
         async move { source.create_slot().await }
     });
     until_slot_waits_for(&postgres, &first_id[0]).await;
     let second = postgres.connect().await;
-    let second_id = execute(&second, "BEGIN; INSERT INTO accounts VALUES (2, 2); SELECT txid_current()").await;
+    let second_id =
+        execute(&second, "BEGIN; INSERT INTO accounts VALUES (2, 2); SELECT txid_current()").await;
     execute(&first, "COMMIT").await;
     until_slot_waits_for(&postgres, &second_id[0]).await;
-    // The slot does not wait for transactions that start now, and the server sends them only at COMMIT PREPARED.
-    postgres.execute("BEGIN; INSERT INTO accounts VALUES (3, 3); PREPARE TRANSACTION 'late-commit'").await;
-    postgres.execute("BEGIN; INSERT INTO accounts VALUES (4, 4); PREPARE TRANSACTION 'late-rollback'").await;
+    // The slot does not wait for transactions that start now, and the server sends them only at
+    // COMMIT PREPARED.
+    postgres
+        .execute("BEGIN; INSERT INTO accounts VALUES (3, 3); PREPARE TRANSACTION 'late-commit'")
+        .await;
+    postgres
+        .execute("BEGIN; INSERT INTO accounts VALUES (4, 4); PREPARE TRANSACTION 'late-rollback'")
+        .await;
     execute(&second, "COMMIT").await;
     let slot = creating.await.unwrap().unwrap();
     replay.copy(slot).await;
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2"]);
     let prepared = source.prepared().await.unwrap();
-    assert_eq!(prepared.iter().map(|p| p.gid.as_str()).collect::<Vec<_>>(), ["late-commit", "late-rollback"]);
+    assert_eq!(
+        prepared.iter().map(|p| p.gid.as_str()).collect::<Vec<_>>(),
+        ["late-commit", "late-rollback"]
+    );
 
     replay.open(source.as_ref()).await.unwrap();
     postgres.execute("INSERT INTO accounts VALUES (5, 5)").await;
@@ -133,7 +154,10 @@ async fn a_prepared_transaction_that_changed_nothing_here_ends_nothing() {
     postgres.execute("COMMIT PREPARED 'locks'").await;
     postgres.execute("INSERT INTO accounts VALUES (2, 1)").await;
     replay.until("commit OnlyThisStream").await;
-    assert_eq!(replay.transcript, ["a:# put public.accounts(2) 2|1", "a:# applying 1", "a:# commit OnlyThisStream"]);
+    assert_eq!(
+        replay.transcript,
+        ["a:# put public.accounts(2) 2|1", "a:# applying 1", "a:# commit OnlyThisStream"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,8 +169,9 @@ async fn a_large_transaction_is_staged_and_leaves_out_its_savepoint() {
     let mut replay = Replay::new();
     replay.begin(&source).await;
     let session = postgres.connect().await;
-    let insert =
-        |from: i32, to: i32| format!("INSERT INTO t SELECT i, repeat('x', 500) FROM generate_series({from}, {to}) i");
+    let insert = |from: i32, to: i32| {
+        format!("INSERT INTO t SELECT i, repeat('x', 500) FROM generate_series({from}, {to}) i")
+    };
     execute(&session, "BEGIN").await;
     execute(&session, &insert(1, 4000)).await;
     execute(&session, "SAVEPOINT s").await;
@@ -196,14 +221,24 @@ async fn rows_of_every_kind_of_change_follow_the_server() {
     postgres.execute("INSERT INTO events SELECT 2, 'after' FROM generate_series(1, 3)").await;
     postgres.execute("COPY events FROM PROGRAM 'echo 3,copied; echo 3,copied' CSV").await;
     replay.catch_up(&source).await;
-    let writes: Vec<&String> =
-        replay.transcript.iter().filter(|told| told.contains(" put ") || told.contains("delete")).collect();
+    let writes: Vec<&String> = replay
+        .transcript
+        .iter()
+        .filter(|told| told.contains(" put ") || told.contains("delete"))
+        .collect();
     assert_eq!(writes[0], "a:# put public.keyed(1,a) 1|a|~|1", "what did not change is not sent");
-    assert!(writes[1].starts_with("a:# put public.full_rows(2) 2|longlong"), "FULL sends the old row");
-    assert_eq!(replay.chunks, 1, "a row to be filled from another key stands at the head of a chunk");
+    assert!(
+        writes[1].starts_with("a:# put public.full_rows(2) 2|longlong"),
+        "FULL sends the old row"
+    );
+    assert_eq!(
+        replay.chunks, 1,
+        "a row to be filled from another key stands at the head of a chunk"
+    );
     for table in ["keyed", "full_rows", "by_index", "events"] {
-        let rows =
-            postgres.execute(&format!("SELECT * FROM {table} t ORDER BY concat_ws('|', t.*) COLLATE \"C\"")).await;
+        let rows = postgres
+            .execute(&format!("SELECT * FROM {table} t ORDER BY concat_ws('|', t.*) COLLATE \"C\""))
+            .await;
         assert_eq!(replay.table(&format!("public.{table}")), rows);
     }
     postgres.execute("TRUNCATE events, by_index; INSERT INTO events VALUES (9, 'new')").await;
@@ -226,7 +261,8 @@ async fn a_copied_row_and_a_streamed_one_have_the_same_text() {
     .await;
     postgres
         .execute(
-            "ALTER DATABASE postgres SET timezone = 'Asia/Tokyo'; ALTER DATABASE postgres SET datestyle = 'SQL, DMY'",
+            "ALTER DATABASE postgres SET timezone = 'Asia/Tokyo'; ALTER DATABASE postgres SET \
+             datestyle = 'SQL, DMY'",
         )
         .await;
     postgres.execute("ALTER TABLE \"Odd\".\"Every Type\" DROP \"drop me\"").await;
@@ -273,16 +309,25 @@ async fn a_copy_and_the_stream_after_it_reproduce_a_table_that_is_being_written(
         .map(|writer| {
             let (stop, url) = (stop.clone(), postgres.url("postgres"));
             tokio::spawn(async move {
-                let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+                let (client, connection) =
+                    tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
                 tokio::spawn(connection);
                 let mut round = 0;
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                     round += 1;
                     let (id, fresh) = (1 + round * 7 % 5000, 10_000 + writer * 100_000 + round);
-                    let change = format!("UPDATE t SET n = n + 1 WHERE id = {id}; INSERT INTO t VALUES ({fresh}, 1); DELETE FROM t WHERE id = {}", fresh - 2);
+                    let change = format!(
+                        "UPDATE t SET n = n + 1 WHERE id = {id}; INSERT INTO t VALUES ({fresh}, \
+                         1); DELETE FROM t WHERE id = {}",
+                        fresh - 2
+                    );
                     let end = match round % 4 {
-                        0 => format!("PREPARE TRANSACTION 'w{writer}'; COMMIT PREPARED 'w{writer}'"),
-                        1 => format!("PREPARE TRANSACTION 'w{writer}'; ROLLBACK PREPARED 'w{writer}'"),
+                        0 => {
+                            format!("PREPARE TRANSACTION 'w{writer}'; COMMIT PREPARED 'w{writer}'")
+                        }
+                        1 => format!(
+                            "PREPARE TRANSACTION 'w{writer}'; ROLLBACK PREPARED 'w{writer}'"
+                        ),
                         _ => "COMMIT".into(),
                     };
                     for statement in format!("BEGIN; {change}; {end}").split("; ") {
@@ -317,10 +362,13 @@ async fn a_copy_and_the_stream_after_it_reproduce_a_table_that_is_being_written(
 async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
     let (mut postgres, _) = server(ACCOUNTS).await;
     let gids = GidPattern::parse("^(?<txn>.+)@.+$").unwrap();
-    let source = PostgresSource::new(SourceOptions { gids, ..options(postgres.url("postgres")) }).unwrap();
+    let source =
+        PostgresSource::new(SourceOptions { gids, ..options(postgres.url("postgres")) }).unwrap();
     let mut replay = Replay::new();
     replay.begin(&source).await;
-    postgres.execute("BEGIN; INSERT INTO accounts VALUES (1, 1); PREPARE TRANSACTION 'pay@a'").await;
+    postgres
+        .execute("BEGIN; INSERT INTO accounts VALUES (1, 1); PREPARE TRANSACTION 'pay@a'")
+        .await;
     postgres.execute("INSERT INTO accounts VALUES (2, 2)").await;
     replay.until("commit OnlyThisStream").await;
     assert_eq!(replay.resume.open_branches[0].label.as_deref(), Some("pay@a"));
@@ -332,7 +380,10 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
             break error;
         }
     };
-    assert!(matches!(&error, SourceError::Retry(text) if text.to_string().starts_with("a (127.0.0.1:")), "{error}");
+    assert!(
+        matches!(&error, SourceError::Retry(text) if text.to_string().starts_with("a (127.0.0.1:")),
+        "{error}"
+    );
     assert!(matches!(source.flushed().await, Err(SourceError::Retry(_))));
 
     postgres.start_server().await;
@@ -341,8 +392,12 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
     replay.take_transcript();
     replay.reopen(&source).await;
     replay.until("pay commit").await;
-    let expected =
-        ["a:# put public.accounts(3) 3|3", "a:# applying 1", "a:# commit OnlyThisStream", "pay commit Discovered"];
+    let expected = [
+        "a:# put public.accounts(3) 3|3",
+        "a:# applying 1",
+        "a:# commit OnlyThisStream",
+        "pay commit Discovered",
+    ];
     assert_eq!(replay.transcript, expected);
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2", "3|3"]);
 
@@ -360,7 +415,8 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
     replay.until("4|4").await;
 }
 
-/// Generates about 25 MiB of WAL. The test surrounds it with long-lived prepared transactions and a schema change; it includes rollbacks.
+/// Generates about 25 MiB of WAL. The test surrounds it with long-lived prepared transactions and a
+/// schema change; it includes rollbacks.
 const HISTORY: &str = "CREATE PROCEDURE history(rounds int) LANGUAGE plpgsql AS $$ DECLARE k int; BEGIN
       FOR i IN 1..rounds LOOP
         k := (i * 7919) % 500;
@@ -375,13 +431,23 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     let postgres = Postgres::start_with(&["shared_preload_libraries=pg_stat_statements"]).await;
     postgres.execute(ACCOUNTS).await;
     postgres
-        .execute("CREATE TABLE notes (id int PRIMARY KEY, n int, note text); CREATE EXTENSION pg_stat_statements")
+        .execute(
+            "CREATE TABLE notes (id int PRIMARY KEY, n int, note text); CREATE EXTENSION \
+             pg_stat_statements",
+        )
         .await;
-    postgres.execute("INSERT INTO accounts VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    postgres
+        .execute(
+            "INSERT INTO accounts VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES",
+        )
+        .await;
     postgres.execute(HISTORY).await;
     let [streaming, mut behind, mut stalling] = ["untorn_a", "untorn_b", "untorn_c"].map(|slot| {
-        let source =
-            PostgresSource::new(SourceOptions { slot: slot.into(), ..options(postgres.url("postgres")) }).unwrap();
+        let source = PostgresSource::new(SourceOptions {
+            slot: slot.into(),
+            ..options(postgres.url("postgres"))
+        })
+        .unwrap();
         (source, Replay::new())
     });
     let (source, mut live) = streaming;
@@ -392,10 +458,17 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     }
     postgres.execute("BEGIN; INSERT INTO accounts VALUES (3, 3); PREPARE TRANSACTION 'long'").await;
     postgres.execute("CALL history(8000)").await;
-    postgres.execute("BEGIN; INSERT INTO accounts VALUES (4, 4); PREPARE TRANSACTION 'never'").await;
+    postgres
+        .execute("BEGIN; INSERT INTO accounts VALUES (4, 4); PREPARE TRANSACTION 'never'")
+        .await;
     postgres.execute("ALTER TABLE notes ADD more text DEFAULT 'x'").await;
     postgres.execute("CALL history(8000)").await;
-    for end in ["TRUNCATE notes", "COMMIT PREPARED 'long'", "ROLLBACK PREPARED 'never'", "CALL history(100)"] {
+    for end in [
+        "TRUNCATE notes",
+        "COMMIT PREPARED 'long'",
+        "ROLLBACK PREPARED 'never'",
+        "CALL history(100)",
+    ] {
         postgres.execute(end).await;
     }
     live.catch_up(&source).await;
@@ -418,10 +491,14 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
         replay.stream().acknowledge(upto);
     }
     assert!(blocks().await > 1, "{} blocks", blocks().await);
-    assert!(replay.transcript == live.transcript && replay.positions == live.positions, "the same records at the same places");
+    assert!(
+        replay.transcript == live.transcript && replay.positions == live.positions,
+        "the same records at the same places"
+    );
     assert_eq!(replay.table("public.notes"), live.table("public.notes"));
 
-    // A stalled consumer leaves no query running, holds the slot intermittently, and streams again when it resumes. No record is delivered twice.
+    // A stalled consumer leaves no query running, holds the slot intermittently, and streams again
+    // when it resumes. No record is delivered twice.
     replay.close();
     let expected = live.take_transcript();
     live.close();
@@ -430,14 +507,16 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     while !source.describe_slot().await.unwrap().unwrap().contains("in use by process") {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let queries = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender' AND query LIKE 'COPY %'";
+    let queries = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender' AND query LIKE \
+         'COPY %'";
     while postgres.execute(queries).await == ["0"] {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     while postgres.execute(queries).await != ["0"] {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let decoding_starts = || postgres.log().matches("starting logical decoding for slot \"untorn_c\"").count();
+    let decoding_starts =
+        || postgres.log().matches("starting logical decoding for slot \"untorn_c\"").count();
     let before = decoding_starts();
     while decoding_starts() == before {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -487,9 +566,16 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
             refused => break refused.unwrap_err(),
         }
     };
-    assert!(matches!(&refused, SourceError::Stop(problem) if problem.kind.needs_new_slot()), "{refused}");
+    assert!(
+        matches!(&refused, SourceError::Stop(problem) if problem.kind.needs_new_slot()),
+        "{refused}"
+    );
     let text = error_text(refused, false);
-    assert!(text.contains("is older than the slot") && text.contains("bring the newest data folder back"), "{text}");
+    assert!(
+        text.contains("is older than the slot")
+            && text.contains("bring the newest data folder back"),
+        "{text}"
+    );
     replay.rewind(last);
     replay.reopen(&source).await;
     postgres.execute("INSERT INTO accounts VALUES (3, 3)").await;
@@ -505,7 +591,10 @@ async fn an_idle_servers_slot_follows_what_carries_nothing() {
     postgres.execute("CREATE UNLOGGED TABLE other (i int)").await;
     replay.catch_up(&source).await;
     let head = replay.head;
-    let passed = format!("SELECT confirmed_flush_lsn >= '0/0'::pg_lsn + {} FROM pg_replication_slots", head.term);
+    let passed = format!(
+        "SELECT confirmed_flush_lsn >= '0/0'::pg_lsn + {} FROM pg_replication_slots",
+        head.term
+    );
     while postgres.execute(&passed).await != ["t"] {
         // Only a position that the stream has delivered as a resume position may be acknowledged.
         let upto = replay.resume.after;
@@ -524,13 +613,16 @@ async fn a_stalled_reader_keeps_its_connection() {
     let mut replay = Replay::new();
     replay.begin(&source).await;
     // Far more than the buffers between the server and a stalled reader can hold.
-    postgres.execute("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(1, 30000) i").await;
+    postgres
+        .execute("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(1, 30000) i")
+        .await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     replay.until("applying 30000").await;
     assert_eq!(replay.table("public.t").len(), 30000);
 }
 
-/// Returns the text of `error`, which must be one line, optionally followed by SQL. `retry` is whether it must be retryable or must stop the stream.
+/// Returns the text of `error`, which must be one line, optionally followed by SQL. `retry` is
+/// whether it must be retryable or must stop the stream.
 fn error_text(error: SourceError, retry: bool) -> String {
     assert_eq!(matches!(error, SourceError::Retry(_)), retry, "{error}");
     let text = error.to_string();
@@ -546,9 +638,14 @@ async fn create_slot_error(source: &PostgresSource) -> SourceError {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_orphaned_prepared_transaction_that_blocks_the_slot_is_named() {
     let (postgres, _) = server(ACCOUNTS).await;
-    let hurried = SourceOptions { slot_lock_timeout: Duration::from_millis(200), ..options(postgres.url("postgres")) };
+    let hurried = SourceOptions {
+        slot_lock_timeout: Duration::from_millis(200),
+        ..options(postgres.url("postgres"))
+    };
     let source = PostgresSource::new(hurried).unwrap();
-    postgres.execute("BEGIN; INSERT INTO accounts VALUES (1, 1); PREPARE TRANSACTION 'or''phan'").await;
+    postgres
+        .execute("BEGIN; INSERT INTO accounts VALUES (1, 1); PREPARE TRANSACTION 'or''phan'")
+        .await;
     let text = error_text(create_slot_error(&source).await, true);
     for part in ["a (127.0.0.1:", "\"or'phan\"", " s old", "ROLLBACK PREPARED 'or''phan';"] {
         assert!(text.contains(part), "{part} in {text}");
@@ -556,7 +653,9 @@ async fn an_orphaned_prepared_transaction_that_blocks_the_slot_is_named() {
     postgres.execute("ROLLBACK PREPARED 'or''phan'").await;
     let running = postgres.connect().await;
     execute(&running, "BEGIN; INSERT INTO accounts VALUES (1, 1)").await;
-    assert!(error_text(create_slot_error(&source).await, true).contains("the transaction of process"));
+    assert!(
+        error_text(create_slot_error(&source).await, true).contains("the transaction of process")
+    );
     execute(&running, "ROLLBACK").await;
     Replay::new().begin(&source).await;
 }
@@ -593,16 +692,22 @@ async fn what_a_server_lacks_is_reported_with_its_remedy() {
         PostgresSource::new(options).unwrap()
     };
     let missing = source(&|options| options.publication = "no \"one".into());
-    assert!(error_text(create_slot_error(&missing).await, false).contains("CREATE PUBLICATION \"no \"\"one\" FOR ALL TABLES;"));
+    assert!(
+        error_text(create_slot_error(&missing).await, false)
+            .contains("CREATE PUBLICATION \"no \"\"one\" FOR ALL TABLES;")
+    );
     let database = source(&|options| options.url = postgres.url("nowhere"));
     assert!(error_text(create_slot_error(&database).await, false).contains("nowhere"));
-    let unreachable_source = source(&|options| options.url = "postgres://postgres@127.0.0.1:1/postgres".into());
+    let unreachable_source =
+        source(&|options| options.url = "postgres://postgres@127.0.0.1:1/postgres".into());
     assert!(error_text(create_slot_error(&unreachable_source).await, true).contains("refused"));
 
     postgres.execute("CREATE ROLE reader LOGIN PASSWORD 'right'").await;
     let port = postgres.port();
     postgres.require_passwords().await;
-    let with = |password: &str| format!("postgres://reader:{password}@127.0.0.1:{port}/postgres?sslmode=disable");
+    let with = |password: &str| {
+        format!("postgres://reader:{password}@127.0.0.1:{port}/postgres?sslmode=disable")
+    };
     let wrong = source(&|options| options.url = with("wrong"));
     assert!(error_text(create_slot_error(&wrong).await, true).contains("password"));
     let right = source(&|options| options.url = with("right"));
@@ -621,12 +726,17 @@ async fn what_a_server_lacks_is_reported_with_its_remedy() {
 
     let physical = Postgres::start_with(&["wal_level=replica"]).await;
     let source = PostgresSource::new(options(physical.url("postgres"))).unwrap();
-    assert!(error_text(create_slot_error(&source).await, false).contains("ALTER SYSTEM SET wal_level = 'logical';"));
+    assert!(
+        error_text(create_slot_error(&source).await, false)
+            .contains("ALTER SYSTEM SET wal_level = 'logical';")
+    );
     let full = Postgres::start_with(&["max_replication_slots=1"]).await;
     full.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     full.execute("SELECT pg_create_physical_replication_slot('other')").await;
     let source = PostgresSource::new(options(full.url("postgres"))).unwrap();
-    assert!(error_text(create_slot_error(&source).await, true).contains("raise max_replication_slots"));
+    assert!(
+        error_text(create_slot_error(&source).await, true).contains("raise max_replication_slots")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -645,7 +755,9 @@ async fn another_server_behind_the_address_is_refused() {
     assert!(error_text(error, false).contains("another server answers"));
     replay.resume.identity = String::new();
     replay.resume.after.term = 1 << 60;
-    assert!(error_text(replay_open(&source, &replay).await, false).contains("it has lost transactions"));
+    assert!(
+        error_text(replay_open(&source, &replay).await, false).contains("it has lost transactions")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -653,7 +765,9 @@ async fn rows_without_a_key_are_known_by_their_content() {
     let (postgres, source) = server(ACCOUNTS).await;
     let mut replay = Replay::new();
     replay.begin(&source).await;
-    postgres.execute("CREATE TABLE twins (a int, b text); ALTER TABLE twins REPLICA IDENTITY FULL").await;
+    postgres
+        .execute("CREATE TABLE twins (a int, b text); ALTER TABLE twins REPLICA IDENTITY FULL")
+        .await;
     postgres.execute("INSERT INTO twins VALUES (1), (1)").await;
     postgres.execute("UPDATE twins SET b = 'x' WHERE ctid = (SELECT max(ctid) FROM twins)").await;
     postgres.execute("DELETE FROM twins WHERE b IS NULL").await;
@@ -666,7 +780,9 @@ async fn rows_without_a_key_are_known_by_their_content() {
     assert_eq!(twins.iter().filter(|line| key(line).starts_with(&content)).count(), 4, "{twins:?}");
     assert_eq!(key(&twins[2]), content, "the update takes one of both: {twins:?}");
     assert!(
-        key(&twins[0]) != key(&twins[1]) && twins[3].ends_with(" 1|x") && !twins[3].contains(&content),
+        key(&twins[0]) != key(&twins[1])
+            && twins[3].ends_with(" 1|x")
+            && !twins[3].contains(&content),
         "{twins:?}"
     );
     // Once the table has a primary key, that identifies its rows.
@@ -682,7 +798,10 @@ async fn columns_that_change_come_as_a_new_version() {
     replay.begin(&source).await;
     postgres.execute("INSERT INTO accounts VALUES (1, 1)").await;
     postgres
-        .execute("BEGIN; ALTER TABLE accounts ADD note text DEFAULT 'x'; INSERT INTO accounts VALUES (2, 2); COMMIT")
+        .execute(
+            "BEGIN; ALTER TABLE accounts ADD note text DEFAULT 'x'; INSERT INTO accounts VALUES \
+             (2, 2); COMMIT",
+        )
         .await;
     replay.until("2|2|x").await;
     let table = untorn::record::TableId(1);
@@ -744,7 +863,8 @@ async fn tls_verifies_what_its_mode_asks_for() {
         let created = loop {
             match source.create_slot().await {
                 Ok(created) => break created,
-                // The previous session releases the slot only when its backend notices the disconnect.
+                // The previous session releases the slot only when its backend notices the
+                // disconnect.
                 Err(SourceError::Retry(text)) if text.message.contains("in use") => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -753,7 +873,8 @@ async fn tls_verifies_what_its_mode_asks_for() {
         };
         replay.copy(created).await;
         replay.open(&source).await.unwrap();
-        let encrypted = "SELECT count(*) FROM pg_stat_ssl JOIN pg_stat_replication USING (pid) WHERE ssl";
+        let encrypted =
+            "SELECT count(*) FROM pg_stat_ssl JOIN pg_stat_replication USING (pid) WHERE ssl";
         assert_eq!(postgres.execute(encrypted).await, ["1"], "{parameters}");
     }
     for (host, parameters) in [
@@ -767,7 +888,10 @@ async fn tls_verifies_what_its_mode_asks_for() {
 
     // A client with a certificate needs no password, and one without is rejected.
     postgres
-        .execute("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader")
+        .execute(
+            "CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON ALL TABLES IN SCHEMA public \
+             TO reader",
+        )
         .await;
     postgres.require_certificates(&std::fs::read_to_string(&ours_file).unwrap()).await;
     let mut parameters = rcgen::CertificateParams::new(vec![]).unwrap();
@@ -779,7 +903,9 @@ async fn tls_verifies_what_its_mode_asks_for() {
     std::fs::write(&key_file, key.serialize_pem()).unwrap();
     let url = |client_cert: &str| {
         let port = postgres.port();
-        format!("postgres://reader@localhost:{port}/postgres?sslmode=verify-full&sslrootcert={ours}{client_cert}")
+        format!(
+            "postgres://reader@localhost:{port}/postgres?sslmode=verify-full&sslrootcert={ours}{client_cert}"
+        )
     };
     let as_reader = |client_cert: &str| PostgresSource::new(options(url(client_cert))).unwrap();
     let cert_parameters = format!("&sslcert={}&sslkey={}", cert.display(), key_file.display());
@@ -813,20 +939,31 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
          INSERT INTO shop.kunden VALUES (1, 'copied', 'x'), (-1, 'filtered', 'x'); INSERT INTO tmp_1 VALUES (1)",
     )
     .await;
-    let some = "CREATE PUBLICATION untorn FOR TABLE shop.kunden (id, name) WHERE (id > 0), kept, tmp_1";
+    let some =
+        "CREATE PUBLICATION untorn FOR TABLE shop.kunden (id, name) WHERE (id > 0), kept, tmp_1";
     postgres.execute(&format!("DROP PUBLICATION untorn; {some}")).await;
     let rules = TableRules {
         include: vec![Pattern::parse("shop.*").unwrap(), Pattern::parse("public.*").unwrap()],
-        exclude: vec![Pattern::parse("public.tmp_*").unwrap(), Pattern::parse("public.nowhere").unwrap()],
+        exclude: vec![
+            Pattern::parse("public.tmp_*").unwrap(),
+            Pattern::parse("public.nowhere").unwrap(),
+        ],
         rename: vec![Rename::parse("shop.kunden -> public.customers").unwrap()],
     };
     let with = |rules| {
-        PostgresSource::new(SourceOptions { tables: Arc::new(rules), ..options(postgres.url("postgres")) }).unwrap()
+        PostgresSource::new(SourceOptions {
+            tables: Arc::new(rules),
+            ..options(postgres.url("postgres"))
+        })
+        .unwrap()
     };
     let source = with(rules.clone());
     let findings = source.check().await.unwrap().findings;
     let texts: Vec<_> = findings.iter().map(|finding| finding.text.as_str()).collect();
-    assert!(texts.iter().any(|text| text.contains("`exclude` has \"public.nowhere\"")), "{texts:?}");
+    assert!(
+        texts.iter().any(|text| text.contains("`exclude` has \"public.nowhere\"")),
+        "{texts:?}"
+    );
     let mut replay = Replay::new();
     replay.begin(&source).await;
     postgres
@@ -837,12 +974,24 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
         )
         .await;
     replay.catch_up(&source).await;
-    assert_eq!(replay.table("public.customers"), ["1|copied", "2|streamed"], "the publication's columns and its WHERE");
+    assert_eq!(
+        replay.table("public.customers"),
+        ["1|copied", "2|streamed"],
+        "the publication's columns and its WHERE"
+    );
     assert_eq!(replay.table("public.kept"), ["7"]);
-    assert!(replay.rows.keys().all(|(table, _)| !table.contains("tmp")), "{:?}", replay.rows.keys());
+    assert!(
+        replay.rows.keys().all(|(table, _)| !table.contains("tmp")),
+        "{:?}",
+        replay.rows.keys()
+    );
     let clash = TableRules { rename: vec![Rename::parse("*.* -> public.one").unwrap()], ..rules };
     let findings = with(clash).check().await.unwrap().findings;
-    assert!(findings.iter().any(|finding| finding.is_error && finding.text.contains("both to be called public.one")));
+    assert!(
+        findings.iter().any(
+            |finding| finding.is_error && finding.text.contains("both to be called public.one")
+        )
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! Several daemons on one transaction log, and moving a log to another engine.
 
-use crate::cdc_source::{cause, balanced_rows, output_text};
+use crate::cdc_source::{balanced_rows, cause, output_text};
 use crate::support::daemon::{Daemon, binary, free_port, json_lines, source_of, source_tablet};
 use crate::support::log_server::{LogKind, LogServer};
 use crate::support::postgres::{Postgres, execute};
@@ -9,16 +9,19 @@ use std::time::Duration;
 use tokio::task::{JoinSet, block_in_place};
 use untorn::limits::LOG_STALLED_AFTER;
 
-/// Runs the takeover benchmark. It checks the sum of every read from both daemons, and waits until the daemon that was frozen or disconnected is a standby again.
+/// Runs the takeover benchmark. It checks the sum of every read from both daemons, and waits until
+/// the daemon that was frozen or disconnected is a standby again.
 async fn the_standby_takes_over(kind: LogKind) {
     let mut server = LogServer::start(kind).await;
     let file = server.dir.path().join("log.toml");
     std::fs::write(&file, server.fresh().await).unwrap();
     let cuts = usize::from(kind != LogKind::Kafka);
     let arguments = format!(
-        "bench takeover --kills 1 --freezes 1 --cuts {cuts} --rest-ms 300 --steady-seconds 0 --format json --log"
+        "bench takeover --kills 1 --freezes 1 --cuts {cuts} --rest-ms 300 --steady-seconds 0 \
+         --format json --log"
     );
-    let output = block_in_place(|| binary().args(arguments.split(' ')).arg(&file).output().unwrap());
+    let output =
+        block_in_place(|| binary().args(arguments.split(' ')).arg(&file).output().unwrap());
     assert!(output.status.success(), "{}", output_text(&output));
     let lines = json_lines(&output);
     assert_eq!(lines.len(), 4 + cuts);
@@ -57,8 +60,8 @@ impl Bank {
         let servers = join_all([Postgres::start(), Postgres::start()]).await;
         let sessions = join_all(servers.iter().map(Postgres::connect)).await;
         for (id, session) in sessions.iter().enumerate() {
-            let table =
-                "CREATE TABLE accounts (id int PRIMARY KEY, balance int); CREATE PUBLICATION untorn FOR ALL TABLES";
+            let table = "CREATE TABLE accounts (id int PRIMARY KEY, balance int); CREATE PUBLICATION \
+                 untorn FOR ALL TABLES";
             execute(session, &format!("{table}; INSERT INTO accounts VALUES ({id}, 0)")).await;
         }
         let mut transfers = JoinSet::new();
@@ -67,7 +70,10 @@ impl Bank {
                 for (session, by) in sessions.iter().zip([1, -1]) {
                     execute(
                         session,
-                        &format!("BEGIN; UPDATE accounts SET balance = balance + {by}; PREPARE TRANSACTION 't{n}'"),
+                        &format!(
+                            "BEGIN; UPDATE accounts SET balance = balance + {by}; PREPARE \
+                             TRANSACTION 't{n}'"
+                        ),
                     )
                     .await;
                 }
@@ -80,12 +86,15 @@ impl Bank {
         Self { _transfers: transfers, servers, tablets: Daemon::tablets(&["r0"]) }
     }
 
-    /// Returns the configuration, with `source` inserted into the `[source]` section and `more` appended.
+    /// Returns the configuration, with `source` inserted into the `[source]` section and `more`
+    /// appended.
     fn sections(&self, source: &str, more: &str) -> String {
-        let source = source_of(&self.servers).replace("[source]\n", &format!("[source]\n{source}\n"));
+        let source =
+            source_of(&self.servers).replace("[source]\n", &format!("[source]\n{source}\n"));
         let port = self.tablets.1;
         format!(
-            "{source}[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = 'http://127.0.0.1:{port}'\n{more}"
+            "{source}[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = \
+             'http://127.0.0.1:{port}'\n{more}"
         )
     }
 }
@@ -98,16 +107,24 @@ fn started(sections: &str) -> Daemon {
 
 /// Waits until new transfers become visible on one of `daemons`, and returns its index.
 async fn until_progress(daemons: &[Daemon]) -> usize {
-    let read = || daemons.iter().enumerate().find_map(|(index, daemon)| Some((balanced_rows(daemon, 0)?, index)));
+    let read = || {
+        daemons
+            .iter()
+            .enumerate()
+            .find_map(|(index, daemon)| Some((balanced_rows(daemon, 0)?, index)))
+    };
     let mut last = daemons[0].until("a read", read).await;
     for _ in 0..2 {
-        last = daemons[0].until("more transfers", || read().filter(|(rows, _)| *rows != last.0)).await;
+        last =
+            daemons[0].until("more transfers", || read().filter(|(rows, _)| *rows != last.0)).await;
     }
     last.1
 }
 
 fn copy(from: &Daemon, to: &Daemon) -> String {
-    output_text(&block_in_place(|| binary().args(["log", "copy"]).args([from.config(), to.config()]).output().unwrap()))
+    output_text(&block_in_place(|| {
+        binary().args(["log", "copy"]).args([from.config(), to.config()]).output().unwrap()
+    }))
 }
 
 #[track_caller]
@@ -115,7 +132,8 @@ fn assert_contains(text: &str, expected: &str) {
     assert!(text.contains(expected), "{expected:?} is not in: {text}");
 }
 
-/// Asserts that both `check` and `run` refuse the daemon's configuration with the `expected` message.
+/// Asserts that both `check` and `run` refuse the daemon's configuration with the `expected`
+/// message.
 async fn assert_refused(daemon: &mut Daemon, expected: &str) {
     let checked = daemon.config_command(&["check", "--connect"]);
     assert_eq!(checked.status.code(), Some(64), "{}", output_text(&checked));
@@ -127,8 +145,11 @@ async fn assert_refused(daemon: &mut Daemon, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
-    let (bank, mut etcd, postgres) =
-        tokio::join!(Bank::open(), LogServer::start(LogKind::Etcd), LogServer::start(LogKind::Postgres));
+    let (bank, mut etcd, postgres) = tokio::join!(
+        Bank::open(),
+        LogServer::start(LogKind::Etcd),
+        LogServer::start(LogKind::Postgres)
+    );
     let mut sled = [started(&bank.sections("", ""))];
     let mut pair = [(); 2].map(|()| Daemon::new(&bank.sections("", &etcd.section("log"))));
     until_progress(&sled).await;
@@ -144,7 +165,9 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
 
     let mut last = [Daemon::new(&bank.sections("", &postgres.section("log")))];
     assert_contains(&copy(&sled[0], &last[0]), "copy it from there");
-    last[0].until("the move", || copy(&pair[0], &last[0]).contains("goes on above").then_some(())).await;
+    last[0]
+        .until("the move", || copy(&pair[0], &last[0]).contains("goes on above").then_some(()))
+        .await;
     for daemon in &mut pair {
         assert!(!daemon.until_exit().await.success());
         assert_contains(&daemon.log(), "it has moved to postgres");
@@ -156,20 +179,29 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     last[0].start();
     until_progress(&last).await;
     server.execute("ALTER TABLE log.entry ADD CONSTRAINT full_up CHECK (false) NOT VALID").await;
-    let refusal = last[0].until("it says so", || cause(&last[0].status()?, "waiting", "full_up")).await;
+    let refusal =
+        last[0].until("it says so", || cause(&last[0].status()?, "waiting", "full_up")).await;
     assert_contains(&refusal, "the transaction log takes no writes");
-    assert!(last[0].status().unwrap()["safe_time_lag_seconds"].as_f64() >= Some(LOG_STALLED_AFTER.as_secs_f64()));
+    assert!(
+        last[0].status().unwrap()["safe_time_lag_seconds"].as_f64()
+            >= Some(LOG_STALLED_AFTER.as_secs_f64())
+    );
     server.execute("ALTER TABLE log.entry DROP CONSTRAINT full_up").await;
     until_progress(&last).await;
     assert!(last[0].admin_command(&["verify"]).status.success());
     for daemon in [&sled[0], &pair[0], &last[0]] {
-        assert_contains(&output_text(&daemon.config_command(&["log", "verify"])), "every invariant holds");
+        assert_contains(
+            &output_text(&daemon.config_command(&["log", "verify"])),
+            "every invariant holds",
+        );
     }
     assert_contains(&output_text(&sled[0].config_command(&["log", "dump"])), "Decision");
     assert!(json_lines(&last[0].config_command(&["log", "dump", "--format", "json"]))[0]["items"][0]["Opened"].is_object());
 
     last[0].terminate();
-    server.execute("DELETE FROM log.entry WHERE position > (SELECT min(position) FROM log.entry)").await;
+    server
+        .execute("DELETE FROM log.entry WHERE position > (SELECT min(position) FROM log.entry)")
+        .await;
     assert_refused(&mut last[0], "like a restored backup").await;
 }
 
@@ -178,15 +210,29 @@ async fn operators_see_who_leads_and_a_poller_follows_the_successor() {
     let (bank, log) = tokio::join!(Bank::open(), LogServer::start(LogKind::Directory));
     let (ports, section) = ([free_port(), free_port()], log.section("log"));
     let mut pair = ports.map(|port| {
-        started(&bank.sections("poll = ['shard-a']", &format!("{section}[leader]\nlisten = '127.0.0.1:{port}'\n")))
+        started(&bank.sections(
+            "poll = ['shard-a']",
+            &format!("{section}[leader]\nlisten = '127.0.0.1:{port}'\n"),
+        ))
     });
     let urls = ports.map(|port| format!("http://127.0.0.1:{port}")).join(",");
-    let _poller = started(&bank.sections("poll = ['shard-b']", &format!("[leader]\nurl = '{urls}'\n")));
+    let _poller =
+        started(&bank.sections("poll = ['shard-b']", &format!("[leader]\nurl = '{urls}'\n")));
     let leader = until_progress(&pair).await;
     pair.swap(0, leader);
     for daemon in &pair {
-        daemon.until("the roster", || output_text(&daemon.admin_command(&["status"])).contains(") would follow").then_some(())).await;
-        daemon.until("its metric", || daemon.metrics().contains("untorn_eligible_standbys 1").then_some(())).await;
+        daemon
+            .until("the roster", || {
+                output_text(&daemon.admin_command(&["status"]))
+                    .contains(") would follow")
+                    .then_some(())
+            })
+            .await;
+        daemon
+            .until("its metric", || {
+                daemon.metrics().contains("untorn_eligible_standbys 1").then_some(())
+            })
+            .await;
     }
     for command in [&["retry"][..], &["explain", "t1"], &["scan", "--table", "accounts"]] {
         let output = pair[1].admin_command(command);
@@ -211,7 +257,11 @@ async fn operators_see_who_leads_and_a_poller_follows_the_successor() {
 async fn nobody_takes_the_log_without_the_tablets_or_with_too_few_servers() {
     let (mut bank, log) = tokio::join!(Bank::open(), LogServer::start(LogKind::Directory));
     let until_status_contains = async |daemon: &Daemon, expected: &str| {
-        daemon.until(expected, || output_text(&daemon.admin_command(&["status"])).contains(expected).then_some(())).await;
+        daemon
+            .until(expected, || {
+                output_text(&daemon.admin_command(&["status"])).contains(expected).then_some(())
+            })
+            .await;
     };
     let section = log.section("log");
     bank.tablets.0.kill();
@@ -221,8 +271,11 @@ async fn nobody_takes_the_log_without_the_tablets_or_with_too_few_servers() {
     bank.tablets.0.start();
     until_progress(&leader).await;
 
-    let stale =
-        started(&bank.sections("", &section).replace(&source_tablet("shard-b", &bank.servers[1].url("postgres")), ""));
+    let stale = started(
+        &bank
+            .sections("", &section)
+            .replace(&source_tablet("shard-b", &bank.servers[1].url("postgres")), ""),
+    );
     until_status_contains(&stale, "its configuration lacks source server shard-b").await;
     assert!(leader[0].terminate().success());
     until_status_contains(&stale, "leader:  none").await;

@@ -1,4 +1,5 @@
-//! Mutual TLS on every connection: who is authenticated, with which role, and that rotating certificates drops no call.
+//! Mutual TLS on every connection: who is authenticated, with which role, and that rotating
+//! certificates drops no call.
 
 use crate::support::authority::{TestCa, address, files, write_atomically};
 use crate::support::process::{Process, free_port};
@@ -36,7 +37,8 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const EXPIRY_YEAR: i32 = 2099;
 const ROTATIONS: usize = 100;
 
-/// One tablet server as the source, one as the replica, a leader and a puller, all connected over TLS.
+/// One tablet server as the source, one as the replica, a leader and a puller, all connected over
+/// TLS.
 struct World {
     home: TempDir,
     authority: TestCa,
@@ -64,20 +66,32 @@ impl World {
 
         let [source, replica, leader, admin, metrics] = [(); 5].map(|()| free_port());
         let file = |name: &str| dir.join(name);
-        let connect =
-            format!("{{ ca = {:?}, cert = {:?}, key = {:?} }}", file("ca.crt"), file("untorn.crt"), file("untorn.key"));
+        let connect = format!(
+            "{{ ca = {:?}, cert = {:?}, key = {:?} }}",
+            file("ca.crt"),
+            file("untorn.crt"),
+            file("untorn.key")
+        );
         let listen = |section: &str, port: u16| {
             let (cert, key, ca) = (file("untorn.crt"), file("untorn.key"), file("ca.crt"));
             let mut text = format!(
-                "[{section}]\nlisten = \"127.0.0.1:{port}\"\ntls = {{ cert = {cert:?}, key = {key:?}, client_ca = {ca:?} }}\n"
+                "[{section}]\nlisten = \"127.0.0.1:{port}\"\ntls = {{ cert = {cert:?}, key = \
+                 {key:?}, client_ca = {ca:?} }}\n"
             );
-            for (name, role) in [("untorn", "admin"), ("operator", "operator"), ("viewer", "viewer")] {
-                writeln!(text, "[[{section}.access]]\nidentity = \"{name}.example\"\nrole = \"{role}\"").unwrap();
+            for (name, role) in
+                [("untorn", "admin"), ("operator", "operator"), ("viewer", "viewer")]
+            {
+                writeln!(
+                    text,
+                    "[[{section}.access]]\nidentity = \"{name}.example\"\nrole = \"{role}\""
+                )
+                .unwrap();
             }
             text
         };
-        let tablets =
-            |port, names: &[String]| listen("tablet", port).replace("\ntls", &format!("\nnames = {names:?}\ntls"));
+        let tablets = |port, names: &[String]| {
+            listen("tablet", port).replace("\ntls", &format!("\nnames = {names:?}\ntls"))
+        };
         let names: Vec<String> = (0..TABLETS).map(name).collect();
         let urls = |port: u16| format!("url = \"https://127.0.0.1:{port}\"\ntls = {connect}\n");
         let mut ends = "[source]\nkind = \"cdc\"\npoll = POLL\n".to_owned();
@@ -92,9 +106,11 @@ impl World {
             writeln!(ends, "[[replica.tablets]]\nname = \"replica-{number}\"\n{named}").unwrap();
         }
         let polls: Vec<_> = (0..TABLETS).map(|number| format!("shard-{number}")).collect();
-        let puller = ends.replace("POLL", &format!("{polls:?}")) + &format!("[leader]\n{}", urls(leader));
         let puller =
-            puller + &listen("admin", free_port()) + &format!("[metrics]\nlisten = \"127.0.0.1:{}\"\n", free_port());
+            ends.replace("POLL", &format!("{polls:?}")) + &format!("[leader]\n{}", urls(leader));
+        let puller = puller
+            + &listen("admin", free_port())
+            + &format!("[metrics]\nlisten = \"127.0.0.1:{}\"\n", free_port());
         let leading = ends.replace("POLL", "[]")
             + &listen("leader", leader)
             + &listen("admin", admin)
@@ -121,7 +137,8 @@ impl World {
     async fn until(&self, what: &str, condition: impl Fn(&Status) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let status = match AdminClient::connect(address(self.dir(), "viewer", self.admin)).await {
+            let status = match AdminClient::connect(address(self.dir(), "viewer", self.admin)).await
+            {
                 Ok(mut client) => client.status().await,
                 Err(error) => Err(error),
             };
@@ -143,7 +160,13 @@ impl World {
         let files = files(self.dir(), name);
         let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
         command.args(arguments).args(["--admin", &format!("https://127.0.0.1:{}", self.admin)]);
-        command.arg("--tls-ca").arg(files.ca).arg("--tls-cert").arg(files.cert).arg("--tls-key").arg(files.key);
+        command
+            .arg("--tls-ca")
+            .arg(files.ca)
+            .arg("--tls-cert")
+            .arg(files.cert)
+            .arg("--tls-key")
+            .arg(files.key);
         tokio::task::block_in_place(|| command.output().unwrap())
     }
 }
@@ -155,12 +178,15 @@ fn client(dir: &Path, identity: Option<&str>) -> Arc<ClientConfig> {
         roots.add(authority.unwrap()).unwrap();
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let builder = builder.with_root_certificates(roots);
     Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some(name) => {
-            let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt"))).unwrap();
+            let certificate =
+                CertificateDer::from_pem_file(dir.join(format!("{name}.crt"))).unwrap();
             let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key"))).unwrap();
             builder.with_client_auth_cert(vec![certificate], key).unwrap()
         }
@@ -168,11 +194,18 @@ fn client(dir: &Path, identity: Option<&str>) -> Arc<ClientConfig> {
 }
 
 /// Sends a GET request over TLS, and returns the response and the server's certificate.
-async fn get(port: u16, path: &str, client: Arc<ClientConfig>) -> io::Result<(String, CertificateDer<'static>)> {
+async fn get(
+    port: u16,
+    path: &str,
+    client: Arc<ClientConfig>,
+) -> io::Result<(String, CertificateDer<'static>)> {
     let tcp = TcpStream::connect(("127.0.0.1", port)).await?;
     let mut tls = TlsConnector::from(client).connect("127.0.0.1".try_into().unwrap(), tcp).await?;
     let certificate = tls.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned();
-    tls.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    tls.write_all(
+        format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").as_bytes(),
+    )
+    .await?;
     let mut response = Vec::new();
     tls.read_to_end(&mut response).await?;
     Ok((String::from_utf8_lossy(&response).into_owned(), certificate))
@@ -186,7 +219,8 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
 
     for port in [world.source, world.replica, world.leader, world.admin, world.metrics] {
         for identity in [None, Some("other"), Some("expired")] {
-            let error = get(port, "/status", client(dir, identity)).await.expect_err("nobody is let in");
+            let error =
+                get(port, "/status", client(dir, identity)).await.expect_err("nobody is let in");
             assert!(error.to_string().contains("alert"), "{port}, {identity:?}: {error}");
         }
         let (response, _) = get(port, "/livez", client(dir, Some("stranger"))).await.unwrap();
@@ -198,10 +232,16 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
         assert!(!response.starts_with(b"HTTP"), "{port} answers in plain text");
     }
     let (response, _) = get(world.admin, "/status", client(dir, Some("viewer"))).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"ready\":true"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.contains("\"ready\":true"),
+        "{response}"
+    );
     let (response, _) = get(world.metrics, "/metrics", client(dir, Some("viewer"))).await.unwrap();
-    for file in ["admin.tls.cert", "admin.tls.client_ca", "leader.tls.cert", "source.tablets[0].tls.ca"] {
-        let line = format!("untorn_certificate_expiry_timestamp_seconds{{certificate=\"{file}\"}} ");
+    for file in
+        ["admin.tls.cert", "admin.tls.client_ca", "leader.tls.cert", "source.tablets[0].tls.ca"]
+    {
+        let line =
+            format!("untorn_certificate_expiry_timestamp_seconds{{certificate=\"{file}\"}} ");
         assert!(response.contains(&line), "{line} in {response}");
     }
 
@@ -212,20 +252,28 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
     let elsewhere = tempfile::tempdir().unwrap();
     write_atomically(&elsewhere.path().join("ca.crt"), &rogue.pem);
     world.authority.issue(elsewhere.path(), "viewer", &["viewer.example"], EXPIRY_YEAR);
-    let error = AdminClient::connect(address(elsewhere.path(), "viewer", world.admin)).await.err().unwrap().to_string();
+    let error = AdminClient::connect(address(elsewhere.path(), "viewer", world.admin))
+        .await
+        .err()
+        .unwrap()
+        .to_string();
     assert!(error.contains("certificate"), "{error}");
     let status = world.run_as("viewer", &["status", "--format", "json"]);
     assert!(status.status.success() && status.stdout.starts_with(b"{"), "{status:?}");
     let refused = world.run_as("expired", &["status"]);
     let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && stderr.contains("rejects this certificate"), "{stderr}");
-    let none = Command::new(env!("CARGO_BIN_EXE_untorn")).args(["status", "--admin", "https://127.0.0.1:1"]).output();
+    let none = Command::new(env!("CARGO_BIN_EXE_untorn"))
+        .args(["status", "--admin", "https://127.0.0.1:1"])
+        .output();
     assert!(String::from_utf8_lossy(&none.unwrap().stderr).contains("--tls-ca"));
 
     // A refused call is audited.
     let log = world.processes[2].log();
-    let line =
-        log.lines().find(|line| line.contains("untorn::audit") && line.contains("viewer.example")).expect("a line");
+    let line = log
+        .lines()
+        .find(|line| line.contains("untorn::audit") && line.contains("viewer.example"))
+        .expect("a line");
     assert!(line.contains("AdminService/Scan") && line.contains("needs operator"), "{line}");
 }
 
@@ -239,10 +287,15 @@ async fn check_roles(world: &World) {
 
     let output = world.run_as("viewer", &["scan", "--table", TABLE]);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(1) && stderr.contains("viewer.example has viewer here"), "{stderr}");
+    assert!(
+        output.status.code() == Some(1) && stderr.contains("viewer.example has viewer here"),
+        "{stderr}"
+    );
     let output = world.run_as("operator", &["scan", "--table", TABLE]);
     let rows = String::from_utf8(output.stdout).unwrap();
-    let balance = |line: &str| serde_json::from_str::<serde_json::Value>(line).unwrap()["balance"].as_i64().unwrap();
+    let balance = |line: &str| {
+        serde_json::from_str::<serde_json::Value>(line).unwrap()["balance"].as_i64().unwrap()
+    };
     assert_eq!(rows.lines().map(balance).sum::<i64>(), TOTAL);
     for (name, arguments, needed) in [
         ("viewer", &["verify"][..], Some("operator")),
@@ -257,7 +310,10 @@ async fn check_roles(world: &World) {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let refused = needed.map(|role| format!("this call needs {role}"));
         assert_eq!(output.status.success(), refused.is_none(), "{name} {arguments:?}: {stderr}");
-        assert!(refused.is_none_or(|refused| stderr.contains(&refused)), "{name} {arguments:?}: {stderr}");
+        assert!(
+            refused.is_none_or(|refused| stderr.contains(&refused)),
+            "{name} {arguments:?}: {stderr}"
+        );
     }
     let mut stranger = AdminClient::connect(address(dir, "stranger", world.admin)).await.unwrap();
     let error = stranger.scan(TABLE, ScanAt::Safe).await.err().unwrap().to_string();
@@ -273,7 +329,10 @@ async fn check_roles(world: &World) {
     denied(operator.sync(SyncRequest { tablet: "replica-0".into() }).await.unwrap_err());
 
     let mut viewer = CdcServiceClient::new(channel("viewer", world.source));
-    assert_eq!(viewer.list_tablets(ListTabletsRequest {}).await.unwrap().into_inner().tablets.len(), TABLETS);
+    assert_eq!(
+        viewer.list_tablets(ListTabletsRequest {}).await.unwrap().into_inner().tablets.len(),
+        TABLETS
+    );
     denied(viewer.get_cdc_records(GetCdcRecordsRequest::default()).await.unwrap_err());
     let mut operator = CdcServiceClient::new(channel("operator", world.source));
     let error = operator.get_cdc_records(GetCdcRecordsRequest::default()).await.unwrap_err();
@@ -287,21 +346,30 @@ async fn check_roles(world: &World) {
     denied(operator.open_stream(OpenStreamRequest::default()).await.unwrap_err());
 }
 
-/// Calls the tablet repeatedly until `stop` is set, over one connection or, with `reconnect`, a new one each time. Every call must succeed.
-async fn call(tablet: untorn::access::Address, reconnect: bool, stop: Arc<AtomicBool>, calls: Arc<AtomicU64>) {
+/// Calls the tablet repeatedly until `stop` is set, over one connection or, with `reconnect`, a new
+/// one each time. Every call must succeed.
+async fn call(
+    tablet: untorn::access::Address,
+    reconnect: bool,
+    stop: Arc<AtomicBool>,
+    calls: Arc<AtomicU64>,
+) {
     let mut client = TabletServiceClient::new(tablet.channel().unwrap());
     while !stop.load(Ordering::Relaxed) {
         if reconnect {
             client = TabletServiceClient::new(tablet.channel().unwrap());
         }
         let response = client.stats(StatsRequest { tablet: "replica-0".into() }).await;
-        response.unwrap_or_else(|status| panic!("a call was dropped: {}", untorn::proto::transport::describe(&status)));
+        response.unwrap_or_else(|status| {
+            panic!("a call was dropped: {}", untorn::proto::transport::describe(&status))
+        });
         calls.fetch_add(1, Ordering::Relaxed);
         sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// Waits until every caller has received another response, however busy the machine is. Panics with a caller's error if it exited.
+/// Waits until every caller has received another response, however busy the machine is. Panics with
+/// a caller's error if it exited.
 async fn until_all_progress(load: &mut JoinSet<()>, calls: &[Arc<AtomicU64>; 2]) {
     let counts = || calls.each_ref().map(|calls| calls.load(Ordering::Relaxed));
     let before = counts();
@@ -318,10 +386,16 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     let world = World::start();
     let dir = world.dir();
     world.caught_up().await;
-    let (stop, calls) = (Arc::new(AtomicBool::new(false)), [0, 0].map(|n| Arc::new(AtomicU64::new(n))));
+    let (stop, calls) =
+        (Arc::new(AtomicBool::new(false)), [0, 0].map(|n| Arc::new(AtomicU64::new(n))));
     let mut load = JoinSet::new();
     for (reconnect, calls) in [false, true].into_iter().zip(&calls) {
-        load.spawn(call(address(dir, "untorn", world.replica), reconnect, Arc::clone(&stop), Arc::clone(calls)));
+        load.spawn(call(
+            address(dir, "untorn", world.replica),
+            reconnect,
+            Arc::clone(&stop),
+            Arc::clone(calls),
+        ));
     }
     until_all_progress(&mut load, &calls).await;
     let mut authority = TestCa::new();
@@ -330,7 +404,8 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     let mut seen = Vec::new();
     for rotation in 0..ROTATIONS {
         if rotation % 10 == 9 {
-            // Add a new CA alongside the old ones, on which existing connections rely. It issues the certificates below.
+            // Add a new CA alongside the old ones, on which existing connections rely. It issues
+            // the certificates below.
             authority = TestCa::new();
             ca_bundle += &authority.pem;
             write_atomically(&dir.join("ca.crt"), &ca_bundle);
@@ -338,7 +413,8 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
         authority.issue(dir, "untorn", &["untorn.example", "127.0.0.1"], EXPIRY_YEAR);
         authority.issue(dir, "viewer", &["viewer.example"], EXPIRY_YEAR);
         let ports = [world.source, world.replica, world.leader, world.admin, world.metrics];
-        let (_, certificate) = get(ports[rotation % 5], "/livez", client(dir, Some("viewer"))).await.unwrap();
+        let (_, certificate) =
+            get(ports[rotation % 5], "/livez", client(dir, Some("viewer"))).await.unwrap();
         assert!(!seen.contains(&certificate), "rotation {rotation} is not in use");
         seen.push(certificate);
         until_all_progress(&mut load, &calls).await;
@@ -353,10 +429,12 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     assert!(!log.contains("cannot be pulled"), "{log}");
     world.caught_up().await;
     let (metrics, _) = get(world.metrics, "/metrics", client(dir, Some("viewer"))).await.unwrap();
-    let reopened = |line: &&str| line.starts_with("untorn_stream_reconnects_total{") && !line.ends_with(" 0");
+    let reopened =
+        |line: &&str| line.starts_with("untorn_stream_reconnects_total{") && !line.ends_with(" 0");
     assert_eq!(metrics.lines().find(reopened), None, "a stream was opened again");
 
-    // The old CAs are removed. A peer whose connection relies on one of them is disconnected, reconnects, and continues.
+    // The old CAs are removed. A peer whose connection relies on one of them is disconnected,
+    // reconnects, and continues.
     write_atomically(&dir.join("ca.crt"), &authority.pem);
     let deadline = Instant::now() + TIMEOUT;
     while !world.logs().contains("a connection ends: its peer is not trusted any more") {

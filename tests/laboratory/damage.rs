@@ -1,4 +1,7 @@
-//! `damage`: one file in the data directory is truncated, partly zeroed, overwritten with another part of itself, has a bit flipped, or is deleted. The daemon must then either converge to exactly the source's contents or stop with an explicit error, and every read in the meantime must be atomic. It must never return a wrong row, panic, or stall silently.
+//! `damage`: one file in the data directory is truncated, partly zeroed, overwritten with another
+//! part of itself, has a bit flipped, or is deleted. The daemon must then either converge to
+//! exactly the source's contents or stop with an explicit error, and every read in the meantime
+//! must be atomic. It must never return a wrong row, panic, or stall silently.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{Tellers, bank};
@@ -19,7 +22,8 @@ use tokio::time::sleep;
 const TRIALS: u64 = 300;
 /// The number of trials per seed, each on a copy of the same directory.
 const PER_SEED: u64 = 20;
-/// How long a daemon may take to recover or to stop with an error. This is a timeout, not a tested property.
+/// How long a daemon may take to recover or to stop with an error. This is a timeout, not a tested
+/// property.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of filler rows, in addition to the accounts.
 const FILLER: u32 = 500;
@@ -75,7 +79,8 @@ async fn run_seed(seed: u64, damages: u64, counts: &mut Counts) {
     }
 }
 
-/// Waits until a daemon on a damaged directory recovers or stops, and returns which. The process has exited on return.
+/// Waits until a daemon on a damaged directory recovers or stops, and returns which. The process
+/// has exited on return.
 async fn outcome(
     daemon: &mut Daemon,
     bank: &[super::support::postgres::Postgres],
@@ -94,15 +99,26 @@ async fn outcome(
         if let Some(exit_status) = daemon.try_wait() {
             let log = daemon.log().split_off(log_start);
             let last = log.lines().last().unwrap_or_default();
-            assert!(matches!(exit_status.code(), Some(1 | 64)), "{description}: {exit_status}\n{log}");
-            assert!(last.contains(&dir), "{description}: it does not name the folder: {last}\n{log}");
+            assert!(
+                matches!(exit_status.code(), Some(1 | 64)),
+                "{description}: {exit_status}\n{log}"
+            );
+            assert!(
+                last.contains(&dir),
+                "{description}: it does not name the folder: {last}\n{log}"
+            );
             return "refused_at_start";
         }
         let status = daemon.status();
-        let streams = status.as_ref().and_then(|status| status["streams"].as_array().cloned()).unwrap_or_default();
+        let streams = status
+            .as_ref()
+            .and_then(|status| status["streams"].as_array().cloned())
+            .unwrap_or_default();
         let log = daemon.log().split_off(log_start);
-        // Ignore the panics that the store logs for a damaged journal, before the daemon stops with an explicit error.
-        let panics = log.lines().filter(|line| line.contains("panicked at") && !line.contains("/fjall-"));
+        // Ignore the panics that the store logs for a damaged journal, before the daemon stops with
+        // an explicit error.
+        let panics =
+            log.lines().filter(|line| line.contains("panicked at") && !line.contains("/fjall-"));
         assert_eq!(panics.count(), 0, "{description}: a panic\n{log}");
         if streams.iter().any(|stream| stream["state"] == "stopped") {
             // A read would now block forever.
@@ -111,13 +127,18 @@ async fn outcome(
         }
         if !streams.is_empty() && streams.iter().all(|stream| stream["state"] == "running") {
             oracle.check(daemon, bank.len(), counts);
-            let all = |at: &str| expected.iter().all(|(table, rows)| has_visible_rows(daemon, table, at, rows));
+            let all = |at: &str| {
+                expected.iter().all(|(table, rows)| has_visible_rows(daemon, table, at, rows))
+            };
             if all("safe") && all("latest") {
                 daemon.kill();
                 return "recovered";
             }
         }
-        assert!(Instant::now() < deadline, "{description}: neither right nor refused: {status:?}\n{log}");
+        assert!(
+            Instant::now() < deadline,
+            "{description}: neither right nor refused: {status:?}\n{log}"
+        );
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -154,7 +175,8 @@ fn damage(dir: &Path, rng: &mut SmallRng, counts: &mut Counts) -> String {
     let length = file.metadata().unwrap().len();
     // A sparse file has data only in its allocated blocks, mostly at its start.
     let used = length.min(file_blocks(&file) * 512).max(1);
-    let at = if rng.random_bool(0.8) { rng.random_range(0..used) } else { rng.random_range(0..length) };
+    let at =
+        if rng.random_bool(0.8) { rng.random_range(0..used) } else { rng.random_range(0..length) };
     let size = rng.random_range(1..=4096.min(length - at));
     match rng.random_range(0..5) {
         0 => {

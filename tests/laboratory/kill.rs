@@ -1,4 +1,7 @@
-//! `kill`: sends `kill -9` to the daemon while money is transferred between the source servers: during the initial copy, during recovery, and under load, biased to just after a transfer commits. No read may be torn or go back in time, and in the end the replica must equal the source.
+//! `kill`: sends `kill -9` to the daemon while money is transferred between the source servers:
+//! during the initial copy, during recovery, and under load, biased to just after a transfer
+//! commits. No read may be torn or go back in time, and in the end the replica must equal the
+//! source.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{Tellers, bank};
@@ -13,7 +16,8 @@ use tokio::time::sleep;
 
 /// Kills in CI.
 const KILLS: u64 = 30;
-/// The number of kills per seed. Then everything is compared, and the next daemon starts with a new copy.
+/// The number of kills per seed. Then everything is compared, and the next daemon starts with a new
+/// copy.
 const PER_SEED: u64 = 30;
 /// The number of filler rows, so that the copy takes a while.
 const FILLER: u32 = 10_000;
@@ -48,7 +52,9 @@ async fn run_seed(seed: u64, kills: u64, counts: &mut Counts) {
             oracle.check(&daemon, bank.len(), counts);
             // Wait for a transfer to commit on the servers, so that it is in flight.
             let moved = tellers.moved();
-            daemon.until("a transfer is committed", || (tellers.moved() > moved).then_some(())).await;
+            daemon
+                .until("a transfer is committed", || (tellers.moved() > moved).then_some(()))
+                .await;
             sleep(Duration::from_micros(rng.random_range(0..COMMITTING_MS * 1000))).await;
             count(counts, "kills_at_a_commit");
         }
@@ -62,7 +68,8 @@ async fn run_seed(seed: u64, kills: u64, counts: &mut Counts) {
         until_equal(&daemon, &bank, table).await;
     }
     oracle.check(&daemon, bank.len(), counts);
-    let status = daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status =
+        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
     assert_eq!(status["transactions"]["pending"], 0, "provisional records are left");
     assert!(daemon.terminate().success(), "it does not drain");
 }
@@ -71,7 +78,8 @@ async fn run_seed(seed: u64, kills: u64, counts: &mut Counts) {
 async fn wait_for_copy(daemon: &Daemon) -> bool {
     let under_way = |status: &serde_json::Value| {
         let streams = status["streams"].as_array().unwrap();
-        status["ready"] == true || streams.iter().any(|stream| stream["copy"]["rows"].as_u64() > Some(0))
+        status["ready"] == true
+            || streams.iter().any(|stream| stream["copy"]["rows"].as_u64() > Some(0))
     };
     daemon.until_status("rows are copied", under_way).await["ready"] == true
 }

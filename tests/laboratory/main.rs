@@ -1,6 +1,12 @@
-//! The crash laboratory: campaigns with real processes, real disks and real PostgreSQL servers, one per file. They run the ordinary binary, and use the integration tests' helpers for servers, daemons and disks.
+//! The crash laboratory: campaigns with real processes, real disks and real PostgreSQL servers, one
+//! per file. They run the ordinary binary, and use the integration tests' helpers for servers,
+//! daemons and disks.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign that cannot set itself up has failed")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a campaign that cannot set itself up has failed"
+)]
 
 mod damage;
 mod kill;
@@ -55,7 +61,8 @@ const CAMPAIGNS: &[Campaign] = &[
 ];
 
 fn main() -> ExitCode {
-    // The program runs itself as a child when a campaign needs a process that dies in the power cut.
+    // The program runs itself as a child when a campaign needs a process that dies in the power
+    // cut.
     if std::env::args().nth(1).as_deref() == Some(power_cut::APPENDER) {
         tokio::runtime::Runtime::new().unwrap().block_on(power_cut::append());
         return ExitCode::SUCCESS;

@@ -1,4 +1,6 @@
-//! `network`: the daemon reaches its source servers and replica tablets through proxies, which fail while money is transferred. Processes at either end are also paused (SIGSTOP). No read may be torn, and once the fault is healed the replica must catch up by itself.
+//! `network`: the daemon reaches its source servers and replica tablets through proxies, which fail
+//! while money is transferred. Processes at either end are also paused (SIGSTOP). No read may be
+//! torn, and once the fault is healed the replica must catch up by itself.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{Tellers, bank};
@@ -15,8 +17,16 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// The kinds of faults.
-const KINDS: [&str; 8] =
-    ["cut_at_byte", "reset", "blackhole", "bandwidth", "delay", "daemon_stopped", "walsender_stopped", "half_open"];
+const KINDS: [&str; 8] = [
+    "cut_at_byte",
+    "reset",
+    "blackhole",
+    "bandwidth",
+    "delay",
+    "daemon_stopped",
+    "walsender_stopped",
+    "half_open",
+];
 /// The number of faults of each kind in CI.
 const PER_KIND: u64 = 2;
 
@@ -51,8 +61,13 @@ async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
     let mut oracle = Oracle::default();
     for number in 0..faults {
         let kind = KINDS[(number % KINDS.len() as u64) as usize];
-        // A half-open connection takes a minute to detect, so the first seeds try it once on each kind of link.
-        let link = if kind == "half_open" { seed as usize % links.len() } else { rng.random_range(0..links.len()) };
+        // A half-open connection takes a minute to detect, so the first seeds try it once on each
+        // kind of link.
+        let link = if kind == "half_open" {
+            seed as usize % links.len()
+        } else {
+            rng.random_range(0..links.len())
+        };
         eprintln!("{kind} on link {link}");
         let fault = match kind {
             "cut_at_byte" => Fault::CutAt(rng.random_range(1..20_000)),
@@ -91,10 +106,14 @@ async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
         // What the servers contain now must arrive, even though the load continues.
         let fence = format!("after fault {number}");
         for (server, postgres) in bank.iter().enumerate() {
-            postgres.execute(&format!("INSERT INTO legs VALUES ('{fence} on {server}', {server}, 1)")).await;
+            postgres
+                .execute(&format!("INSERT INTO legs VALUES ('{fence} on {server}', {server}, 1)"))
+                .await;
         }
         let arrived = |rows: &String| rows.matches(&fence).count() == bank.len();
-        daemon.until(&fence, || daemon.scan("public.legs", "safe", "csv").ok().filter(arrived)).await;
+        daemon
+            .until(&fence, || daemon.scan("public.legs", "safe", "csv").ok().filter(arrived))
+            .await;
         oracle.check(&daemon, bank.len(), counts);
         count(counts, kind);
     }

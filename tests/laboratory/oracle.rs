@@ -1,4 +1,6 @@
-//! The checks on every read of the bank's replica, whatever the faults: all accounts and all the money are there, transfers are atomic, and a read at an earlier time returns what it returned before.
+//! The checks on every read of the bank's replica, whatever the faults: all accounts and all the
+//! money are there, transfers are atomic, and a read at an earlier time returns what it returned
+//! before.
 
 use super::postgres_e2e::audit;
 use super::support::daemon::Daemon;
@@ -19,7 +21,11 @@ impl Oracle {
     /// Reads the replica if the daemon responds, and checks the results.
     pub fn check(&mut self, daemon: &Daemon, servers: usize, counts: &mut Counts) {
         *counts.entry("scans").or_default() += audit(daemon, servers);
-        let Some(safe) = daemon.status().and_then(|status| status["safe_time"].as_str()?.parse().ok()) else { return };
+        let Some(safe) =
+            daemon.status().and_then(|status| status["safe_time"].as_str()?.parse().ok())
+        else {
+            return;
+        };
         if let Some((newest, _)) = self.states.last_key_value() {
             assert!(safe >= *newest, "safe time went back from {newest} to {safe}");
         }

@@ -1,4 +1,7 @@
-//! `power`: simulates a power cut (`EXT4_IOC_SHUTDOWN` on a loop-mounted ext4, with both flags) while a log is appended to, while tablets store and apply, and while the daemon replicates. A fifth of the daemon's cuts come right after a `kill -9`. Nothing that was acknowledged may be missing afterward.
+//! `power`: simulates a power cut (`EXT4_IOC_SHUTDOWN` on a loop-mounted ext4, with both flags)
+//! while a log is appended to, while tablets store and apply, and while the daemon replicates. A
+//! fifth of the daemon's cuts come right after a `kill -9`. Nothing that was acknowledged may be
+//! missing afterward.
 
 use super::loop_disk::{Cut, LoopDisk};
 use super::oracle::Oracle;
@@ -24,7 +27,8 @@ pub fn run(options: &Options) -> Report {
 }
 
 async fn run_seed(seed: u64, cuts: u64, counts: &mut Counts) {
-    let counter = ["cuts_of_sled", "cuts_of_sqlite", "cuts_of_tablets", "cuts_of_the_daemon"][(seed % 4) as usize];
+    let counter = ["cuts_of_sled", "cuts_of_sqlite", "cuts_of_tablets", "cuts_of_the_daemon"]
+        [(seed % 4) as usize];
     match seed % 4 {
         0 => power_cut::cut_power("sled", seed, cuts).await,
         1 => power_cut::cut_power("sqlite", seed, cuts).await,
@@ -49,7 +53,8 @@ async fn cut_daemon_power(seed: u64, cuts: u64, counts: &mut Counts) {
         daemon.start();
         daemon.until_ready().await;
         oracle.check(&daemon, bank.len(), counts);
-        let switch = disk.power_switch(if cut % 2 == 0 { Cut::NothingFlushed } else { Cut::JournalFlushed });
+        let switch =
+            disk.power_switch(if cut % 2 == 0 { Cut::NothingFlushed } else { Cut::JournalFlushed });
         if rng.random_bool(0.2) {
             // What the daemon recovers is only in the page cache, unless it syncs it.
             daemon.kill();

@@ -18,7 +18,8 @@ pub enum Fault {
     None,
     /// Closes each connection after this many bytes, counting both directions.
     CutAt(u64),
-    /// Silently drops all data to the client. Existing connections stay broken after the fault is healed.
+    /// Silently drops all data to the client. Existing connections stay broken after the fault is
+    /// healed.
     HalfOpen,
     /// Resets every connection, including new ones.
     Reset,
@@ -47,7 +48,11 @@ impl Proxy {
         let task = tokio::spawn(async move {
             loop {
                 let Ok((client, _)) = listener.accept().await else { return };
-                tokio::spawn(connection(client, SocketAddr::from(([127, 0, 0, 1], port)), faults.clone()));
+                tokio::spawn(connection(
+                    client,
+                    SocketAddr::from(([127, 0, 0, 1], port)),
+                    faults.clone(),
+                ));
             }
         });
         Self { port: listen_port, fault, task }
@@ -68,9 +73,13 @@ impl Drop for Proxy {
 async fn connection(client: TcpStream, to: SocketAddr, faults: watch::Receiver<Fault>) {
     let Ok(server) = TcpStream::connect(to).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let sockets = Arc::new((socket2::SockRef::from(&client).try_clone(), socket2::SockRef::from(&server).try_clone()));
+    let sockets = Arc::new((
+        socket2::SockRef::from(&client).try_clone(),
+        socket2::SockRef::from(&server).try_clone(),
+    ));
     let passed = Arc::new(AtomicU64::new(0));
-    let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
+    let ((from_client, to_client), (from_server, to_server)) =
+        (client.into_split(), server.into_split());
     let up = pump(from_client, to_server, false, faults.clone(), Arc::clone(&passed));
     let down = pump(from_server, to_client, true, faults.clone(), passed);
     let reset = tokio::select! {
@@ -104,7 +113,9 @@ async fn pump(
                 }
                 continue;
             }
-            Fault::CutAt(at) => limit = limit.min(at.saturating_sub(passed.load(Ordering::Relaxed)) as usize),
+            Fault::CutAt(at) => {
+                limit = limit.min(at.saturating_sub(passed.load(Ordering::Relaxed)) as usize)
+            }
             Fault::Bandwidth(bytes) => limit = limit.min((bytes / 20).max(1) as usize),
             Fault::None | Fault::HalfOpen | Fault::Delay(_) => {}
         }

@@ -1,4 +1,7 @@
-//! `crashpoints` and `io`: the daemon processes a fixed load while one of its system calls on the data directory (the nth of a thread since startup) kills it, fails, is slow, or writes short. `strace` injects the fault into the ordinary binary. After at most one restart, all data must be there. An I/O error must be fatal, and its message must name the directory.
+//! `crashpoints` and `io`: the daemon processes a fixed load while one of its system calls on the
+//! data directory (the nth of a thread since startup) kills it, fails, is slow, or writes short.
+//! `strace` injects the fault into the ordinary binary. After at most one restart, all data must be
+//! there. An I/O error must be fatal, and its message must name the directory.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::bank;
@@ -16,15 +19,15 @@ use tokio::time::sleep;
 const CRASHES: u64 = 20;
 /// The number of failing calls in CI.
 const FAILURES: u64 = 60;
-/// The number of fault points per seed. A thread makes about a hundred calls for the load, so five consecutive seeds crash it at every call, and twenty make each call fail in each way.
+/// The number of fault points per seed. A thread makes about a hundred calls for the load, so five
+/// consecutive seeds crash it at every call, and twenty make each call fail in each way.
 const PER_SEED: u64 = 20;
 /// The distance between the calls that one seed tests.
 const STEP: u64 = 5;
 /// The number of transfers in the load.
 const TRANSFERS: u64 = 8;
 /// The system calls that modify a directory's contents.
-const CALLS: &str = "write,pwrite64,writev,pwritev,fsync,fdatasync,sync_file_range,ftruncate,fallocate,rename,renameat,\
-                     renameat2,unlink,unlinkat,mkdir";
+const CALLS: &str = "write,pwrite64,writev,pwritev,fsync,fdatasync,sync_file_range,ftruncate,fallocate,rename,renameat,renameat2,unlink,unlinkat,mkdir";
 
 /// The fault that is injected into a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,9 +48,15 @@ pub fn crashpoints(options: &Options) -> Report {
 
 /// Runs `io`.
 pub fn io(options: &Options) -> Report {
-    trial::run_all(options, options.n.unwrap_or(FAILURES), PER_SEED, async |seed, points, counts| {
-        run_seed(seed, points, &[Fault::Eio, Fault::Enospc, Fault::Slow, Fault::Short], counts).await;
-    })
+    trial::run_all(
+        options,
+        options.n.unwrap_or(FAILURES),
+        PER_SEED,
+        async |seed, points, counts| {
+            run_seed(seed, points, &[Fault::Eio, Fault::Enospc, Fault::Slow, Fault::Short], counts)
+                .await;
+        },
+    )
 }
 
 async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts) {
@@ -92,7 +101,9 @@ async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts)
         };
         count(counts, kind);
         daemon.start();
-        daemon.until(&format!("{transfer} after {context}"), || find_transfer(&daemon, &transfer)).await;
+        daemon
+            .until(&format!("{transfer} after {context}"), || find_transfer(&daemon, &transfer))
+            .await;
         oracle.check(&daemon, bank.len(), counts);
         daemon.kill();
     }
@@ -103,9 +114,14 @@ async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts)
 }
 
 /// Runs transfers, and waits until they are all visible or the daemon has exited.
-async fn load(daemon: &mut Daemon, bank: &[Postgres], transfer: &str) -> Option<std::process::ExitStatus> {
+async fn load(
+    daemon: &mut Daemon,
+    bank: &[Postgres],
+    transfer: &str,
+) -> Option<std::process::ExitStatus> {
     for number in 0..=TRANSFERS {
-        let name = if number == TRANSFERS { transfer.to_owned() } else { format!("{transfer}.{number}") };
+        let name =
+            if number == TRANSFERS { transfer.to_owned() } else { format!("{transfer}.{number}") };
         for (server, postgres) in bank.iter().enumerate() {
             let (account, amount) = (server * 1000 + number as usize + 1, [-1, 1][server]);
             postgres
@@ -137,7 +153,8 @@ fn find_transfer(daemon: &Daemon, transfer: &str) -> Option<()> {
     (rows.lines().filter(|row| row.starts_with(&format!("{transfer},"))).count() == 2).then_some(())
 }
 
-/// Returns the wrapper command that injects the fault into the daemon's `call`th system call on its data directory.
+/// Returns the wrapper command that injects the fault into the daemon's `call`th system call on its
+/// data directory.
 fn wrapper(fault: Fault, call: u64, data: &Path) -> Vec<String> {
     let inject = match fault {
         Fault::Killed => format!("signal=KILL:when={call}"),
@@ -146,15 +163,25 @@ fn wrapper(fault: Fault, call: u64, data: &Path) -> Vec<String> {
         Fault::Slow => format!("delay_enter=500000:when={call}..{}", call + 5),
         Fault::Short => {
             // Writes past this offset are cut short, then rejected.
-            let largest = paths(data).iter().filter_map(|path| path.metadata().ok()).map(|metadata| metadata.blocks() * 512).max();
+            let largest = paths(data)
+                .iter()
+                .filter_map(|path| path.metadata().ok())
+                .map(|metadata| metadata.blocks() * 512)
+                .max();
             let limit = largest.unwrap_or_default() + call * 97;
-            return ["env", "--ignore-signal=XFSZ", "prlimit", &format!("--fsize={limit}")].map(str::to_owned).into();
+            return ["env", "--ignore-signal=XFSZ", "prlimit", &format!("--fsize={limit}")]
+                .map(str::to_owned)
+                .into();
         }
     };
     let mut strace: Vec<String> =
-        ["strace", "-D", "-f", "-qqq", "-o", "/dev/null", "-e", &format!("trace={CALLS}")].map(str::to_owned).into();
+        ["strace", "-D", "-f", "-qqq", "-o", "/dev/null", "-e", &format!("trace={CALLS}")]
+            .map(str::to_owned)
+            .into();
     strace.extend(["-e".to_owned(), format!("inject={CALLS}:{inject}")]);
-    strace.extend(paths(data).into_iter().flat_map(|path| ["-P".to_owned(), path.display().to_string()]));
+    strace.extend(
+        paths(data).into_iter().flat_map(|path| ["-P".to_owned(), path.display().to_string()]),
+    );
     strace
 }
 

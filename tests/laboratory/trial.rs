@@ -20,8 +20,14 @@ pub fn record_panics() {
     }));
 }
 
-/// Runs `n` trials, in groups of `per_seed` that share one seed and one setup. A panic in any task fails the group, which its seed replays.
-pub fn run_all(options: &Options, n: u64, per_seed: u64, run_seed: impl AsyncFn(u64, u64, &mut Counts)) -> Report {
+/// Runs `n` trials, in groups of `per_seed` that share one seed and one setup. A panic in any task
+/// fails the group, which its seed replays.
+pub fn run_all(
+    options: &Options,
+    n: u64,
+    per_seed: u64,
+    run_seed: impl AsyncFn(u64, u64, &mut Counts),
+) -> Report {
     let mut report = Report::default();
     let mut counts = Counts::new();
     for seed in options.seed.. {
@@ -30,17 +36,26 @@ pub fn run_all(options: &Options, n: u64, per_seed: u64, run_seed: impl AsyncFn(
             break;
         }
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let result = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run_seed(seed, trials, &mut counts))));
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            runtime.block_on(run_seed(seed, trials, &mut counts))
+        }));
         drop(runtime);
         report.n += trials;
         let failed = FIRST_PANIC.lock().unwrap().take();
-        if let Some(message) = failed.or_else(|| result.err().map(|_| "it panicked without a word".to_owned())) {
+        if let Some(message) =
+            failed.or_else(|| result.err().map(|_| "it panicked without a word".to_owned()))
+        {
             let replay = format!("tests/prove {} --n {trials} --seed {seed}", options.campaign);
             report.failures.push((format!("seed {seed}: {message}"), replay));
         }
-        options.log(&format!("{} of {n}, {} failures: {counts:?}", report.n, report.failures.len()));
+        options.log(&format!(
+            "{} of {n}, {} failures: {counts:?}",
+            report.n,
+            report.failures.len()
+        ));
     }
-    report.exercised = counts.into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
+    report.exercised =
+        counts.into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
     report
 }
 

@@ -1,4 +1,6 @@
-//! `upgrade`: an older version is killed while money is transferred; then this version takes over its directories and is killed too. For each kind of replica and log, no read may be torn or go back in time, and in the end the replica must equal the source.
+//! `upgrade`: an older version is killed while money is transferred; then this version takes over
+//! its directories and is killed too. For each kind of replica and log, no read may be torn or go
+//! back in time, and in the end the replica must equal the source.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{ACCOUNTS, Tellers, bank};
@@ -39,7 +41,8 @@ const KINDS: [(Replica, &str); 4] = [
 
 /// Runs the campaign. `--n` is the number of upgrades, by default one of each kind.
 pub fn run(options: &Options) -> Report {
-    let old = std::env::var(OLD).expect("tests/upgrade OLD_PROGRAM runs this campaign, and names the older program");
+    let old = std::env::var(OLD)
+        .expect("tests/upgrade OLD_PROGRAM runs this campaign, and names the older program");
     // A wrapper that runs the older program in place of the current one.
     let old = ["sh", "-c", "old=$1; shift 2; exec \"$old\" \"$@\"", "sh", &old].map(str::to_owned);
     let one = async |seed: u64, _: u64, counts: &mut Counts| {
@@ -60,8 +63,17 @@ async fn run_seed(seed: u64, (replica, log): (Replica, &str), old: &[String], co
         Replica::TabletServers => {
             let (server, port) = Daemon::tablets_under(&["r0", "r1"], old);
             tablets = Some(server);
-            let entry = |name| format!("[[replica.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n");
-            format!("{}[replica]\nkind = \"grpc\"\n{}{}", source_of(&bank), entry("r0"), entry("r1"))
+            let entry = |name| {
+                format!(
+                    "[[replica.tablets]]\nname = \"{name}\"\nurl = \"http://127.0.0.1:{port}\"\n"
+                )
+            };
+            format!(
+                "{}[replica]\nkind = \"grpc\"\n{}{}",
+                source_of(&bank),
+                entry("r0"),
+                entry("r1")
+            )
         }
         Replica::Postgres => {
             let server = empty_bank(&[]).await;

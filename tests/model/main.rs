@@ -1,6 +1,14 @@
-//! `model`: checks every order of events in a small universe with `stateright`. There are two source tablets, two replica tablets, and three transactions, one of which aborts. The streams' records arrive in every order, twice, and again with an old epoch, and the leader and the tablets crash at any time. The leader is the product's own coordinator, recovered from its snapshot; only its environment is modeled. Then bugs are planted, and each must be found.
+//! `model`: checks every order of events in a small universe with `stateright`. There are two
+//! source tablets, two replica tablets, and three transactions, one of which aborts. The streams'
+//! records arrive in every order, twice, and again with an old epoch, and the leader and the
+//! tablets crash at any time. The leader is the product's own coordinator, recovered from its
+//! snapshot; only its environment is modeled. Then bugs are planted, and each must be found.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign that cannot set itself up has failed")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a campaign that cannot set itself up has failed"
+)]
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -43,31 +51,48 @@ fn run(options: &Options) -> Report {
     let crashes = options.n.unwrap_or(CRASHES);
     let protocol = Protocol { crashes, bug: None };
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
-    let checker =
-        protocol.checker().threads(cores).spawn_dfs().join_and_report(&mut WriteReporter::new(&mut std::io::stderr()));
+    let checker = protocol
+        .checker()
+        .threads(cores)
+        .spawn_dfs()
+        .join_and_report(&mut WriteReporter::new(&mut std::io::stderr()));
     let replay = format!("tests/prove model --n {crashes}");
     let failures = checker.discoveries().into_iter().map(|(property, path)| {
-        let steps: Vec<String> = path.into_actions().iter().map(|action| format!("{action:?}")).collect();
-        (format!("{property} does not hold after {} steps: {}", steps.len(), steps.join("; ")), replay.clone())
+        let steps: Vec<String> =
+            path.into_actions().iter().map(|action| format!("{action:?}")).collect();
+        (
+            format!("{property} does not hold after {} steps: {}", steps.len(), steps.join("; ")),
+            replay.clone(),
+        )
     });
     let mut report = Report { n: crashes, failures: failures.collect(), ..Report::default() };
     report.exercised.insert("states".into(), json!(checker.unique_state_count()));
     report.exercised.insert("transitions".into(), json!(checker.state_count()));
     report.exercised.insert("longest_history".into(), json!(checker.max_depth()));
-    options.log(&format!("{} states, {} transitions", checker.unique_state_count(), checker.state_count()));
+    options.log(&format!(
+        "{} states, {} transitions",
+        checker.unique_state_count(),
+        checker.state_count()
+    ));
     let mut found = Map::new();
     // Silence panics: each is a property violation, and a planted bug causes many.
     std::panic::set_hook(Box::new(|_| {}));
     for bug in BUGS {
         let protocol = Protocol { crashes, bug: Some(bug) };
-        let checker = protocol.checker().finish_when(HasDiscoveries::Any).threads(cores).spawn_dfs().join();
+        let checker =
+            protocol.checker().finish_when(HasDiscoveries::Any).threads(cores).spawn_dfs().join();
         match checker.discoveries().into_iter().next() {
             Some((property, path)) => {
                 let steps = path.into_actions().len();
-                options.log(&format!("{bug:?}: found after {} states: {property}", checker.unique_state_count()));
+                options.log(&format!(
+                    "{bug:?}: found after {} states: {property}",
+                    checker.unique_state_count()
+                ));
                 found.insert(format!("{bug:?}"), json!({ "property": property, "steps": steps }));
             }
-            None => report.failures.push((format!("{bug:?}, planted, is not found"), replay.clone())),
+            None => {
+                report.failures.push((format!("{bug:?}, planted, is not found"), replay.clone()))
+            }
         }
     }
     report.exercised.insert("planted_found".into(), Value::Object(found));

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use untorn::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement};
-use untorn::record::{BranchId, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
+use untorn::record::{
+    BranchId, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 
 /// Source tablets.
 pub const STREAMS: usize = 2;
@@ -36,20 +38,25 @@ impl Txn {
 
     /// Its ID at the source.
     pub fn id(self) -> SourceTransactionId {
-        static IDS: LazyLock<[SourceTransactionId; ALL.len()]> =
-            LazyLock::new(|| ALL.map(|txn| SourceTransactionId::first(format!("{txn:?}").as_bytes())));
+        static IDS: LazyLock<[SourceTransactionId; ALL.len()]> = LazyLock::new(|| {
+            ALL.map(|txn| SourceTransactionId::first(format!("{txn:?}").as_bytes()))
+        });
         IDS[self as usize].clone()
     }
 
     /// Its branches, and the replica tablets that each writes to.
     pub fn branches(self) -> &'static BTreeMap<BranchId, BTreeSet<usize>> {
-        static BRANCHES: LazyLock<[BTreeMap<BranchId, BTreeSet<usize>>; ALL.len()]> = LazyLock::new(|| {
-            let mut branches: [BTreeMap<_, BTreeSet<_>>; ALL.len()] = Default::default();
-            for write in (0..STREAMS).flat_map(batches).flat_map(|batch| &batch.writes) {
-                branches[write.txn as usize].entry(write.branch).or_default().insert(write.tablet);
-            }
-            branches
-        });
+        static BRANCHES: LazyLock<[BTreeMap<BranchId, BTreeSet<usize>>; ALL.len()]> =
+            LazyLock::new(|| {
+                let mut branches: [BTreeMap<_, BTreeSet<_>>; ALL.len()] = Default::default();
+                for write in (0..STREAMS).flat_map(batches).flat_map(|batch| &batch.writes) {
+                    branches[write.txn as usize]
+                        .entry(write.branch)
+                        .or_default()
+                        .insert(write.tablet);
+                }
+                branches
+            });
         &BRANCHES[self as usize]
     }
 }
@@ -100,8 +107,15 @@ pub fn batch_at(position: OpId) -> usize {
 }
 
 impl Batch {
-    /// Adds a branch's writes to these tablets. `applying_at` is the position of its Applying record, if it has one.
-    fn writes(mut self, txn: Txn, branch: BranchId, tablets: &[usize], applying_at: Option<OpId>) -> Self {
+    /// Adds a branch's writes to these tablets. `applying_at` is the position of its Applying
+    /// record, if it has one.
+    fn writes(
+        mut self,
+        txn: Txn,
+        branch: BranchId,
+        tablets: &[usize],
+        applying_at: Option<OpId>,
+    ) -> Self {
         let records = tablets.len() as u64;
         self.facts.push(Fact::Branch {
             transaction: txn.id(),
@@ -109,17 +123,21 @@ impl Batch {
             records,
             tablets: tablets.iter().map(|number| tablet(*number)).collect(),
             after: Vec::new(),
-            applying: applying_at.map(|at| ApplyingFact { at, records: Some(records), ..ApplyingFact::default() }),
+            applying: applying_at.map(|at| ApplyingFact {
+                at,
+                records: Some(records),
+                ..ApplyingFact::default()
+            }),
         });
         self.writes.extend(tablets.iter().map(|&tablet| Write { txn, branch, tablet }));
         self
     }
 
     fn commits(mut self, txn: Txn, at: OpId, records: [u64; STREAMS]) -> Self {
-        let listed = records
-            .iter()
-            .enumerate()
-            .map(|(number, records)| InvolvedStream { stream: stream(number), records: Some(*records) });
+        let listed = records.iter().enumerate().map(|(number, records)| InvolvedStream {
+            stream: stream(number),
+            records: Some(*records),
+        });
         let (transaction, time) = (txn.id(), txn.time().unwrap_or(HybridTime::MAX));
         let involved = Involvement::Listed(listed.collect());
         self.facts.push(Fact::Commit { transaction, branch: None, at, time, involved });
@@ -139,7 +157,8 @@ impl Batch {
 
 /// Returns a stream's batches, in order.
 pub fn batches(number: usize) -> &'static [Batch] {
-    static BATCHES: LazyLock<[Vec<Batch>; STREAMS]> = LazyLock::new(|| std::array::from_fn(build_batches));
+    static BATCHES: LazyLock<[Vec<Batch>; STREAMS]> =
+        LazyLock::new(|| std::array::from_fn(build_batches));
     &BATCHES[number]
 }
 
@@ -165,7 +184,8 @@ fn build_batches(number: usize) -> Vec<Batch> {
                 .aborts(Txn::Aborted, within(2, 1))
                 .writes(Txn::Later, branch(2, 2), &[0], Some(within(2, 3)))
                 .commits(Txn::Later, within(2, 4), [1, 1])
-                // The other stream has this Commit record too. Whichever arrives second adds nothing.
+                // The other stream has this Commit record too. Whichever arrives second adds
+                // nothing.
                 .commits(Txn::Both, within(2, 5), [2, 1])
                 .safe_time(1_000),
         ],

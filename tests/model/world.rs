@@ -1,6 +1,7 @@
 //! The model's state, its transitions, and the properties that must hold in every state.
 //!
-//! A report and its append to the log are one step. A leader that crashes just before it never received the report, and one that crashes just after it is equivalent to a lost response.
+//! A report and its append to the log are one step. A leader that crashes just before it never
+//! received the report, and one that crashes just after it is equivalent to a lost response.
 
 use super::source::{ALL, STREAMS, TABLETS, Txn, at, batch_at, batches, stream, tablet};
 use super::tablets::Tablet;
@@ -8,12 +9,14 @@ use stateright::{Model, Property};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use untorn::coordinator::{
-    Applied, Coordinator, Decided, Fact, Item, Outcome, Output, ReadPoint, Report, Settings, invariants,
+    Applied, Coordinator, Decided, Fact, Item, Outcome, Output, ReadPoint, Report, Settings,
+    invariants,
 };
 use untorn::planted::{Bug, plant};
 use untorn::record::{BranchId, Epoch, HybridTime, LogPosition, OpId, SourceTransactionId};
 
-/// Returns the time after `waits` waits. The clock advances only when nothing else can happen, because only repeated queries depend on it.
+/// Returns the time after `waits` waits. The clock advances only when nothing else can happen,
+/// because only repeated queries depend on it.
 fn clock(waits: u64) -> HybridTime {
     HybridTime::from_micros(1_000_000 + waits * 60_000_000)
 }
@@ -34,7 +37,8 @@ pub struct Protocol {
 pub enum Action {
     /// A replica tablet stores its part of a stream's next batch.
     Store { stream: usize, tablet: usize },
-    /// The next batch's facts are reported and appended. After the last batch, the acknowledgement to the source is reported.
+    /// The next batch's facts are reported and appended. After the last batch, the acknowledgement
+    /// to the source is reported.
     Report { stream: usize },
     /// A report arrives that was already accepted, or is from a replaced puller.
     ReportAgain { stream: usize, upto: usize, puller: Epoch },
@@ -110,7 +114,8 @@ impl World {
         let names: Vec<_> = (0..TABLETS).map(|number| (format!("r{number}"), None)).collect();
         self.leader.handle_opened(self.now(), self.epoch, "model", &names).unwrap();
         let streams: Vec<String> = (0..STREAMS).map(|number| format!("s{number}")).collect();
-        self.leader.handle_configured(self.now(), &streams.iter().map(String::as_str).collect::<Vec<_>>());
+        self.leader
+            .handle_configured(self.now(), &streams.iter().map(String::as_str).collect::<Vec<_>>());
         self.in_flight = Default::default();
         self.queried = Default::default();
         for number in 0..TABLETS {
@@ -133,23 +138,32 @@ impl World {
         let Tablet { current, durable, .. } = &self.tablets[number];
         self.reported[number] = durable.received;
         self.in_flight[number].retain(|decided| decided.position > durable.received);
-        self.leader.handle_applied(tablet(number), Applied { received: current.received, applied: durable.received });
+        self.leader.handle_applied(
+            tablet(number),
+            Applied { received: current.received, applied: durable.received },
+        );
         self.leader.handle_tick(self.now());
     }
 
-    /// Runs the steps that follow automatically: the leader's entries are appended, and its outputs are sent.
+    /// Runs the steps that follow automatically: the leader's entries are appended, and its outputs
+    /// are sent.
     fn drain(&mut self) {
         while let Some(entry) = self.leader.poll_entry() {
             for item in &entry.items {
                 let Item::Decision { transaction, outcome } = item else { continue };
                 let found = self.leader.state().transactions.get(*transaction);
-                let txn = found.and_then(|found| ALL.into_iter().find(|txn| txn.id() == found.source));
+                let txn =
+                    found.and_then(|found| ALL.into_iter().find(|txn| txn.id() == found.source));
                 match (txn, outcome) {
                     (Some(txn), _) => {
                         let earlier = self.decided.insert(txn, (entry.position, *outcome));
-                        // A transaction that was aborted and garbage-collected may start and abort again.
-                        if earlier.is_some_and(|(_, before)| before != *outcome || before != Outcome::Abort) {
-                            self.violation = Some(format!("{txn:?} is decided again at {}", entry.position));
+                        // A transaction that was aborted and garbage-collected may start and abort
+                        // again.
+                        if earlier.is_some_and(|(_, before)| {
+                            before != *outcome || before != Outcome::Abort
+                        }) {
+                            self.violation =
+                                Some(format!("{txn:?} is decided again at {}", entry.position));
                         }
                     }
                     (None, Outcome::Abort) => {}
@@ -162,8 +176,12 @@ impl World {
         }
         while let Some(output) = self.leader.poll_output() {
             match output {
-                Output::Apply { tablet, decided } => self.in_flight[tablet.0 as usize].push(decided),
-                Output::CheckRunning { stream, transactions } => self.queried[stream.0 as usize] = transactions,
+                Output::Apply { tablet, decided } => {
+                    self.in_flight[tablet.0 as usize].push(decided)
+                }
+                Output::CheckRunning { stream, transactions } => {
+                    self.queried[stream.0 as usize] = transactions
+                }
                 _ => {}
             }
         }
@@ -204,7 +222,10 @@ impl World {
     /// Returns the position of the decisions that a tablet receives next.
     fn next_decision(&self, number: usize) -> Option<LogPosition> {
         let received = self.tablets[number].current.received;
-        self.in_flight[number].iter().map(|decided| decided.position).find(|position| *position > received)
+        self.in_flight[number]
+            .iter()
+            .map(|decided| decided.position)
+            .find(|position| *position > received)
     }
 
     /// Returns the actions that make progress.
@@ -219,7 +240,8 @@ impl World {
                 }
                 continue;
             };
-            let lacking: Vec<usize> = tablets_of(stream, next).filter(|to| self.lacks(stream, next, *to)).collect();
+            let lacking: Vec<usize> =
+                tablets_of(stream, next).filter(|to| self.lacks(stream, next, *to)).collect();
             if lacking.is_empty() {
                 actions.push(Action::Report { stream });
             }
@@ -248,7 +270,10 @@ impl World {
                 let follows = self.tablets[tablet].streams[stream].1;
                 let puller = (stream, self.pullers[stream]);
                 let branches: Vec<BranchId> = here.collect();
-                if self.tablets[tablet].store(self.epoch, puller, (follows, upto), &branches).is_err() {
+                if self.tablets[tablet]
+                    .store(self.epoch, puller, (follows, upto), &branches)
+                    .is_err()
+                {
                     self.violation = Some(format!("tablet {tablet} refuses its owner"));
                 }
             }
@@ -265,13 +290,16 @@ impl World {
             Action::ReportAgain { stream, upto, puller } => {
                 let report = self.report(stream, puller, upto - 1, upto);
                 if self.leader.handle_report(self.now(), report).is_ok() {
-                    self.violation = Some(format!("the report of s{stream} up to {upto} by {puller} is taken again"));
+                    self.violation = Some(format!(
+                        "the report of s{stream} up to {upto} by {puller} is taken again"
+                    ));
                 }
             }
             Action::Hear { tablet } => {
                 let Some(through) = self.next_decision(tablet) else { return };
                 let in_flight = self.in_flight[tablet].iter();
-                let work: Vec<Decided> = in_flight.filter(|decided| decided.position == through).cloned().collect();
+                let work: Vec<Decided> =
+                    in_flight.filter(|decided| decided.position == through).cloned().collect();
                 let follows = self.tablets[tablet].current.received;
                 if self.tablets[tablet].apply(self.epoch, follows, through, &work).is_err() {
                     self.violation = Some(format!("tablet {tablet} refuses decisions"));
@@ -310,9 +338,12 @@ impl World {
         self.leader.latest().into_iter().chain(self.leader.safe())
     }
 
-    /// Whether, on every tablet that has received all decisions up to the read point, the transaction is visible exactly if its commit is at or before that point.
+    /// Whether, on every tablet that has received all decisions up to the read point, the
+    /// transaction is visible exactly if its commit is at or before that point.
     fn is_atomic_at(&self, point: ReadPoint, txn: Txn) -> bool {
-        let below = |position: LogPosition, time: HybridTime| position <= point.position && time <= point.time;
+        let below = |position: LogPosition, time: HybridTime| {
+            position <= point.position && time <= point.time
+        };
         let inside = match self.decided.get(&txn) {
             Some((position, Outcome::Commit(time))) => below(*position, *time),
             _ => false,
@@ -321,7 +352,8 @@ impl World {
             written.iter().all(|&to| {
                 let visible = self.tablets[to].current.versions.get(branch);
                 let visible = visible.is_some_and(|(position, time)| below(*position, *time));
-                let waits = self.next_decision(to).is_some_and(|position| position <= point.position);
+                let waits =
+                    self.next_decision(to).is_some_and(|position| position <= point.position);
                 waits || visible == inside
             })
         })
@@ -336,7 +368,9 @@ impl World {
                     durable.provisional.contains(branch) || durable.versions.contains_key(branch)
                 };
                 let mut branches = txn.branches().iter();
-                time == source_time && branches.all(|(branch, written)| written.iter().all(|to| stored(branch, *to)))
+                time == source_time
+                    && branches
+                        .all(|(branch, written)| written.iter().all(|to| stored(branch, *to)))
             }
             (Outcome::Abort, None) => true,
             _ => false,
@@ -346,10 +380,13 @@ impl World {
     /// Whether exactly the committed writes are visible, and nothing else is left.
     fn has_converged(&self) -> bool {
         let committed = ALL.into_iter().filter(|txn| txn.time().is_some()).flat_map(Txn::branches);
-        let expected: BTreeSet<(usize, BranchId)> =
-            committed.flat_map(|(branch, written)| written.iter().map(|to| (*to, *branch))).collect();
+        let expected: BTreeSet<(usize, BranchId)> = committed
+            .flat_map(|(branch, written)| written.iter().map(|to| (*to, *branch)))
+            .collect();
         let actual: BTreeSet<(usize, BranchId)> = (0..TABLETS)
-            .flat_map(|number| self.tablets[number].current.versions.keys().map(move |branch| (number, *branch)))
+            .flat_map(|number| {
+                self.tablets[number].current.versions.keys().map(move |branch| (number, *branch))
+            })
             .collect();
         actual == expected
             && self.tablets.iter().all(|tablet| tablet.current.provisional.is_empty())
@@ -360,7 +397,8 @@ impl World {
 
 /// The replica tablets that a batch writes to.
 fn tablets_of(stream: usize, batch: usize) -> impl Iterator<Item = usize> {
-    let written: BTreeSet<usize> = batches(stream)[batch - 1].writes.iter().map(|write| write.tablet).collect();
+    let written: BTreeSet<usize> =
+        batches(stream)[batch - 1].writes.iter().map(|write| write.tablet).collect();
     written.into_iter()
 }
 
@@ -409,22 +447,39 @@ impl Model for Protocol {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("the invariants hold, and nobody is refused", |_, world: &World| world.violation.is_none()),
-            Property::always("a decision is the source's, and rests on what is durable", |_, world: &World| {
-                world.decided.iter().all(|(txn, (_, outcome))| world.is_justified(*txn, *outcome))
+            Property::always("the invariants hold, and nobody is refused", |_, world: &World| {
+                world.violation.is_none()
             }),
+            Property::always(
+                "a decision is the source's, and rests on what is durable",
+                |_, world: &World| {
+                    world
+                        .decided
+                        .iter()
+                        .all(|(txn, (_, outcome))| world.is_justified(*txn, *outcome))
+                },
+            ),
             Property::always("a read shows whole transactions", |_, world: &World| {
-                world.read_points().all(|point| ALL.into_iter().all(|txn| world.is_atomic_at(point, txn)))
+                world
+                    .read_points()
+                    .all(|point| ALL.into_iter().all(|txn| world.is_atomic_at(point, txn)))
             }),
             Property::always("a safe read shows everything up to its time", |_, world: &World| {
                 let Some(safe) = world.leader.safe() else { return true };
-                let committed = ALL.into_iter().filter(|txn| txn.time().is_some_and(|time| time <= safe.time));
-                let mut positions = committed.map(|txn| world.decided.get(&txn).map(|(position, _)| *position));
+                let committed =
+                    ALL.into_iter().filter(|txn| txn.time().is_some_and(|time| time <= safe.time));
+                let mut positions =
+                    committed.map(|txn| world.decided.get(&txn).map(|(position, _)| *position));
                 positions.all(|position| position.is_some_and(|position| position <= safe.position))
             }),
-            Property::always("nothing stands still before everything has arrived", |_, world: &World| {
-                world.violation.is_some() || !world.progress().is_empty() || world.has_converged()
-            }),
+            Property::always(
+                "nothing stands still before everything has arrived",
+                |_, world: &World| {
+                    world.violation.is_some()
+                        || !world.progress().is_empty()
+                        || world.has_converged()
+                },
+            ),
         ]
     }
 }

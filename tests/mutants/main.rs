@@ -1,8 +1,17 @@
-//! Inserts every mutant that `cargo mutants` lists into one copy of the sources, each behind a switch, and builds that copy once. `tests/prove mutants` then enables them one at a time, instead of rebuilding the library for each.
+//! Inserts every mutant that `cargo mutants` lists into one copy of the sources, each behind a
+//! switch, and builds that copy once. `tests/prove mutants` then enables them one at a time,
+//! instead of rebuilding the library for each.
 //!
-//! Arguments: the list (`cargo mutants --list --json`), the directory with the copy of the sources, and the path of the manifest to write. `cargo mutants` determines each mutant's replacement. A mutant that the compiler rejects is unviable and is left out, as is one that cannot be put behind a switch (in a `const fn`, or with an `impl Trait` result).
+//! Arguments: the list (`cargo mutants --list --json`), the directory with the copy of the sources,
+//! and the path of the manifest to write. `cargo mutants` determines each mutant's replacement. A
+//! mutant that the compiler rejects is unviable and is left out, as is one that cannot be put
+//! behind a switch (in a `const fn`, or with an `impl Trait` result).
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a tool that cannot read its input has failed")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a tool that cannot read its input has failed"
+)]
 
 mod rewrite;
 
@@ -12,7 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-/// The maximum number of builds that may reject further mutants. More indicates a different problem.
+/// The maximum number of builds that may reject further mutants. More indicates a different
+/// problem.
 const MAX_BUILDS: usize = 40;
 
 fn main() -> ExitCode {
@@ -38,7 +48,12 @@ fn main() -> ExitCode {
             std::fs::write(copy.join(file), text).unwrap();
             placed.extend(switches);
         }
-        eprintln!("{} mutants listed, {} placed, {} refused", listed.len(), placed.len(), refused.len());
+        eprintln!(
+            "{} mutants listed, {} placed, {} refused",
+            listed.len(),
+            placed.len(),
+            refused.len()
+        );
         let newly_refused = build_campaigns(copy, &listed);
         if newly_refused.is_empty() {
             let mutants: Vec<Value> = listed
@@ -84,7 +99,15 @@ fn parse_list(text: &str) -> Vec<Mutant> {
 fn build_campaigns(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
     let cargo = Command::new("cargo")
         .args(["build", "--config", "tests/optimised.toml"])
-        .args(["--quiet", "--locked", "--no-default-features", "--features", "planted-bugs", "--example", "campaigns"])
+        .args([
+            "--quiet",
+            "--locked",
+            "--no-default-features",
+            "--features",
+            "planted-bugs",
+            "--example",
+            "campaigns",
+        ])
         .args(["--message-format", "json"])
         .current_dir(copy)
         .stdout(Stdio::piped())
@@ -93,16 +116,19 @@ fn build_campaigns(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
     let output = cargo.wait_with_output().unwrap();
     let messages = String::from_utf8(output.stdout).unwrap();
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let errors = messages.map(|line| line["message"].clone()).filter(|message| message["level"] == "error");
+    let errors =
+        messages.map(|line| line["message"].clone()).filter(|message| message["level"] == "error");
     let mut refused = BTreeSet::new();
     let mut others = Vec::new();
     for error in errors {
         let spans = error["spans"].as_array().cloned().unwrap_or_default();
         let primary = spans.iter().find(|span| span["is_primary"] == true);
         if error["code"]["code"] == "E0004" {
-            // A match is no longer exhaustive once an arm can be disabled. The compiler points at the matched expression, not at the arm.
+            // A match is no longer exhaustive once an arm can be disabled. The compiler points at
+            // the matched expression, not at the arm.
             let file = primary.and_then(|span| span["file_name"].as_str()).unwrap_or_default();
-            let arms = listed.iter().filter(|mutant| mutant.genre == "MatchArm" && mutant.file == file);
+            let arms =
+                listed.iter().filter(|mutant| mutant.genre == "MatchArm" && mutant.file == file);
             refused.extend(arms.map(|mutant| mutant.number));
             continue;
         }
@@ -111,14 +137,29 @@ fn build_campaigns(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
             None => others.push(error["rendered"].as_str().unwrap_or_default().to_owned()),
         }
     }
-    assert!(output.status.success() || !refused.is_empty(), "the copy does not build: {}", others.join("\n"));
+    assert!(
+        output.status.success() || !refused.is_empty(),
+        "the copy does not build: {}",
+        others.join("\n")
+    );
     refused
 }
 
-/// Builds the product's own tests in the copy with the usual settings, and returns their executables.
+/// Builds the product's own tests in the copy with the usual settings, and returns their
+/// executables.
 fn build_tests(copy: &Path) -> Vec<Value> {
     let cargo = Command::new("cargo")
-        .args(["test", "--quiet", "--locked", "--features", "planted-bugs", "--lib", "--test", "it", "--no-run"])
+        .args([
+            "test",
+            "--quiet",
+            "--locked",
+            "--features",
+            "planted-bugs",
+            "--lib",
+            "--test",
+            "it",
+            "--no-run",
+        ])
         .args(["--message-format", "json"])
         .current_dir(copy)
         .stderr(Stdio::null())
@@ -126,7 +167,9 @@ fn build_tests(copy: &Path) -> Vec<Value> {
         .unwrap();
     let messages = String::from_utf8(cargo.stdout).unwrap();
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let programs = messages.filter(|line| line["profile"]["test"] == true).map(|line| line["executable"].clone());
+    let programs = messages
+        .filter(|line| line["profile"]["test"] == true)
+        .map(|line| line["executable"].clone());
     let programs: Vec<Value> = programs.filter(Value::is_string).collect();
     assert!(cargo.status.success() && programs.len() == 2, "the copy's tests do not build");
     programs
@@ -137,6 +180,10 @@ fn switch_before(copy: &Path, span: &Value) -> Option<u32> {
     let text = std::fs::read_to_string(copy.join(span["file_name"].as_str()?)).ok()?;
     let before = text.get(..usize::try_from(span["byte_start"].as_u64()?).ok()?)?;
     let switch = &before[before.rfind(SWITCH)? + SWITCH.len()..];
-    let digits: String = switch.chars().skip_while(|c| !c.is_ascii_digit()).take_while(char::is_ascii_digit).collect();
+    let digits: String = switch
+        .chars()
+        .skip_while(|c| !c.is_ascii_digit())
+        .take_while(char::is_ascii_digit)
+        .collect();
     digits.parse().ok()
 }

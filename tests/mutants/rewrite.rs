@@ -55,7 +55,10 @@ impl Rewrite {
             return Vec::new();
         }
         let placed = &self.placed;
-        let found = self.mutants.iter().filter(|m| m.genre == genre && !placed.contains(&m.number) && predicate(m));
+        let found = self
+            .mutants
+            .iter()
+            .filter(|m| m.genre == genre && !placed.contains(&m.number) && predicate(m));
         let found: Vec<Mutant> = found.cloned().collect();
         self.placed.extend(found.iter().map(|mutant| mutant.number));
         found
@@ -76,9 +79,10 @@ impl Rewrite {
             for (index, mutant) in values.into_iter().enumerate() {
                 let number = mutant.number;
                 match parse_str::<Expr>(&mutant.replacement) {
-                    Ok(value) => block
-                        .stmts
-                        .insert(index, parse_quote! { if crate::planted::mutant(#number) { return #value; } }),
+                    Ok(value) => block.stmts.insert(
+                        index,
+                        parse_quote! { if crate::planted::mutant(#number) { return #value; } },
+                    ),
                     Err(_) => drop(self.placed.remove(&number)),
                 }
             }
@@ -86,7 +90,8 @@ impl Rewrite {
         self.constant = constant;
     }
 
-    /// Rewrites a comparison to evaluate each mutant's operator too, because a mutant makes a difference only where the results differ.
+    /// Rewrites a comparison to evaluate each mutant's operator too, because a mutant makes a
+    /// difference only where the results differ.
     fn compare(&mut self, expr: &mut Expr, op: BinOp, mutants: Vec<Mutant>) {
         let Expr::Binary(binary) = &*expr else { return };
         let (left, right) = (&binary.left, &binary.right);
@@ -110,13 +115,19 @@ impl Rewrite {
 }
 
 fn compares(op: &BinOp) -> bool {
-    matches!(op, BinOp::Lt(_) | BinOp::Le(_) | BinOp::Gt(_) | BinOp::Ge(_) | BinOp::Eq(_) | BinOp::Ne(_))
+    matches!(
+        op,
+        BinOp::Lt(_) | BinOp::Le(_) | BinOp::Gt(_) | BinOp::Ge(_) | BinOp::Eq(_) | BinOp::Ne(_)
+    )
 }
 
-/// Whether a condition is true only when a planted bug is enabled. Mutants are never tried with one.
+/// Whether a condition is true only when a planted bug is enabled. Mutants are never tried with
+/// one.
 fn is_planted(condition: &Expr) -> bool {
     match condition {
-        Expr::Call(call) => matches!(&*call.func, Expr::Path(path) if path.path.is_ident("planted")),
+        Expr::Call(call) => {
+            matches!(&*call.func, Expr::Path(path) if path.path.is_ident("planted"))
+        }
         Expr::Binary(binary) if matches!(binary.op, BinOp::And(_)) => is_planted(&binary.left),
         _ => false,
     }
@@ -126,7 +137,9 @@ fn is_planted(condition: &Expr) -> bool {
 fn binds(condition: &Expr) -> bool {
     match condition {
         Expr::Let(_) => true,
-        Expr::Binary(binary) if matches!(binary.op, BinOp::And(_)) => binds(&binary.left) || binds(&binary.right),
+        Expr::Binary(binary) if matches!(binary.op, BinOp::And(_)) => {
+            binds(&binary.left) || binds(&binary.right)
+        }
         _ => false,
     }
 }
@@ -159,7 +172,9 @@ impl VisitMut for Rewrite {
                 self.visit_expr_mut(&mut branches.cond);
                 branches.else_branch.iter_mut().for_each(|(_, other)| self.visit_expr_mut(other));
             }
-            Expr::Binary(binary) if matches!(binary.op, BinOp::And(_)) && is_planted(&binary.left) => {
+            Expr::Binary(binary)
+                if matches!(binary.op, BinOp::And(_)) && is_planted(&binary.left) =>
+            {
                 self.visit_expr_mut(&mut binary.left);
             }
             _ => visit_mut::visit_expr_mut(self, expr),

@@ -21,7 +21,8 @@ fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// Writes a CA, and a certificate and key issued by it that both sides use and that expire at `until`.
+/// Writes a CA, and a certificate and key issued by it that both sides use and that expire at
+/// `until`.
 fn files(dir: &Path, until: Duration) -> (ServerFiles, ClientFiles) {
     let mut parameters = CertificateParams::default();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -29,14 +30,20 @@ fn files(dir: &Path, until: Duration) -> (ServerFiles, ClientFiles) {
     let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map(|file| dir.join(file));
     std::fs::write(&ca, parameters.self_signed(&ca_key).unwrap().pem()).unwrap();
     let issuer = Issuer::new(parameters, ca_key);
-    let mut parameters = CertificateParams::new(vec!["127.0.0.1".into(), "caller.example".into()]).unwrap();
+    let mut parameters =
+        CertificateParams::new(vec!["127.0.0.1".into(), "caller.example".into()]).unwrap();
     parameters.not_after = date_time_ymd(1970, 1, 1) + until;
     let leaf_key = KeyPair::generate().unwrap();
     std::fs::write(&cert, parameters.signed_by(&leaf_key, &issuer).unwrap().pem()).unwrap();
     std::fs::write(&key, leaf_key.serialize_pem()).unwrap();
     let section = || "test".to_owned();
-    let client =
-        ClientFiles { section: section(), ca: ca.clone(), cert: cert.clone(), key: key.clone(), server_name: None };
+    let client = ClientFiles {
+        section: section(),
+        ca: ca.clone(),
+        cert: cert.clone(),
+        key: key.clone(),
+        server_name: None,
+    };
     (ServerFiles { section: section(), cert, key, client_ca: ca, has_passwords: false }, client)
 }
 
@@ -53,8 +60,15 @@ async fn start(files: ServerFiles, tasks: &mut JoinSet<()>) -> SocketAddr {
 }
 
 /// Sends an HTTP/1 request, and returns the head and body of the response.
-async fn post_http1(connection: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin), path: &str) -> std::io::Result<String> {
-    connection.write_all(format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n").as_bytes()).await?;
+async fn post_http1(
+    connection: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin),
+    path: &str,
+) -> std::io::Result<String> {
+    connection
+        .write_all(
+            format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n").as_bytes(),
+        )
+        .await?;
     let mut response = vec![0; 4_096];
     let read = connection.read(&mut response).await?;
     Ok(String::from_utf8(response[..read].to_vec()).unwrap())
@@ -72,16 +86,21 @@ async fn a_connection_ends_when_the_certificate_of_its_caller_expires() {
         let mut config = (*config).clone();
         config.alpn_protocols.clear();
         let tcp = TcpStream::connect(address).await.unwrap();
-        tokio_rustls::TlsConnector::from(Arc::new(config)).connect("127.0.0.1".try_into().unwrap(), tcp).await
+        tokio_rustls::TlsConnector::from(Arc::new(config))
+            .connect("127.0.0.1".try_into().unwrap(), tcp)
+            .await
     };
     let mut connection = connect().await.expect("it is good for some seconds");
     // The status does not matter: any response shows that the connection works.
     assert!(post_http1(&mut connection, "/livez").await.unwrap().starts_with("HTTP/1.1 405"));
     let mut rest = Vec::new();
-    let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest)).await.expect("the connection outlives the certificate");
+    let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest))
+        .await
+        .expect("the connection outlives the certificate");
     assert!(since_epoch() >= until, "it ended too soon");
     assert!(rest.is_empty());
-    // The server's certificate expires too, so new connections fail once its last valid second has passed.
+    // The server's certificate expires too, so new connections fail once its last valid second has
+    // passed.
     while since_epoch() < until + Duration::from_secs(1) {
         sleep(Duration::from_millis(50)).await;
     }
@@ -103,18 +122,23 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
     let mut config = (*keys.current()).clone();
     config.alpn_protocols.clear();
     let tcp = TcpStream::connect(address).await.unwrap();
-    let connection = tokio_rustls::TlsConnector::from(Arc::new(config)).connect("127.0.0.1".try_into().unwrap(), tcp);
+    let connection = tokio_rustls::TlsConnector::from(Arc::new(config))
+        .connect("127.0.0.1".try_into().unwrap(), tcp);
     let mut connection = connection.await.unwrap();
     assert!(post_http1(&mut connection, "/livez").await.unwrap().starts_with("HTTP/1.1 405"));
-    let mut channel = Address::new(&format!("https://{address}"), Some(Arc::clone(&keys))).channel().unwrap();
+    let mut channel =
+        Address::new(&format!("https://{address}"), Some(Arc::clone(&keys))).channel().unwrap();
     let mut call = async || {
-        let request = http::Request::post(format!("https://{address}/livez")).body(tonic::body::Body::empty());
+        let request = http::Request::post(format!("https://{address}/livez"))
+            .body(tonic::body::Body::empty());
         channel.ready().await?.call(request.unwrap()).await
     };
     assert_eq!(call().await.unwrap().status(), StatusCode::METHOD_NOT_ALLOWED);
 
     // Adding a second CA closes no connection.
-    let both = [std::fs::read(&other.client_ca).unwrap(), std::fs::read(&server.client_ca).unwrap()].concat();
+    let both =
+        [std::fs::read(&other.client_ca).unwrap(), std::fs::read(&server.client_ca).unwrap()]
+            .concat();
     std::fs::write(&server.client_ca, both).unwrap();
     sleep(Duration::from_millis(CA_POLL_MS * 2)).await;
     assert!(post_http1(&mut connection, "/livez").await.unwrap().starts_with("HTTP/1.1 405"));
@@ -123,34 +147,48 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
     std::fs::copy(&other.client_ca, &client.ca).unwrap();
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while call().await.is_ok() {
-        assert!(tokio::time::Instant::now() < deadline, "the caller goes on with a server that it must not trust");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "the caller goes on with a server that it must not trust"
+        );
         sleep(Duration::from_millis(50)).await;
     }
 
     // The server side.
     std::fs::copy(&other.client_ca, &server.client_ca).unwrap();
     let mut rest = Vec::new();
-    let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest)).await.expect("the connection outlives its authority");
+    let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest))
+        .await
+        .expect("the connection outlives its authority");
     assert!(rest.is_empty());
 }
 
-/// A web page can make a local browser post to an unauthenticated port, but not over cleartext HTTP/2. So gRPC is served only over HTTP/2.
+/// A web page can make a local browser post to an unauthenticated port, but not over cleartext
+/// HTTP/2. So gRPC is served only over HTTP/2.
 #[tokio::test]
 async fn grpc_is_served_over_http_2_only() {
     let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = tcp.local_addr().unwrap();
     let mut tasks = JoinSet::new();
     let handler = || get(async || "page").post(async || "done");
-    let routes = Router::new().route("/livez", handler()).route("/untorn.admin.v1.AdminService/Status", handler());
+    let routes = Router::new()
+        .route("/livez", handler())
+        .route("/untorn.admin.v1.AdminService/Status", handler());
     tasks.spawn(async move { serve(tcp.into(), routes, std::future::pending()).await.unwrap() });
-    for (path, code) in [("/livez", "200"), ("/untorn.admin.v1.AdminService/Status", "505"), ("/untorn.x/y", "505")] {
+    for (path, code) in
+        [("/livez", "200"), ("/untorn.admin.v1.AdminService/Status", "505"), ("/untorn.x/y", "505")]
+    {
         let mut plain = TcpStream::connect(address).await.unwrap();
         let response = post_http1(&mut plain, path).await.unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{path}: {response}");
         assert_eq!(response.contains("done"), code == "200", "{path}: {response}");
     }
     let mut channel = Address::from(format!("http://{address}").as_str()).channel().unwrap();
-    let request = http::Request::post(format!("http://{address}/untorn.admin.v1.AdminService/Status"));
+    let request =
+        http::Request::post(format!("http://{address}/untorn.admin.v1.AdminService/Status"));
     let request = request.body(tonic::body::Body::empty()).unwrap();
-    assert_eq!(channel.ready().await.unwrap().call(request).await.unwrap().status(), StatusCode::OK);
+    assert_eq!(
+        channel.ready().await.unwrap().call(request).await.unwrap().status(),
+        StatusCode::OK
+    );
 }

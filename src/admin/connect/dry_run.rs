@@ -1,6 +1,9 @@
-//! A dry run over a CDC service's first pages. They are processed in memory by the same stream, router and coordinator as in `untorn run`.
+//! A dry run over a CDC service's first pages. They are processed in memory by the same stream,
+//! router and coordinator as in `untorn run`.
 
-use crate::coordinator::{Coordinator, Notice, Refused, Settings, RelationInfo, StreamOpening, StreamPhase};
+use crate::coordinator::{
+    Coordinator, Notice, Refused, RelationInfo, Settings, StreamOpening, StreamPhase,
+};
 use crate::flow::{BatchRouter, Opening};
 use crate::limits::{BATCH_BYTES, SAFE_TIME_INTERVAL_MICROS};
 use crate::record::{Column, Epoch, HybridTime, Record, SourceBatch, TableSchema};
@@ -17,8 +20,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 const READ_FOR: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 8 * BATCH_BYTES;
 /// How long to wait for a SafeTime record, or for any response.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_micros(SAFE_TIME_INTERVAL_MICROS + 1_000_000);
-/// The tablets that a service lists are subscribed in the second round. A third is needed if only those tablets request a copy.
+pub(super) const RESPONSE_TIMEOUT: Duration =
+    Duration::from_micros(SAFE_TIME_INTERVAL_MICROS + 1_000_000);
+/// The tablets that a service lists are subscribed in the second round. A third is needed if only
+/// those tablets request a copy.
 const SUBSCRIBE_ROUNDS: usize = 3;
 
 /// What was observed of one tablet.
@@ -45,23 +50,41 @@ pub(super) struct DryRun {
 
 fn stop_error(refused: Refused) -> SourceError {
     SourceError::Stop(match refused {
-        Refused::Disputed(cause, dispute) => format!("{cause} (at {}); fix the service", dispute.at).into(),
+        Refused::Disputed(cause, dispute) => {
+            format!("{cause} (at {}); fix the service", dispute.at).into()
+        }
         other => other.to_string().into(),
     })
 }
 
-async fn with_timeout<T>(name: &str, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-    let timed_out = |_| Err(SourceError::Retry(format!("stream {name}: the CDC service does not answer; start it").into()));
+async fn with_timeout<T>(
+    name: &str,
+    work: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
+    let timed_out = |_| {
+        Err(SourceError::Retry(
+            format!("stream {name}: the CDC service does not answer; start it").into(),
+        ))
+    };
     timeout_at(Instant::now() + RESPONSE_TIMEOUT, work).await.unwrap_or_else(timed_out)
 }
 
 impl DryRun {
     /// Starts from the state of a transaction log, or from an empty state.
-    pub(super) fn new(log: Option<&Coordinator>, names: &[&str], now: HybridTime) -> Result<Arc<Self>, String> {
-        let new = || Coordinator::restore(Settings::default(), None).map_err(|error| error.to_string());
+    pub(super) fn new(
+        log: Option<&Coordinator>,
+        names: &[&str],
+        now: HybridTime,
+    ) -> Result<Arc<Self>, String> {
+        let new =
+            || Coordinator::restore(Settings::default(), None).map_err(|error| error.to_string());
         let mut coordinator = log.cloned().map_or_else(new, Ok)?;
-        let mut tablets: Vec<_> =
-            coordinator.map().tablets.iter().map(|t| (t.name.clone(), t.from_key.clone())).collect();
+        let mut tablets: Vec<_> = coordinator
+            .map()
+            .tablets
+            .iter()
+            .map(|t| (t.name.clone(), t.from_key.clone()))
+            .collect();
         if tablets.is_empty() {
             tablets.push(("replica".to_owned(), None));
         }
@@ -80,19 +103,27 @@ impl DryRun {
         for _ in 0..SUBSCRIBE_ROUNDS {
             let mut sources = self.live_sources(configured);
             sources.retain(|source| !errors.contains_key(source.name()));
-            let results =
-                join_all(sources.iter().map(|source| with_timeout(source.name(), self.subscribe(&**source)))).await;
-            let failed = sources.iter().zip(results).filter_map(|(source, result)| Some((source, result.err()?)));
+            let results = join_all(
+                sources.iter().map(|source| with_timeout(source.name(), self.subscribe(&**source))),
+            )
+            .await;
+            let failed = sources
+                .iter()
+                .zip(results)
+                .filter_map(|(source, result)| Some((source, result.err()?)));
             errors.extend(failed.map(|(source, error)| (source.name().to_owned(), error)));
         }
         let mut samples: Vec<(String, TabletSample)> = Vec::new();
         // A service that serves no copies names its other tablets only after one has been read.
         for is_first in [true, false] {
             let mut sources = self.live_sources(configured);
-            let is_new = |name: &str| listed.contains(name) && samples.iter().all(|(sampled, _)| sampled != name);
+            let is_new = |name: &str| {
+                listed.contains(name) && samples.iter().all(|(sampled, _)| sampled != name)
+            };
             sources.retain(|source| is_first || is_new(source.name()));
             let sampled = sources.into_iter().map(|source| {
-                let mut sample = TabletSample { error: errors.remove(source.name()), ..TabletSample::default() };
+                let mut sample =
+                    TabletSample { error: errors.remove(source.name()), ..TabletSample::default() };
                 async move {
                     if sample.error.is_none() {
                         sample.error = self.sample(&*source, &mut sample).await.err();
@@ -108,7 +139,8 @@ impl DryRun {
     fn live_sources(&self, configured: &[Arc<dyn Source>]) -> Vec<Arc<dyn Source>> {
         let coordinator = self.coordinator.lock();
         let named = |name: &str| configured.iter().find(|source| source.name() == name);
-        let adopted = |name: &str| named(&coordinator.state().adopted.get(name)?.root)?.adopted_source(name);
+        let adopted =
+            |name: &str| named(&coordinator.state().adopted.get(name)?.root)?.adopted_source(name);
         coordinator
             .streams()
             .iter()
@@ -117,7 +149,12 @@ impl DryRun {
     }
 
     fn open(&self, source: &dyn Source) -> Result<StreamOpening, SourceError> {
-        Ok(self.coordinator.lock().handle_open_stream(self.now, source.name()).map_err(stop_error)?.value)
+        Ok(self
+            .coordinator
+            .lock()
+            .handle_open_stream(self.now, source.name())
+            .map_err(stop_error)?
+            .value)
     }
 
     async fn subscribe(&self, source: &dyn Source) -> Result<(), SourceError> {
@@ -130,12 +167,18 @@ impl DryRun {
         let mut coordinator = self.coordinator.lock();
         match notice {
             Some(notice) => coordinator.handle_notice(self.now, (stream, puller), notice).map(drop),
-            None => coordinator.handle_slot(self.now, stream, puller, checkpoint, "", &[]).map(drop),
+            None => {
+                coordinator.handle_slot(self.now, stream, puller, checkpoint, "", &[]).map(drop)
+            }
         }
         .map_err(stop_error)
     }
 
-    async fn sample(self: &Arc<Self>, source: &dyn Source, sample: &mut TabletSample) -> Result<(), SourceError> {
+    async fn sample(
+        self: &Arc<Self>,
+        source: &dyn Source,
+        sample: &mut TabletSample,
+    ) -> Result<(), SourceError> {
         let opened = self.open(source)?;
         source.set_expected_identity(&opened.identity);
         sample.has_history = opened.identity.contains(' ');
@@ -162,7 +205,10 @@ impl DryRun {
         let (mut stream, background_task) = source.open(resume, Arc::clone(self) as _).await?;
         let read = async {
             let (started_at, mut bytes) = (Instant::now(), 0);
-            while bytes < READ_BYTES && started_at.elapsed() < if sample.safe_time.is_some() { READ_FOR } else { RESPONSE_TIMEOUT } {
+            while bytes < READ_BYTES
+                && started_at.elapsed()
+                    < if sample.safe_time.is_some() { READ_FOR } else { RESPONSE_TIMEOUT }
+            {
                 match with_timeout(source.name(), stream.next()).await? {
                     StreamEvent::Batch(batch) => {
                         bytes += batch.bytes;
@@ -170,7 +216,10 @@ impl DryRun {
                         stream.acknowledge(batch.upto);
                         router.push(batch).map_err(SourceError::Stop)?;
                         if let Some(run) = router.take() {
-                            self.coordinator.lock().handle_report(self.now, run.report).map_err(stop_error)?;
+                            self.coordinator
+                                .lock()
+                                .handle_report(self.now, run.report)
+                                .map_err(stop_error)?;
                         }
                     }
                     StreamEvent::Notice(Notice::RowsChanged) => return Ok(()),
@@ -200,7 +249,8 @@ impl DryRun {
     }
 
     fn resume(&self, opened: StreamOpening) -> (BatchRouter, Resume) {
-        let StreamOpening { stream, puller, checkpoint, open_branches, identity, terms, .. } = opened;
+        let StreamOpening { stream, puller, checkpoint, open_branches, identity, terms, .. } =
+            opened;
         let coordinator = self.coordinator.lock();
         let streams: BTreeMap<_, _> = coordinator.state().current_streams().into_iter().collect();
         let resume = Resume {
@@ -219,7 +269,10 @@ impl DryRun {
             report_conflicts: false,
             streams,
             checkpoint,
-            open: open_branches.into_iter().map(|branch| (branch.transaction, branch.opened)).collect(),
+            open: open_branches
+                .into_iter()
+                .map(|branch| (branch.transaction, branch.opened))
+                .collect(),
             applied: Vec::new(),
             watermarks: Vec::new(),
             terms: Some(terms),
@@ -245,7 +298,12 @@ impl DryRun {
 
 #[async_trait]
 impl Catalog for DryRun {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        _: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError> {
         Ok(self.coordinator.lock().handle_table(self.now, name, columns, None).value)
     }
 }
@@ -267,7 +325,8 @@ impl TabletSample {
                     "Schema"
                 }
                 Record::SafeTime { time } => {
-                    self.has_gone_back |= self.kinds.contains_key("SafeTime") && self.safe_time > Some(*time);
+                    self.has_gone_back |=
+                        self.kinds.contains_key("SafeTime") && self.safe_time > Some(*time);
                     self.safe_time = Some(*time);
                     "SafeTime"
                 }

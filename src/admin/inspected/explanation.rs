@@ -1,4 +1,5 @@
-//! Builds the explanation of why a transaction waits, from the coordinator's state and the pullers' progress.
+//! Builds the explanation of why a transaction waits, from the coordinator's state and the pullers'
+//! progress.
 
 use super::InspectedApplier;
 use crate::admin::explain::{Cause, Explanation, InvolvedSourceTablet, WaitsFor};
@@ -47,22 +48,29 @@ impl InspectedApplier {
 
     /// Adds the cause that the awaited replica tablet reported for not applying, if any.
     fn with_tablet_cause(&self, waits: WaitsFor) -> WaitsFor {
-        let tablet_hold = self.inspector.apply_failures().into_iter().find(|hold| waits.tablet.as_ref() == Some(&hold.tablet));
+        let tablet_hold = self
+            .inspector
+            .apply_failures()
+            .into_iter()
+            .find(|hold| waits.tablet.as_ref() == Some(&hold.tablet));
         match tablet_hold {
             Some(hold) => WaitsFor { text: format!("{}: {}", waits.text, hold.cause), ..waits },
             None => waits,
         }
     }
 
-    /// Refines the cause with the puller's state: a silent stream may have no puller, or its writes may be blocked by a tablet.
+    /// Refines the cause with the puller's state: a silent stream may have no puller, or its writes
+    /// may be blocked by a tablet.
     fn with_puller_cause(&self, stream: SourceTabletId, name: &str, waits: WaitsFor) -> WaitsFor {
         if matches!(waits.cause, Cause::StoppedStream | Cause::Copy) {
             return waits;
         }
         match self.inspector.stream_state(stream, name) {
-            StreamState::NotPolled => {
-                WaitsFor { cause: Cause::NotPolled, text: format!("{}; nobody pulls {name}", waits.text), ..waits }
-            }
+            StreamState::NotPolled => WaitsFor {
+                cause: Cause::NotPolled,
+                text: format!("{}; nobody pulls {name}", waits.text),
+                ..waits
+            },
             StreamState::Waiting { cause } => WaitsFor {
                 cause: Cause::NotPolled,
                 text: format!("{}; {name} cannot be pulled: {cause}", waits.text),
@@ -70,7 +78,10 @@ impl InspectedApplier {
             },
             StreamState::BackPressure { tablet } => WaitsFor {
                 cause: Cause::BackPressure,
-                text: format!("{}; {name} is held up because its writes wait for {tablet}", waits.text),
+                text: format!(
+                    "{}; {name} is held up because its writes wait for {tablet}",
+                    waits.text
+                ),
                 tablet: Some(tablet),
             },
             StreamState::Stopped { cause } => WaitsFor {
@@ -99,7 +110,8 @@ pub(super) fn transaction_snapshots(
     now: HybridTime,
     explanations: Vec<coordinator::TransactionView>,
 ) -> Vec<TransactionSnapshot> {
-    let names: Vec<_> = coordinator.state().streams.iter().map(|s| (s.stream, s.name.clone())).collect();
+    let names: Vec<_> =
+        coordinator.state().streams.iter().map(|s| (s.stream, s.name.clone())).collect();
     let names = Arc::new(names);
     let snapshot = |explanation: coordinator::TransactionView| TransactionSnapshot {
         tablet: match explanation.waits_for {

@@ -1,4 +1,5 @@
-//! Problems whose remedies depend on the installation as a whole, and problems that are stored in the transaction log.
+//! Problems whose remedies depend on the installation as a whole, and problems that are stored in
+//! the transaction log.
 
 use crate::coordinator::PartialTransactions;
 use crate::problem::{Details, Kind, Problem, command, shell_word};
@@ -18,7 +19,11 @@ impl Installation<'_> {
         if !problem.kind.needs_new_slot() && !is_replica_lost {
             return problem;
         }
-        let otherwise = problem.remedy.as_ref().map(|remedy| format!("{remedy}; otherwise ")).unwrap_or_default();
+        let otherwise = problem
+            .remedy
+            .as_ref()
+            .map(|remedy| format!("{remedy}; otherwise "))
+            .unwrap_or_default();
         if self.reset_sql.is_empty() && !is_replica_lost {
             let remedy = format!("{otherwise}copy this source server again");
             return problem.with_remedy(remedy).with_command(command("recopy --server", stream));
@@ -26,19 +31,36 @@ impl Installation<'_> {
         let loss = match self.reset_sql.len() {
             0 => "local tables are lost by that; empty the tablet servers' folders, too",
             1 => "that empties the replica's tables, and keeps the schema untorn",
-            _ => "that empties the replica's tables, and keeps the schema untorn; the SQL is for every replica server",
+            _ => {
+                "that empties the replica's tables, and keeps the schema untorn; the SQL is for \
+                 every replica server"
+            }
         };
-        let remedy = format!("{otherwise}start over with a new copy ({loss}; remove a log that is not in data_dir)");
-        let empty =
-            (!self.data_dir.is_empty()).then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
-        let commands =
-            [command("source drop --config", self.config_file.unwrap_or("FILE"))].into_iter().chain(empty).collect();
+        let remedy = format!(
+            "{otherwise}start over with a new copy ({loss}; remove a log that is not in data_dir)"
+        );
+        let empty = (!self.data_dir.is_empty())
+            .then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
+        let commands = [command("source drop --config", self.config_file.unwrap_or("FILE"))]
+            .into_iter()
+            .chain(empty)
+            .collect();
         let (sql_server, sql) = self.reset_sql.first().cloned().unzip();
-        Details { remedy: Some(remedy), sql, sql_server, commands, offline: true, ..problem.into_details() }.into()
+        Details {
+            remedy: Some(remedy),
+            sql,
+            sql_server,
+            commands,
+            offline: true,
+            ..problem.into_details()
+        }
+        .into()
     }
 }
 
-pub(super) fn partially_visible(PartialTransactions { count, latest, message }: &PartialTransactions) -> Problem {
+pub(super) fn partially_visible(
+    PartialTransactions { count, latest, message }: &PartialTransactions,
+) -> Problem {
     let earlier = if *count > 1 {
         format!(" ({} earlier ones were shown in part, too; the log names them)", count - 1)
     } else {
@@ -46,7 +68,9 @@ pub(super) fn partially_visible(PartialTransactions { count, latest, message }: 
     };
     Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
         .with_transaction(latest)
-        .with_remedy("complete or undo it at the sources, if the application has not; then accept it")
+        .with_remedy(
+            "complete or undo it at the sources, if the application has not; then accept it",
+        )
         .with_command(command("skip", latest))
 }
 

@@ -1,4 +1,5 @@
-//! Derives each table's state from its copy in the transaction log and from the results of the last check.
+//! Derives each table's state from its copy in the transaction log and from the results of the last
+//! check.
 
 use crate::admin::status::{TableState, TableStatus};
 use crate::applier::{StreamCheck, StreamProgress, TableCheck};
@@ -31,8 +32,11 @@ impl Evidence<'_> {
         problems: &mut Vec<Problem>,
     ) -> Vec<TableStatus> {
         let published = self.copies.iter().map(|copy| (&*copy.table, Some(copy)));
-        let unpublished =
-            self.incidents.iter().filter(|(_, event)| ***event == TableEvent::Left).map(|(table, _)| (*table, None));
+        let unpublished = self
+            .incidents
+            .iter()
+            .filter(|(_, event)| ***event == TableEvent::Left)
+            .map(|(table, _)| (*table, None));
         let state = |(name, copy): (&str, Option<&TableCopy>)| {
             let (state, problem) = self.state(name, copy.filter(|copy| !is_visible(copy)));
             problems.extend(problem.cloned());
@@ -42,9 +46,13 @@ impl Evidence<'_> {
     }
 
     fn state(&self, table: &str, unfinished: Option<&TableCopy>) -> (TableState, Option<&Problem>) {
-        let (copying, check) = (&self.progress.copy, self.check.and_then(|check| check.tables.get(table)));
+        let (copying, check) =
+            (&self.progress.copy, self.check.and_then(|check| check.tables.get(table)));
         let state = match (unfinished.map(|copy| copy.state), self.incidents.get(table), check) {
-            (Some(_), ..) if copying.interrupted.iter().any(|failed| failed == table) && copying.cause.is_some() => {
+            (Some(_), ..)
+                if copying.interrupted.iter().any(|failed| failed == table)
+                    && copying.cause.is_some() =>
+            {
                 TableState::CopyFailing
             }
             (Some(CopyState::Pending), ..) => TableState::CopyPending,
@@ -52,9 +60,15 @@ impl Evidence<'_> {
             (_, Some(TableEvent::Left), Some(TableCheck::Incident(problem))) => {
                 return (TableState::Unpublished, Some(problem));
             }
-            (_, Some(_), Some(TableCheck::Incident(problem))) => return (TableState::Incomplete, Some(problem)),
-            (_, None, Some(TableCheck::Different(problem))) => return (TableState::Different, Some(problem)),
-            _ if self.overlaps.contains_key(table) => return (TableState::Different, self.overlaps.get(table)),
+            (_, Some(_), Some(TableCheck::Incident(problem))) => {
+                return (TableState::Incomplete, Some(problem));
+            }
+            (_, None, Some(TableCheck::Different(problem))) => {
+                return (TableState::Different, Some(problem));
+            }
+            _ if self.overlaps.contains_key(table) => {
+                return (TableState::Different, self.overlaps.get(table));
+            }
             _ if self.blocking == Some(table) => TableState::Incomplete,
             (_, None, Some(TableCheck::Same)) if !self.has_check_expired => TableState::Running,
             (_, None, None) if self.needs_no_check => TableState::Running,

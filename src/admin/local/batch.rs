@@ -1,4 +1,5 @@
-//! Batches of operations that succeed or fail independently. The successful writes share one commit.
+//! Batches of operations that succeed or fail independently. The successful writes share one
+//! commit.
 
 use super::wire;
 use crate::applier::ScanAt;
@@ -14,7 +15,8 @@ pub(super) async fn run(
     operations: Vec<pb::Operation>,
 ) -> Result<Vec<OperationResult>, LocalError> {
     let transaction = tables.begin(ScanAt::Safe)?;
-    let is_read = |operation: &pb::Operation| matches!(operation.operation, Some(Operation::Get(_)));
+    let is_read =
+        |operation: &pb::Operation| matches!(operation.operation, Some(Operation::Get(_)));
     let mut results = vec![OperationResult::default(); operations.len()];
     // Run the reads first, so that none of them sees a write whose commit may still fail.
     let (reads, writes): (Vec<_>, Vec<_>) =
@@ -23,7 +25,9 @@ pub(super) async fn run(
     for (index, operation) in reads.into_iter().chain(writes) {
         let is_write = !is_read(&operation);
         let result = match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
-            true => Err(Reason::TooLarge.error("the answer is full; ask for this row in another batch")),
+            true => {
+                Err(Reason::TooLarge.error("the answer is full; ask for this row in another batch"))
+            }
             false => run_one(&transaction, operation).await,
         };
         match result {
@@ -41,12 +45,14 @@ pub(super) async fn run(
     Ok(results)
 }
 
-async fn run_one(transaction: &LocalTransaction, operation: pb::Operation) -> Result<Option<pb::Row>, LocalError> {
+async fn run_one(
+    transaction: &LocalTransaction,
+    operation: pb::Operation,
+) -> Result<Option<pb::Row>, LocalError> {
     let table = transaction.table(&operation.table)?;
-    let change = match operation
-        .operation
-        .ok_or_else(|| Reason::BadRequest.error("the operation is none of get, put, insert and delete"))?
-    {
+    let change = match operation.operation.ok_or_else(|| {
+        Reason::BadRequest.error("the operation is none of get, put, insert and delete")
+    })? {
         Operation::Get(key) => {
             let row = transaction.get(&table, &table.key(&wire::key(key))?).await?;
             return Ok(row.map(|row| wire::row(table.cells(&row))));

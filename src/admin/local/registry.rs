@@ -10,7 +10,8 @@ use std::sync::Arc;
 #[derive(Default)]
 pub struct Registry {
     open: Mutex<HashMap<String, Arc<LocalTransaction>>>,
-    /// The outcomes of the most recently finished transactions that the transaction log has no record of. IDs sort by time.
+    /// The outcomes of the most recently finished transactions that the transaction log has no
+    /// record of. IDs sort by time.
     finished: Mutex<BTreeMap<String, LocalError>>,
 }
 
@@ -20,7 +21,11 @@ impl Registry {
     }
 
     /// Returns the transaction if it is open, or else an error that describes its outcome.
-    pub(super) async fn find(&self, tables: &LocalTables, id: &str) -> Result<Arc<LocalTransaction>, LocalError> {
+    pub(super) async fn find(
+        &self,
+        tables: &LocalTables,
+        id: &str,
+    ) -> Result<Arc<LocalTransaction>, LocalError> {
         let found = self.open.lock().get(id).cloned();
         let outcome = match found {
             Some(transaction) => match transaction.check_open() {
@@ -34,10 +39,13 @@ impl Registry {
         }
         Err(match tables.outcome(id).await? {
             TransactionOutcome::Committed(time) => already_committed(time),
-            TransactionOutcome::Aborted => Reason::Aborted
-                .error("the transaction is aborted: it ended a while ago, or with its leader; begin another"),
-            TransactionOutcome::Open => Reason::OutcomeUnknown
-                .error("the transaction is being committed, or is a console's; ask for its outcome"),
+            TransactionOutcome::Aborted => Reason::Aborted.error(
+                "the transaction is aborted: it ended a while ago, or with its leader; begin \
+                     another",
+            ),
+            TransactionOutcome::Open => Reason::OutcomeUnknown.error(
+                "the transaction is being committed, or is a console's; ask for its outcome",
+            ),
             TransactionOutcome::TooLongAgo => {
                 Reason::OutcomeUnknown.error("the transaction ended too long ago to say how")
             }
@@ -46,10 +54,14 @@ impl Registry {
 
     /// Whether the transaction committed without writing anything.
     pub(super) fn committed_read_only(&self, id: &str) -> bool {
-        self.finished.lock().get(id).is_some_and(|outcome| outcome.reason == Reason::AlreadyCommitted)
+        self.finished
+            .lock()
+            .get(id)
+            .is_some_and(|outcome| outcome.reason == Reason::AlreadyCommitted)
     }
 
-    /// Removes a transaction. `outcome` is the error that later calls receive, or `None` if the transaction log has the outcome.
+    /// Removes a transaction. `outcome` is the error that later calls receive, or `None` if the
+    /// transaction log has the outcome.
     pub(super) fn remove(&self, id: &str, outcome: Option<LocalError>) {
         if let Some(error) = outcome {
             let mut finished = self.finished.lock();
@@ -62,15 +74,23 @@ impl Registry {
         drop(removed);
     }
 
-    /// Periodically removes transactions that are no longer open, such as those of lost clients. Runs for as long as it is polled.
+    /// Periodically removes transactions that are no longer open, such as those of lost clients.
+    /// Runs for as long as it is polled.
     pub async fn run_cleanup(&self) {
         loop {
             tokio::time::sleep(LOCAL_HORIZON_EVERY).await;
-            let all: Vec<_> =
-                self.open.lock().iter().map(|(id, transaction)| (id.clone(), Arc::clone(transaction))).collect();
+            let all: Vec<_> = self
+                .open
+                .lock()
+                .iter()
+                .map(|(id, transaction)| (id.clone(), Arc::clone(transaction)))
+                .collect();
             for (id, transaction) in all {
                 if let Err(outcome) = transaction.check_open() {
-                    self.remove(&id, Some(outcome).filter(|ended| ended.reason != Reason::AlreadyCommitted));
+                    self.remove(
+                        &id,
+                        Some(outcome).filter(|ended| ended.reason != Reason::AlreadyCommitted),
+                    );
                 }
             }
         }

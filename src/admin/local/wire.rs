@@ -33,7 +33,8 @@ const REASONS: [(Reason, pb::Reason, Code); 21] = [
     (Reason::Unavailable, pb::Reason::Unavailable, Code::Unavailable),
 ];
 
-/// The maximum length of the texts in a status, in characters. They are sent in headers, which clients limit to 8 KiB.
+/// The maximum length of the texts in a status, in characters. They are sent in headers, which
+/// clients limit to 8 KiB.
 const STATUS_CHARS_MAX: usize = 320;
 
 fn wire_reason(reason: Reason) -> (pb::Reason, Code) {
@@ -47,12 +48,17 @@ fn shortened(text: &str, max_chars: usize) -> String {
     if characters <= max_chars {
         return text.to_owned();
     }
-    text.chars().take(max_chars / 2).chain(['…']).chain(text.chars().skip(characters - max_chars / 2)).collect()
+    text.chars()
+        .take(max_chars / 2)
+        .chain(['…'])
+        .chain(text.chars().skip(characters - max_chars / 2))
+        .collect()
 }
 
 impl From<LocalError> for pb::Error {
     fn from(error: LocalError) -> Self {
-        let (key, winner) = error.conflict.map(|conflict| (pb::Key { values: conflict.0 }, conflict.1)).unzip();
+        let (key, winner) =
+            error.conflict.map(|conflict| (pb::Key { values: conflict.0 }, conflict.1)).unzip();
         Self {
             reason: wire_reason(error.reason).0.into(),
             message: error.message,
@@ -64,10 +70,16 @@ impl From<LocalError> for pb::Error {
 
 impl From<pb::Error> for LocalError {
     fn from(error: pb::Error) -> Self {
-        let reason =
-            REASONS.iter().find(|(_, candidate, _)| *candidate == error.reason()).map_or(Reason::Unavailable, |(reason, ..)| *reason);
+        let reason = REASONS
+            .iter()
+            .find(|(_, candidate, _)| *candidate == error.reason())
+            .map_or(Reason::Unavailable, |(reason, ..)| *reason);
         let winner = Some(error.winner).filter(|winner| !winner.is_empty());
-        Self { reason, message: error.message, conflict: error.key.map(|key| Box::new((key.values, winner))) }
+        Self {
+            reason,
+            message: error.message,
+            conflict: error.key.map(|key| Box::new((key.values, winner))),
+        }
     }
 }
 
@@ -79,12 +91,14 @@ impl From<LocalError> for Status {
             let max_chars = STATUS_CHARS_MAX / values.len().max(1);
             values.iter_mut().for_each(|value| *value = shortened(value, max_chars));
         }
-        let text = format!("{}: {}", reason.as_str_name().trim_start_matches("REASON_"), details.message);
+        let text =
+            format!("{}: {}", reason.as_str_name().trim_start_matches("REASON_"), details.message);
         Self::with_details(code, text, details.encode_to_vec().into())
     }
 }
 
-/// Converts a status to an error. A status without details did not come from the service and gets the reason `fallback`, unless the call was rejected before it reached the service.
+/// Converts a status to an error. A status without details did not come from the service and gets
+/// the reason `fallback`, unless the call was rejected before it reached the service.
 pub(super) fn from_status(status: &Status, fallback: Reason) -> LocalError {
     match (pb::Error::decode(status.details()), status.code()) {
         (Ok(error), _) if error.reason != 0 => error.into(),
@@ -98,7 +112,10 @@ pub(super) fn from_status(status: &Status, fallback: Reason) -> LocalError {
 
 impl From<&LocalTable> for pb::Table {
     fn from(table: &LocalTable) -> Self {
-        Self { name: table.name.clone(), columns: table.columns.iter().cloned().map(Into::into).collect() }
+        Self {
+            name: table.name.clone(),
+            columns: table.columns.iter().cloned().map(Into::into).collect(),
+        }
     }
 }
 
@@ -114,10 +131,12 @@ pub(super) fn row<'a>(cells: impl IntoIterator<Item = Option<&'a [u8]>>) -> pb::
 pub(super) fn cells(row: pb::Row) -> Result<Vec<Option<String>>, LocalError> {
     let mut cells: Vec<_> = row.values.into_iter().map(Some).collect();
     for column in row.null_columns {
-        let cell = cells.get_mut(column as usize).filter(|cell| cell.as_deref().is_none_or(str::is_empty));
+        let cell =
+            cells.get_mut(column as usize).filter(|cell| cell.as_deref().is_none_or(str::is_empty));
         *cell.ok_or_else(|| {
-            Reason::BadRequest
-                .error(format!("null_columns names column {column}, whose place in values must hold an empty text"))
+            Reason::BadRequest.error(format!(
+                "null_columns names column {column}, whose place in values must hold an empty text"
+            ))
         })? = None;
     }
     Ok(cells)

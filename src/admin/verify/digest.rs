@@ -1,8 +1,18 @@
-//! The checksums by which the two sides are compared: a keyed 128-bit hash of each row, summed over ranges of the hash of its key. Pure.
+//! The checksums by which the two sides are compared: a keyed 128-bit hash of each row, summed over
+//! ranges of the hash of its key. Pure.
 //!
-//! **Why sums cannot cancel.** A range's checksum is the sum, modulo 2^128, of SipHash-1-3 (128 bits) over each row's key and cells, under a random key that is unknown before the run. Different sets of rows therefore have equal sums with a probability of 2^-128. XOR would not work: two equal rows cancel each other, and so do two rows that were changed in the same way. The row's key is hashed too, so values swapped between two rows are detected, and a duplicate row counts twice. A sum is independent of order, which matters because the servers sort by type and collation while replica tablets sort by bytes. Neither side has to sort, or to buffer rows that the other has not sent yet.
+//! **Why sums cannot cancel.** A range's checksum is the sum, modulo 2^128, of SipHash-1-3 (128
+//! bits) over each row's key and cells, under a random key that is unknown before the run.
+//! Different sets of rows therefore have equal sums with a probability of 2^-128. XOR would not
+//! work: two equal rows cancel each other, and so do two rows that were changed in the same way.
+//! The row's key is hashed too, so values swapped between two rows are detected, and a duplicate
+//! row counts twice. A sum is independent of order, which matters because the servers sort by type
+//! and collation while replica tablets sort by bytes. Neither side has to sort, or to buffer rows
+//! that the other has not sent yet.
 //!
-//! **Why ranges of the hash.** They are evenly filled whatever the keys look like, even when a table is spread over several servers and tablets. A few differing rows thus affect only a few ranges of about ten rows each.
+//! **Why ranges of the hash.** They are evenly filled whatever the keys look like, even when a
+//! table is spread over several servers and tablets. A few differing rows thus affect only a few
+//! ranges of about ten rows each.
 
 use crate::record::{Cell, Column, Key};
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -13,7 +23,9 @@ use std::hash::Hasher;
 #[derive(Clone, Copy, Debug)]
 pub struct DigestKey(pub u64, pub u64);
 
-/// The index of each column in a row, ordered by the hash of the column's name. Rows of different schema versions are thus compared by column name, and a column that a row was written without counts as NULL.
+/// The index of each column in a row, ordered by the hash of the column's name. Rows of different
+/// schema versions are thus compared by column name, and a column that a row was written without
+/// counts as NULL.
 #[derive(Clone, Debug)]
 pub struct Columns {
     /// Pairs of name hash and column index.
@@ -43,7 +55,8 @@ impl DigestKey {
             hasher.write(column.name.as_bytes());
             hasher.finish128().h1
         };
-        let mut indexes: Vec<_> = columns.iter().enumerate().map(|(index, column)| (hash(column), index)).collect();
+        let mut indexes: Vec<_> =
+            columns.iter().enumerate().map(|(index, column)| (hash(column), index)).collect();
         indexes.sort_unstable();
         Columns { indexes, names: columns.iter().map(|column| column.name.clone()).collect() }
     }
@@ -78,7 +91,8 @@ impl DigestKey {
 }
 
 impl Columns {
-    /// Removes the columns that are not in `known`. A column that the other side lacks cannot be compared, and is not a difference.
+    /// Removes the columns that are not in `known`. A column that the other side lacks cannot be
+    /// compared, and is not a difference.
     #[must_use]
     pub fn restricted_to(mut self, known: &[Column]) -> Self {
         let is_known = |name: &String| known.iter().any(|column| column.name == *name);
@@ -86,7 +100,8 @@ impl Columns {
         self
     }
 
-    /// Returns a row's cells in the order of the `target` columns. A column that the row was written without is NULL.
+    /// Returns a row's cells in the order of the `target` columns. A column that the row was
+    /// written without is NULL.
     #[must_use]
     pub fn ordered(&self, target: &[Column], cells: &[Cell]) -> Vec<Cell> {
         let cell = |column: &Column| {
@@ -97,7 +112,8 @@ impl Columns {
     }
 }
 
-/// Returns a cell's bytes, or `None` for NULL. An `Unchanged` cell that was never filled in differs from every real value.
+/// Returns a cell's bytes, or `None` for NULL. An `Unchanged` cell that was never filled in differs
+/// from every real value.
 fn value(cell: &Cell) -> Option<&[u8]> {
     match cell {
         Cell::Null => None,
@@ -106,7 +122,8 @@ fn value(cell: &Cell) -> Option<&[u8]> {
     }
 }
 
-/// Builds a key from all values of a row of a keyless table, so that equal rows become one key that occurs several times.
+/// Builds a key from all values of a row of a keyless table, so that equal rows become one key that
+/// occurs several times.
 #[must_use]
 pub fn full_row_key(cells: &[Cell]) -> Key {
     let mut parts: Vec<Vec<u8>> = Vec::with_capacity(cells.len());
@@ -126,7 +143,8 @@ pub enum Side {
     Replica,
 }
 
-/// The checksums of all ranges of a table. Source rows are added and replica rows are subtracted, so equal ranges end at zero.
+/// The checksums of all ranges of a table. Source rows are added and replica rows are subtracted,
+/// so equal ranges end at zero.
 #[derive(Debug)]
 pub struct Sums {
     sums: Vec<u128>,
@@ -135,7 +153,8 @@ pub struct Sums {
 }
 
 impl Sums {
-    /// Creates the checksums for `ranges` ranges, which must be a power of two. The number of rows is not known in advance: a server's estimate may be years old.
+    /// Creates the checksums for `ranges` ranges, which must be a power of two. The number of rows
+    /// is not known in advance: a server's estimate may be years old.
     #[must_use]
     pub fn new(ranges: usize) -> Self {
         Self { sums: vec![0; ranges], rows: vec![0; ranges] }
@@ -156,7 +175,8 @@ impl Sums {
         ((u128::from(key_hash) * self.sums.len() as u128) >> 64) as usize
     }
 
-    /// Returns the differing ranges starting at `from`, as many as contain about `rows` rows but at least one, and the range to continue from.
+    /// Returns the differing ranges starting at `from`, as many as contain about `rows` rows but at
+    /// least one, and the range to continue from.
     #[must_use]
     pub fn differing(&self, from: usize, rows: u64) -> (Vec<usize>, Option<usize>) {
         let (mut found, mut row_count) = (Vec::new(), 0);
@@ -180,7 +200,8 @@ mod tests {
     const SECRET: DigestKey = DigestKey(1, 2);
 
     fn columns(names: &[&str]) -> Columns {
-        let column = |name: &&str| Column { name: (*name).into(), type_name: "text".into(), key: false };
+        let column =
+            |name: &&str| Column { name: (*name).into(), type_name: "text".into(), key: false };
         SECRET.columns(&names.iter().map(column).collect::<Vec<_>>())
     }
 
@@ -195,21 +216,42 @@ mod tests {
     #[test]
     fn rows_of_different_schemas_are_compared_by_name() {
         let (old, new) = (columns(&["a", "b"]), columns(&["b", "c", "a"]));
-        let digest_of = |columns: &Columns, cells: &[Cell]| SECRET.digest(&key("k"), columns, cells);
+        let digest_of =
+            |columns: &Columns, cells: &[Cell]| SECRET.digest(&key("k"), columns, cells);
         let row = digest_of(&old, &[text("1"), text("2")]);
-        assert_eq!(row, digest_of(&new, &[text("2"), Cell::Null, text("1")]), "a column that is not there is NULL");
-        assert_ne!(row, digest_of(&new, &[text("1"), Cell::Null, text("2")]), "values that changed places");
-        assert_ne!(row, digest_of(&new, &[text("2"), text(""), text("1")]), "NULL is not the empty text");
+        assert_eq!(
+            row,
+            digest_of(&new, &[text("2"), Cell::Null, text("1")]),
+            "a column that is not there is NULL"
+        );
+        assert_ne!(
+            row,
+            digest_of(&new, &[text("1"), Cell::Null, text("2")]),
+            "values that changed places"
+        );
+        assert_ne!(
+            row,
+            digest_of(&new, &[text("2"), text(""), text("1")]),
+            "NULL is not the empty text"
+        );
         assert_ne!(row, SECRET.digest(&key("l"), &old, &[text("1"), text("2")]), "the key counts");
-        assert_ne!(row, DigestKey(1, 3).digest(&key("k"), &old, &[text("1"), text("2")]), "so does the secret");
+        assert_ne!(
+            row,
+            DigestKey(1, 3).digest(&key("k"), &old, &[text("1"), text("2")]),
+            "so does the secret"
+        );
         let names = SECRET.by_column(&new, &[text("2"), Cell::Null, text("1")]);
         assert_eq!(names.keys().collect::<Vec<_>>(), ["a", "b"]);
     }
 
     #[test]
     fn distinct_keyless_rows_get_distinct_keys() {
-        let rows =
-            [vec![text("a"), Cell::Null], vec![text("a"), text("")], vec![Cell::Null, text("a")], vec![text("-")]];
+        let rows = [
+            vec![text("a"), Cell::Null],
+            vec![text("a"), text("")],
+            vec![Cell::Null, text("a")],
+            vec![text("-")],
+        ];
         for (i, one) in rows.iter().enumerate() {
             assert!(rows[..i].iter().all(|other| full_row_key(one) != full_row_key(other)));
         }

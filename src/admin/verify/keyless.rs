@@ -1,13 +1,21 @@
 //! Verification of tables without a key, which are compared as multisets of rows.
 //!
-//! The server reports how often a row occurs in one snapshot, and the replica must have had a compatible count. Between the read points *before* and *after* that snapshot (see [`super::settle`]), such rows were inserted and deleted, and it is unknown which of those changes the snapshot included. So the server's count may range from the replica's count at *after* minus all inserts, to that count plus all deletes. Any other count is a difference, whatever the load. A difference that is smaller than the churn is found once there is less churn.
+//! The server reports how often a row occurs in one snapshot, and the replica must have had a
+//! compatible count. Between the read points *before* and *after* that snapshot (see
+//! [`super::settle`]), such rows were inserted and deleted, and it is unknown which of those
+//! changes the snapshot included. So the server's count may range from the replica's count at
+//! *after* minus all inserts, to that count plus all deletes. Any other count is a difference,
+//! whatever the load. A difference that is smaller than the churn is found once there is less
+//! churn.
 //!
-//! If the inserts and deletes are unknown (the replica retains no versions, or the table takes longer to read than they are retained), only the counts at the two read points are used, and a difference must be confirmed more often.
+//! If the inserts and deletes are unknown (the replica retains no versions, or the table takes
+//! longer to read than they are retained), only the counts at the two read points are used, and a
+//! difference must be confirmed more often.
 
 use super::digest::{Digest, Side, Sums};
 use super::error::VerifyError;
 use super::events::{Events, ProgressReporter};
-use super::settle::{DifferenceKind, ROUNDS, CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY};
+use super::settle::{CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ROUNDS};
 use super::table::{ComparedTable, RowSink, key_text};
 use super::{Difference, Event, TableResult};
 use crate::limits::VERIFY_DIFFERENCES_MAX;
@@ -33,7 +41,8 @@ struct RowCount {
 }
 
 impl RowCount {
-    /// Returns how many more copies the server has than the replica can account for. Negative if it has fewer.
+    /// Returns how many more copies the server has than the replica can account for. Negative if it
+    /// has fewer.
     fn surplus(self) -> i64 {
         let (min, max) = (self.replica - self.inserted, self.replica + self.deleted);
         (self.source - max).max(0) + (self.source - min).min(0)
@@ -41,13 +50,16 @@ impl RowCount {
 
     /// Infers the inserts and deletes from the replica's count at *before*.
     fn infer_changes(&mut self, before: i64) {
-        (self.inserted, self.deleted) = ((self.replica - before).max(0), (before - self.replica).max(0));
+        (self.inserted, self.deleted) =
+            ((self.replica - before).max(0), (before - self.replica).max(0));
     }
 }
 
 impl RowCounts<'_> {
     fn count_mut(&mut self, key: Key, digest: Digest) -> Option<&mut RowCount> {
-        self.ranges.contains(&self.sums.range(digest.key_hash)).then(|| self.rows.entry(key).or_default())
+        self.ranges
+            .contains(&self.sums.range(digest.key_hash))
+            .then(|| self.rows.entry(key).or_default())
     }
 }
 
@@ -84,12 +96,16 @@ pub(super) async fn narrow(
 ) -> Result<(), VerifyError> {
     let mut differing: Option<HashMap<Key, i64>> = None;
     let mut has_versions = table.servers.reader.keeps_versions();
-    // The number of readings taken after every transaction visible on the replica had finished on its server.
+    // The number of readings taken after every transaction visible on the replica had finished on
+    // its server.
     let mut quiet_readings = 0;
     for reading in 1..=ROUNDS {
         let new_counts = || {
-            let reporter =
-                ProgressReporter::new(events, &format!("comparing rows without a key, reading {reading}"), total);
+            let reporter = ProgressReporter::new(
+                events,
+                &format!("comparing rows without a key, reading {reading}"),
+                total,
+            );
             Mutex::new(RowCounts { sums, ranges, rows: HashMap::new(), reporter })
         };
         let (first, now) = (new_counts(), new_counts());
@@ -110,12 +126,16 @@ pub(super) async fn narrow(
             for key in first.keys() {
                 now.entry(key.clone()).or_default();
             }
-            now.iter_mut().for_each(|(key, now)| now.infer_changes(first.get(key).map_or(0, |first| first.replica)));
+            now.iter_mut().for_each(|(key, now)| {
+                now.infer_changes(first.get(key).map_or(0, |first| first.replica))
+            });
         }
         let counted = now.into_iter().map(|(key, counted)| (key, counted.surplus()));
         let same = |(key, surplus): &(Key, i64)| {
             *surplus != 0
-                && differing.as_ref().is_none_or(|before| before.get(key).is_some_and(|b| b.signum() == surplus.signum()))
+                && differing.as_ref().is_none_or(|before| {
+                    before.get(key).is_some_and(|b| b.signum() == surplus.signum())
+                })
         };
         let now: HashMap<Key, i64> = counted.filter(same).collect();
         if now.is_empty() {
@@ -123,7 +143,9 @@ pub(super) async fn narrow(
         }
         differing = Some(now);
         quiet_readings += usize::from(is_quiet);
-        if quiet_readings >= if has_versions { CONFIRMATIONS } else { CONFIRMATIONS_WITHOUT_HISTORY } {
+        if quiet_readings
+            >= if has_versions { CONFIRMATIONS } else { CONFIRMATIONS_WITHOUT_HISTORY }
+        {
             return report_differences(table, differing.unwrap_or_default(), events, result).await;
         }
     }
@@ -147,7 +169,12 @@ async fn report_differences(
 ) -> Result<(), VerifyError> {
     for (key, surplus) in differing {
         let kind = if surplus > 0 { DifferenceKind::Missing } else { DifferenceKind::Extra };
-        let difference = Difference { kind, key: table.key_columns(&key), servers: Vec::new(), columns: Vec::new() };
+        let difference = Difference {
+            kind,
+            key: table.key_columns(&key),
+            servers: Vec::new(),
+            columns: Vec::new(),
+        };
         for _ in 0..surplus.unsigned_abs() {
             result.differing += 1;
             if result.differing > VERIFY_DIFFERENCES_MAX as u64 {
@@ -166,17 +193,28 @@ mod tests {
 
     #[test]
     fn concurrent_inserts_and_deletes_are_not_differences() {
-        // Three inserts and three deletes: the server may have seen any subset of them, although the replica's count is unchanged.
+        // Three inserts and three deletes: the server may have seen any subset of them, although
+        // the replica's count is unchanged.
         for (source, expected) in [(1, -1), (2, 0), (5, 0), (8, 0), (10, 2)] {
-            assert_eq!(RowCount { source, replica: 5, inserted: 3, deleted: 3 }.surplus(), expected, "{source} of 5");
+            assert_eq!(
+                RowCount { source, replica: 5, inserted: 3, deleted: 3 }.surplus(),
+                expected,
+                "{source} of 5"
+            );
         }
     }
 
     #[test]
     fn without_versions_the_counts_at_both_read_points_are_used() {
-        for (source, before, replica, expected) in
-            [(5, 5, 5, 0), (5, 4, 6, 0), (5, 6, 4, 0), (6, 4, 5, 1), (3, 4, 6, -1), (0, 0, 2, 0), (2, 0, 0, 2)]
-        {
+        for (source, before, replica, expected) in [
+            (5, 5, 5, 0),
+            (5, 4, 6, 0),
+            (5, 6, 4, 0),
+            (6, 4, 5, 1),
+            (3, 4, 6, -1),
+            (0, 0, 2, 0),
+            (2, 0, 0, 2),
+        ] {
             let mut counted = RowCount { source, replica, ..RowCount::default() };
             counted.infer_changes(before);
             assert_eq!(counted.surplus(), expected, "{source} between {before} and {replica}");

@@ -60,9 +60,14 @@ impl VerifyReport {
     /// Returns a one-line summary.
     #[must_use]
     pub fn summary(&self) -> String {
-        let (count, differ) = (self.tables.len(), self.tables.iter().filter(|table| !table.equal).count());
+        let (count, differ) =
+            (self.tables.len(), self.tables.iter().filter(|table| !table.equal).count());
         let tables = if count == 1 { "table" } else { "tables" };
-        if self.equal { format!("equal: {count} {tables}") } else { format!("{differ} of {count} {tables} differ") }
+        if self.equal {
+            format!("equal: {count} {tables}")
+        } else {
+            format!("{differ} of {count} {tables} differ")
+        }
     }
 }
 
@@ -77,7 +82,11 @@ impl fmt::Display for TableReport {
         }
         let count = self.differences.len();
         let more = if self.more { ", and there are more" } else { "" };
-        writeln!(f, "{table}: {count} rows differ{more} (source {source_rows} rows, replica {replica_rows})")?;
+        writeln!(
+            f,
+            "{table}: {count} rows differ{more} (source {source_rows} rows, replica \
+             {replica_rows})"
+        )?;
         for difference in self.differences.iter().take(PRINTED_MAX) {
             writeln!(f, "  {difference}")?;
         }
@@ -93,12 +102,18 @@ impl fmt::Display for TableReport {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key: Vec<String> = self.key.iter().map(|(column, value)| format!("{column} {value}")).collect();
-        let (key, servers, columns) = (key.join(", "), self.servers.join(", "), self.columns.join(", "));
+        let key: Vec<String> =
+            self.key.iter().map(|(column, value)| format!("{column} {value}")).collect();
+        let (key, servers, columns) =
+            (key.join(", "), self.servers.join(", "), self.columns.join(", "));
         let on = if servers.is_empty() { String::new() } else { format!(" ({servers})") };
         match self.kind {
-            DifferenceKind::Missing => write!(f, "missing: {key}{on}: the source has it, the replica does not"),
-            DifferenceKind::Extra => write!(f, "extra: {key}: the replica has it, the source does not"),
+            DifferenceKind::Missing => {
+                write!(f, "missing: {key}{on}: the source has it, the replica does not")
+            }
+            DifferenceKind::Extra => {
+                write!(f, "extra: {key}: the replica has it, the source does not")
+            }
             DifferenceKind::Changed => write!(f, "changed: {key}{on}: {columns} differ"),
             DifferenceKind::Twice => write!(f, "twice: {key}: several servers have it: {servers}"),
         }
@@ -122,9 +137,17 @@ mod tests {
             difference(DifferenceKind::Changed, "2"),
             difference(DifferenceKind::Extra, "3"),
         ];
-        let result = TableResult { source_rows: 9, replica_rows: 9, differing: 3, ..TableResult::default() };
-        let equal = TableReport::new("public.b".into(), TableResult { differing: 0, ..result.clone() }, Vec::new());
-        let report = VerifyReport::new(vec![TableReport::new("public.a".into(), result, differences), equal]);
+        let result =
+            TableResult { source_rows: 9, replica_rows: 9, differing: 3, ..TableResult::default() };
+        let equal = TableReport::new(
+            "public.b".into(),
+            TableResult { differing: 0, ..result.clone() },
+            Vec::new(),
+        );
+        let report = VerifyReport::new(vec![
+            TableReport::new("public.a".into(), result, differences),
+            equal,
+        ]);
         assert_eq!(
             report.tables.iter().map(ToString::to_string).collect::<String>(),
             "public.a: 3 rows differ (source 9 rows, replica 9)\n\
@@ -135,9 +158,16 @@ mod tests {
         );
         assert_eq!(report.summary(), "1 of 2 tables differ");
         let many = vec![difference(DifferenceKind::Missing, "1"); 23];
-        let many =
-            TableReport::new("public.a".into(), TableResult { differing: 23, ..TableResult::default() }, many).to_string();
-        assert!(many.lines().count() == 22 && many.ends_with("and 3 more, which --format json lists\n"), "{many}");
+        let many = TableReport::new(
+            "public.a".into(),
+            TableResult { differing: 23, ..TableResult::default() },
+            many,
+        )
+        .to_string();
+        assert!(
+            many.lines().count() == 22 && many.ends_with("and 3 more, which --format json lists\n"),
+            "{many}"
+        );
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["tables"][0]["differences"][0]["kind"], "missing");
         assert_eq!((&json["equal"], &json["tables"][0]["at"]), (&false.into(), &"0".into()));

@@ -1,16 +1,35 @@
 //! Decides whether one row really differs while writes continue. Pure.
 //!
-//! The two sides are never read at the same instant, so a row that was just written looks different. The decision is based on the row's history on the replica, within a **window** of two read points around one snapshot of the source:
+//! The two sides are never read at the same instant, so a row that was just written looks
+//! different. The decision is based on the row's history on the replica, within a **window** of two
+//! read points around one snapshot of the source:
 //!
-//! 1. Fix the read point *before*. Wait until every transaction that is now open on a server has finished there, so that everything visible at *before* has finished on its server. This is needed because a transaction can be visible on the replica while a server still has it prepared (the first COMMIT PREPARED on any server decides), and because a commit is in the stream before it is visible on its own server (for longer if it waits for a standby). Both count as open there.
-//! 2. Read the row from its server, and then that server's flush position, after a commit of our own.
-//! 3. Wait until every stream has passed that position, and everything committed by then is decided and visible. That is the read point *after*.
+//! 1. Fix the read point *before*. Wait until every transaction that is now open on a server has
+//!    finished there, so that everything visible at *before* has finished on its server. This is
+//!    needed because a transaction can be visible on the replica while a server still has it
+//!    prepared (the first COMMIT PREPARED on any server decides), and because a commit is in the
+//!    stream before it is visible on its own server (for longer if it waits for a standby). Both
+//!    count as open there.
+//! 2. Read the row from its server, and then that server's flush position, after a commit of our
+//!    own.
+//! 3. Wait until every stream has passed that position, and everything committed by then is decided
+//!    and visible. That is the read point *after*.
 //!
-//! Everything visible at *before* was committed when the source was read, and everything that the source returned is visible at *after*. The replica stores a row's committed values in the source's commit order. So on a correct replica, the value that was read is among those that the row had from *before* to *after*; otherwise the replica has lost, invented or reordered a write. This is not a heuristic: **load never causes a difference to be reported**.
+//! Everything visible at *before* was committed when the source was read, and everything that the
+//! source returned is visible at *after*. The replica stores a row's committed values in the
+//! source's commit order. So on a correct replica, the value that was read is among those that the
+//! row had from *before* to *after*; otherwise the replica has lost, invented or reordered a write.
+//! This is not a heuristic: **load never causes a difference to be reported**.
 //!
-//! **A persistent difference is never missed.** Suppose that a row is wrong on the replica and is not being written. Its history in the window is that one wrong value, which differs from the server's. If the row is being written, an older value in the window may equal the server's by chance. Such a row is checked again, and by then either a write has repaired it or the window contains only the wrong value.
+//! **A persistent difference is never missed.** Suppose that a row is wrong on the replica and is
+//! not being written. Its history in the window is that one wrong value, which differs from the
+//! server's. If the row is being written, an older value in the window may equal the server's by
+//! chance. Such a row is checked again, and by then either a write has repaired it or the window
+//! contains only the wrong value.
 //!
-//! A PostgreSQL replica retains no history. It is read at the two read points instead, and a row's values between them are unknown. A row that differs from its server and was the same at both is checked more often before it is reported.
+//! A PostgreSQL replica retains no history. It is read at the two read points instead, and a row's
+//! values between them are unknown. A row that differs from its server and was the same at both is
+//! checked more often before it is reported.
 
 use crate::record::SourceTabletId;
 
@@ -18,7 +37,8 @@ use crate::record::SourceTabletId;
 pub const ROUNDS: usize = 5;
 /// How many consecutive checks must find a difference before it is reported.
 pub const CONFIRMATIONS: usize = 2;
-/// Like [`CONFIRMATIONS`], for a replica without history, where a row that is changed and changed back between two reads appears unchanged.
+/// Like [`CONFIRMATIONS`], for a replica without history, where a row that is changed and changed
+/// back between two reads appears unchanged.
 pub const CONFIRMATIONS_WITHOUT_HISTORY: usize = 4;
 
 /// One value in a row's history on the replica. A `value` of `None` is a delete.
@@ -36,7 +56,8 @@ pub struct RowVersion {
 pub struct ObservedRow {
     /// The row's digest, once for each server that has it.
     pub values: Vec<u128>,
-    /// Whether every transaction that was open on the servers just after *before* had finished when they were read.
+    /// Whether every transaction that was open on the servers just after *before* had finished when
+    /// they were read.
     pub quiet: bool,
 }
 
@@ -45,15 +66,19 @@ pub struct ObservedRow {
 pub enum RowOutcome {
     /// The same on both sides.
     Same,
-    /// The server's value is in the window but is not the newest, so the row is being changed. Check again.
+    /// The server's value is in the window but is not the newest, so the row is being changed.
+    /// Check again.
     Changing,
-    /// Inconclusive: a transaction that is visible on the replica may not have finished on its server, or the row is moving from one server to another. Check again.
+    /// Inconclusive: a transaction that is visible on the replica may not have finished on its
+    /// server, or the row is moving from one server to another. Check again.
     Unsettled,
     Different(DifferenceKind),
 }
 
 /// How a row differs.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum DifferenceKind {
     /// The source has it, the replica does not.
@@ -66,7 +91,8 @@ pub enum DifferenceKind {
     Twice,
 }
 
-/// Evaluates a row against its history. The history is ordered newest first, and reaches from *after* back to the version visible at *before* and beyond.
+/// Evaluates a row against its history. The history is ordered newest first, and reaches from
+/// *after* back to the version visible at *before* and beyond.
 #[must_use]
 pub fn evaluate(history: &[RowVersion], observed: &ObservedRow) -> RowOutcome {
     let base = history.iter().position(|version| version.before);
@@ -106,7 +132,8 @@ mod tests {
     const A: SourceTabletId = SourceTabletId(0);
     const B: SourceTabletId = SourceTabletId(1);
 
-    /// Builds a history from values, newest first (0 is a delete). The first `after` of them are not visible at *before*.
+    /// Builds a history from values, newest first (0 is a delete). The first `after` of them are
+    /// not visible at *before*.
     fn history(values: &[u128], after: usize) -> Vec<RowVersion> {
         let version = |(index, value): (usize, &u128)| RowVersion {
             value: (*value != 0).then_some(*value),
@@ -130,10 +157,19 @@ mod tests {
             RowOutcome::Different(DifferenceKind::Changed),
             "an old value is wrong"
         );
-        assert_eq!(evaluate(&history(&[7], 0), &observed(&[])), RowOutcome::Different(DifferenceKind::Extra));
-        assert_eq!(evaluate(&history(&[0, 6], 0), &observed(&[6])), RowOutcome::Different(DifferenceKind::Missing));
+        assert_eq!(
+            evaluate(&history(&[7], 0), &observed(&[])),
+            RowOutcome::Different(DifferenceKind::Extra)
+        );
+        assert_eq!(
+            evaluate(&history(&[0, 6], 0), &observed(&[6])),
+            RowOutcome::Different(DifferenceKind::Missing)
+        );
         assert_eq!(evaluate(&[], &observed(&[6])), RowOutcome::Different(DifferenceKind::Missing));
-        assert_eq!(evaluate(&history(&[7], 0), &observed(&[7, 7])), RowOutcome::Different(DifferenceKind::Twice));
+        assert_eq!(
+            evaluate(&history(&[7], 0), &observed(&[7, 7])),
+            RowOutcome::Different(DifferenceKind::Twice)
+        );
     }
 
     #[test]
@@ -148,11 +184,26 @@ mod tests {
             RowOutcome::Different(DifferenceKind::Changed),
             "older than the window"
         );
-        assert_eq!(evaluate(&written, &observed(&[5])), RowOutcome::Different(DifferenceKind::Changed), "a write was lost");
-        assert_eq!(evaluate(&history(&[9, 8], 2), &observed(&[])), RowOutcome::Changing, "it was not there yet");
+        assert_eq!(
+            evaluate(&written, &observed(&[5])),
+            RowOutcome::Different(DifferenceKind::Changed),
+            "a write was lost"
+        );
+        assert_eq!(
+            evaluate(&history(&[9, 8], 2), &observed(&[])),
+            RowOutcome::Changing,
+            "it was not there yet"
+        );
         assert_eq!(evaluate(&history(&[9, 0, 7], 2), &observed(&[])), RowOutcome::Changing);
-        assert_eq!(evaluate(&history(&[9, 8, 7], 2), &observed(&[])), RowOutcome::Different(DifferenceKind::Extra));
-        assert_eq!(evaluate(&history(&[0, 7], 1), &observed(&[7])), RowOutcome::Changing, "it is deleted since");
+        assert_eq!(
+            evaluate(&history(&[9, 8, 7], 2), &observed(&[])),
+            RowOutcome::Different(DifferenceKind::Extra)
+        );
+        assert_eq!(
+            evaluate(&history(&[0, 7], 1), &observed(&[7])),
+            RowOutcome::Changing,
+            "it is deleted since"
+        );
     }
 
     #[test]
@@ -175,6 +226,10 @@ mod tests {
         assert_eq!(evaluate(&moved, &observed(&[])), RowOutcome::Unsettled);
         assert_eq!(evaluate(&moved, &observed(&[6, 7])), RowOutcome::Unsettled);
         moved[0].before = true;
-        assert_eq!(evaluate(&moved, &observed(&[])), RowOutcome::Different(DifferenceKind::Extra), "it has arrived");
+        assert_eq!(
+            evaluate(&moved, &observed(&[])),
+            RowOutcome::Different(DifferenceKind::Extra),
+            "it has arrived"
+        );
     }
 }

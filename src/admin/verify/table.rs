@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 pub(super) trait RowSink: Send {
     /// Receives a row from one side.
     fn row(&mut self, side: Side, key: Key, digest: Digest);
-    /// Receives a row that was inserted (`true`) or deleted (`false`) on the replica between two read points.
+    /// Receives a row that was inserted (`true`) or deleted (`false`) on the replica between two
+    /// read points.
     fn changed(&mut self, _: Key, _: Digest, _: bool) {}
     /// Called after each page, with the number of rows that it contained.
     fn page(&mut self, side: Side, rows: u64);
@@ -32,14 +33,16 @@ pub(super) struct ComparedTable {
     pub(super) columns: Vec<Column>,
 }
 
-/// The replica's column layouts of a table, by schema version. A stored row has the layout of the version under which it was written.
+/// The replica's column layouts of a table, by schema version. A stored row has the layout of the
+/// version under which it was written.
 pub(super) struct ReplicaColumns {
     by_version: BTreeMap<u32, Columns>,
     pub(super) newest: TableSchema,
 }
 
 impl ComparedTable {
-    /// Collects the table's columns from the servers, and returns their estimated total number of rows.
+    /// Collects the table's columns from the servers, and returns their estimated total number of
+    /// rows.
     pub(super) async fn describe(&mut self) -> Result<Option<u64>, VerifyError> {
         let mut total = Some(0);
         for source in &self.servers.sources {
@@ -64,12 +67,15 @@ impl ComparedTable {
         let newest = self.replica.clone()?;
         let schemas = self.servers.reader.schemas();
         let of_table = schemas.iter().filter(|schema| schema.table == newest.table);
-        let columns = |schema: &TableSchema| self.secret.columns(&schema.columns).restricted_to(&self.columns);
+        let columns = |schema: &TableSchema| {
+            self.secret.columns(&schema.columns).restricted_to(&self.columns)
+        };
         let by_version = of_table.map(|schema| (schema.version, columns(schema))).collect();
         Some(ReplicaColumns { by_version, newest })
     }
 
-    /// Reads the entire table: each server from one snapshot, and the replica at a read point that includes all those snapshots. Returns that read point.
+    /// Reads the entire table: each server from one snapshot, and the replica at a read point that
+    /// includes all those snapshots. Returns that read point.
     pub(super) async fn read(&self, sink: &Mutex<impl RowSink>) -> Result<ReadPoint, VerifyError> {
         let opened = self.servers.sources.iter().map(|source| async move {
             // The statement starts here, which fixes the server's snapshot.
@@ -82,7 +88,11 @@ impl ComparedTable {
         Ok(at)
     }
 
-    async fn read_source(&self, mut rows: Box<dyn CopyReader>, sink: &Mutex<impl RowSink>) -> Result<(), VerifyError> {
+    async fn read_source(
+        &self,
+        mut rows: Box<dyn CopyReader>,
+        sink: &Mutex<impl RowSink>,
+    ) -> Result<(), VerifyError> {
         let columns = self.secret.columns(&rows.schema().columns);
         while let Some((page, _)) = rows.next().await? {
             let count = page.len() as u64;
@@ -97,7 +107,11 @@ impl ComparedTable {
     }
 
     /// Reads only the replica's rows, at the read point `at` or a newer one.
-    pub(super) async fn read_replica(&self, mut at: ReadPoint, sink: &Mutex<impl RowSink>) -> Result<(), VerifyError> {
+    pub(super) async fn read_replica(
+        &self,
+        mut at: ReadPoint,
+        sink: &Mutex<impl RowSink>,
+    ) -> Result<(), VerifyError> {
         let Some(schemas) = self.replica_columns() else { return Ok(()) };
         let consume = |rows: Vec<VersionedRow>| {
             let count = rows.len() as u64;
@@ -120,10 +134,17 @@ impl ComparedTable {
             let mut after: Option<Key> = None;
             loop {
                 let (table, after_now) = (schemas.newest.table, after.clone());
-                let request =
-                    ReadRequest { table, at, key: None, after: after_now, history: false, max_bytes: PAGE_BYTES };
+                let request = ReadRequest {
+                    table,
+                    at,
+                    key: None,
+                    after: after_now,
+                    history: false,
+                    max_bytes: PAGE_BYTES,
+                };
                 let page = match self.servers.reader.page(tablet, request).await {
-                    // The read took so long that its versions were garbage-collected. Continue at a newer read point.
+                    // The read took so long that its versions were garbage-collected. Continue at a
+                    // newer read point.
                     Err(TabletError::TooOld { .. }) => {
                         at = self.servers.safe()?;
                         continue;
@@ -142,7 +163,8 @@ impl ComparedTable {
         Ok(())
     }
 
-    /// Passes the rows that were inserted and deleted between two read points to `sink`, based on the replica's row versions. Returns whether the replica still retains all those versions.
+    /// Passes the rows that were inserted and deleted between two read points to `sink`, based on
+    /// the replica's row versions. Returns whether the replica still retains all those versions.
     pub(super) async fn read_changes(
         &self,
         before: ReadPoint,
@@ -161,20 +183,31 @@ impl ComparedTable {
             let mut sink = sink.lock();
             // A page contains all versions of its keys, newest first.
             for row in versions.chunk_by(|one, next| one.key == next.key) {
-                let Some((key, digest)) = row.iter().find_map(|version| self.replica_digest(&schemas, version.clone()))
+                let Some((key, digest)) =
+                    row.iter().find_map(|version| self.replica_digest(&schemas, version.clone()))
                 else {
                     continue;
                 };
-                let newer = |version: &&VersionedRow| version.position > before.position || version.time > before.time;
+                let newer = |version: &&VersionedRow| {
+                    version.position > before.position || version.time > before.time
+                };
                 for version in row.iter().filter(newer) {
                     sink.changed(key.clone(), digest, version.row.is_some());
                 }
             }
         }
-        // Rows deleted before the oldest retained time appear in no history, so check that *before* is still readable.
+        // Rows deleted before the oldest retained time appear in no history, so check that *before*
+        // is still readable.
         for tablet in 0..self.servers.reader.tablet_count() {
             let key = Some(Key::default());
-            let request = ReadRequest { table, at: before, key, after: None, history: false, max_bytes: PAGE_BYTES };
+            let request = ReadRequest {
+                table,
+                at: before,
+                key,
+                after: None,
+                history: false,
+                max_bytes: PAGE_BYTES,
+            };
             match self.servers.reader.page(tablet, request).await {
                 Err(TabletError::TooOld { .. }) => return Ok(false),
                 page => drop(page?),
@@ -184,14 +217,22 @@ impl ComparedTable {
     }
 
     /// Returns the key and digest of a row version on the replica, or `None` for a delete.
-    pub(super) fn replica_digest(&self, schemas: &ReplicaColumns, version: VersionedRow) -> Option<(Key, Digest)> {
+    pub(super) fn replica_digest(
+        &self,
+        schemas: &ReplicaColumns,
+        version: VersionedRow,
+    ) -> Option<(Key, Digest)> {
         let row = version.row?;
         let columns = schemas.columns(row.schema_version)?;
         Some(self.digest(version.key, columns, &row.cells))
     }
 
     pub(super) fn digest(&self, key: Key, columns: &Columns, cells: &[Cell]) -> (Key, Digest) {
-        let key = if self.is_keyless() { full_row_key(&columns.ordered(&self.columns, cells)) } else { key };
+        let key = if self.is_keyless() {
+            full_row_key(&columns.ordered(&self.columns, cells))
+        } else {
+            key
+        };
         let digest = self.secret.digest(&key, columns, cells);
         (key, digest)
     }
@@ -202,8 +243,10 @@ impl ComparedTable {
         let columns = self.columns.iter().filter(|column| keyless || column.key);
         let mut names = columns.map(|column| column.name.clone());
         let texts = key.columns().unwrap_or_else(|| vec![key.0.to_vec()]);
-        let text =
-            |bytes: Vec<u8>| String::from_utf8_lossy(&bytes[usize::from(keyless && !bytes.is_empty())..]).into_owned();
+        let text = |bytes: Vec<u8>| {
+            String::from_utf8_lossy(&bytes[usize::from(keyless && !bytes.is_empty())..])
+                .into_owned()
+        };
         texts.into_iter().map(|bytes| (names.next().unwrap_or_default(), text(bytes))).collect()
     }
 
@@ -212,7 +255,11 @@ impl ComparedTable {
         let mut prepared = Vec::new();
         for source in &self.servers.sources {
             let gids = source.prepared().await?;
-            prepared.extend(gids.into_iter().take(5).map(|branch| format!("{:?} on {}", branch.gid, source.name())));
+            prepared.extend(
+                gids.into_iter()
+                    .take(5)
+                    .map(|branch| format!("{:?} on {}", branch.gid, source.name())),
+            );
         }
         Ok(if prepared.is_empty() {
             "it changed during every comparison".to_owned()

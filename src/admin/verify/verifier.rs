@@ -1,4 +1,5 @@
-//! The verification of one table: first the checksums of ranges, then the keys that differ within them.
+//! The verification of one table: first the checksums of ranges, then the keys that differ within
+//! them.
 
 use super::digest::{Digest, DigestKey, Side, Sums};
 use super::error::VerifyError;
@@ -34,10 +35,13 @@ impl Verifier {
 
     fn servers(&self) -> Result<ComparedServers, VerifyError> {
         let reader = self.inspector.reader();
-        let reader = reader.ok_or_else(|| VerifyError::NotReady("another process leads; ask that one".into()))?;
+        let reader = reader
+            .ok_or_else(|| VerifyError::NotReady("another process leads; ask that one".into()))?;
         let sources = self.inspector.sources();
         if sources.is_empty() {
-            return Err(VerifyError::NotReady("this process' configuration names no source".into()));
+            return Err(VerifyError::NotReady(
+                "this process' configuration names no source".into(),
+            ));
         }
         let servers = ComparedServers { inspector: self.inspector.clone(), reader, sources };
         servers.safe()?;
@@ -53,7 +57,8 @@ impl Verifier {
         Ok(tables.into_iter().collect())
     }
 
-    /// Compares one table. The last event is the result. Dropping the stream cancels the verification.
+    /// Compares one table. The last event is the result. Dropping the stream cancels the
+    /// verification.
     #[must_use]
     pub fn verify(&self, table: String) -> BoxStream<'static, Result<Event, VerifyError>> {
         let (events, receiver) = mpsc::channel(EVENT_BUFFER);
@@ -63,7 +68,11 @@ impl Verifier {
             // Sending fails only if the client is gone, which is harmless.
             let _ = events.send(result.map(Event::Finished)).await;
         };
-        stream::select(stream::once(work).filter_map(async |()| None), ReceiverStream::new(receiver)).boxed()
+        stream::select(
+            stream::once(work).filter_map(async |()| None),
+            ReceiverStream::new(receiver),
+        )
+        .boxed()
     }
 
     async fn run(&self, name: String, events: &Events) -> Result<TableResult, VerifyError> {
@@ -74,7 +83,9 @@ impl Verifier {
         };
         let servers = self.servers()?;
         if let Some(stream) = servers.copying_stream(&name).await? {
-            return Err(VerifyError::NotReady(format!("{stream} is copying {name}; verify it when that is done")));
+            return Err(VerifyError::NotReady(format!(
+                "{stream} is copying {name}; verify it when that is done"
+            )));
         }
         let mut random = StdRng::from_os_rng();
         let secret = DigestKey(random.next_u64(), random.next_u64());
@@ -107,8 +118,13 @@ impl Verifier {
             if table.is_keyless() {
                 keyless::narrow(&table, &sums, &ranges, events, total, &mut result).await?;
             } else {
-                let candidates =
-                    narrow(&table, &sums, &ranges, ProgressReporter::new(events, "narrowing", total)).await?;
+                let candidates = narrow(
+                    &table,
+                    &sums,
+                    &ranges,
+                    ProgressReporter::new(events, "narrowing", total),
+                )
+                .await?;
                 table.settle(candidates, events, &mut result).await?;
             }
             from = next;
@@ -133,7 +149,8 @@ impl RowSink for Checksums<'_> {
     }
 }
 
-/// The second pass, which collects the rows of the differing ranges by key. Equal rows cancel each other.
+/// The second pass, which collects the rows of the differing ranges by key. Equal rows cancel each
+/// other.
 pub(super) struct DifferingRows<'a> {
     pub(super) sums: &'a Sums,
     pub(super) ranges: &'a BTreeSet<usize>,
@@ -170,5 +187,9 @@ async fn narrow(
     let sink = Mutex::new(DifferingRows { sums, ranges, rows: HashMap::new(), reporter });
     table.read(&sink).await?;
     let rows = sink.into_inner().rows;
-    Ok(rows.into_iter().filter(|(_, difference)| *difference != (0, 0)).map(|(key, _)| key).collect())
+    Ok(rows
+        .into_iter()
+        .filter(|(_, difference)| *difference != (0, 0))
+        .map(|(key, _)| key)
+        .collect())
 }

@@ -15,15 +15,34 @@ impl From<Event> for proto::VerifyResponse {
             Event::Progress(Progress { phase, source_rows, replica_rows, total }) => {
                 Message::Progress(proto::VerifyProgress { phase, source_rows, replica_rows, total })
             }
-            Event::Difference(Difference { kind, key, servers, columns }) => Message::Difference(proto::Difference {
-                kind: proto::DifferenceKind::from(kind).into(),
-                key: key.into_iter().map(|(column, value)| proto::KeyColumn { column, value }).collect(),
-                servers,
-                columns,
-            }),
-            Event::Finished(TableResult { source_rows, replica_rows, differing, more, unsettled, at }) => {
+            Event::Difference(Difference { kind, key, servers, columns }) => {
+                Message::Difference(proto::Difference {
+                    kind: proto::DifferenceKind::from(kind).into(),
+                    key: key
+                        .into_iter()
+                        .map(|(column, value)| proto::KeyColumn { column, value })
+                        .collect(),
+                    servers,
+                    columns,
+                })
+            }
+            Event::Finished(TableResult {
+                source_rows,
+                replica_rows,
+                differing,
+                more,
+                unsettled,
+                at,
+            }) => {
                 let at = at.to_u64();
-                Message::Verdict(proto::Verdict { source_rows, replica_rows, differing, more, unsettled, at })
+                Message::Verdict(proto::Verdict {
+                    source_rows,
+                    replica_rows,
+                    differing,
+                    more,
+                    unsettled,
+                    at,
+                })
             }
         };
         Self { event: Some(message) }
@@ -35,18 +54,35 @@ impl TryFrom<proto::VerifyResponse> for Event {
 
     fn try_from(response: proto::VerifyResponse) -> Result<Self, BadMessage> {
         Ok(match response.event.ok_or(BadMessage::Unknown("event of a verification"))? {
-            Message::Progress(proto::VerifyProgress { phase, source_rows, replica_rows, total }) => {
-                Self::Progress(Progress { phase, source_rows, replica_rows, total })
-            }
+            Message::Progress(proto::VerifyProgress {
+                phase,
+                source_rows,
+                replica_rows,
+                total,
+            }) => Self::Progress(Progress { phase, source_rows, replica_rows, total }),
             Message::Difference(difference) => Self::Difference(Difference {
                 kind: difference.kind().try_into()?,
                 key: difference.key.into_iter().map(|key| (key.column, key.value)).collect(),
                 servers: difference.servers,
                 columns: difference.columns,
             }),
-            Message::Verdict(proto::Verdict { source_rows, replica_rows, differing, more, unsettled, at }) => {
+            Message::Verdict(proto::Verdict {
+                source_rows,
+                replica_rows,
+                differing,
+                more,
+                unsettled,
+                at,
+            }) => {
                 let at = HybridTime::from_u64(at);
-                Self::Finished(TableResult { source_rows, replica_rows, differing, more, unsettled, at })
+                Self::Finished(TableResult {
+                    source_rows,
+                    replica_rows,
+                    differing,
+                    more,
+                    unsettled,
+                    at,
+                })
             }
         })
     }
@@ -58,10 +94,15 @@ mod tests {
 
     #[test]
     fn events_round_trip() {
-        let progress = Progress { phase: "narrowing".into(), source_rows: 1, replica_rows: 2, total: Some(3) };
+        let progress =
+            Progress { phase: "narrowing".into(), source_rows: 1, replica_rows: 2, total: Some(3) };
         let key = vec![("id".into(), "4".into())];
-        let difference =
-            Difference { kind: DifferenceKind::Extra, key, servers: vec!["a".into()], columns: vec!["c".into()] };
+        let difference = Difference {
+            kind: DifferenceKind::Extra,
+            key,
+            servers: vec!["a".into()],
+            columns: vec!["c".into()],
+        };
         let result = TableResult {
             source_rows: 5,
             replica_rows: 6,
@@ -70,7 +111,9 @@ mod tests {
             unsettled: vec!["8".into()],
             at: HybridTime::from_u64(9),
         };
-        for event in [Event::Progress(progress), Event::Difference(difference), Event::Finished(result)] {
+        for event in
+            [Event::Progress(progress), Event::Difference(difference), Event::Finished(result)]
+        {
             assert_eq!(Event::try_from(proto::VerifyResponse::from(event.clone())).unwrap(), event);
         }
         assert!(Event::try_from(proto::VerifyResponse::default()).is_err());

@@ -1,23 +1,25 @@
 //! The commands and queries that this process's transaction leader accepts.
 
 use super::contract::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
-    StreamState,
+    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
+    Reported, StreamOpened, StreamState,
 };
 use crate::applier::local::LocalCommand;
 use crate::coordinator::Promise;
 use crate::coordinator::{
-    Applied, Coordinator, Fence, SkipResult, NoticeResult, Notice, PublishedTable, JointCommitId, Report, RelationInfo,
+    Applied, Coordinator, Fence, JointCommitId, Notice, NoticeResult, PublishedTable, RelationInfo,
+    Report, SkipResult,
 };
 use crate::problem::Problem;
 use crate::record::{
-    Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
-    TableSchema, TransactionId,
+    Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
+    SourceTransactionId, TableId, TableSchema, TransactionId,
 };
 use tokio::sync::{mpsc, oneshot};
 
 /// Modifies the coordinator, and returns a promise of the function that sends the reply.
-type Update = Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Box<dyn FnOnce() + Send>> + Send>;
+type Update =
+    Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Box<dyn FnOnce() + Send>> + Send>;
 
 /// The channel for a command's reply.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, LeaderError>>;
@@ -25,7 +27,8 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, LeaderError>>;
 /// A read-only query on the coordinator.
 pub(crate) type Query = Box<dyn FnOnce(&Coordinator, HybridTime) + Send>;
 
-/// A handle to this process's transaction leader. It implements [`crate::applier::leader::TransactionLeader`].
+/// A handle to this process's transaction leader. It implements
+/// [`crate::applier::leader::TransactionLeader`].
 #[derive(Clone)]
 pub struct LeaderHandle(pub(crate) mpsc::Sender<LeaderCommand>);
 
@@ -72,7 +75,8 @@ pub(crate) enum LeaderCommand {
         left_out: LeftOut,
         reply: Reply<()>,
     },
-    /// A replica tablet lacks a row that the stream changes. The reply is the log position at which the table's new copy is requested.
+    /// A replica tablet lacks a row that the stream changes. The reply is the log position at which
+    /// the table's new copy is requested.
     LacksRow {
         stream: SourceTabletId,
         table: TableId,
@@ -159,7 +163,8 @@ impl LeaderHandle {
         self.send(LeaderCommand::Applied { tablet, applied }).await;
     }
 
-    /// Reports that a replica tablet refuses the decisions of an entry, or one specific transaction if that is known.
+    /// Reports that a replica tablet refuses the decisions of an entry, or one specific transaction
+    /// if that is known.
     pub(crate) async fn refused(
         &self,
         tablet: ReplicaTabletId,
@@ -170,7 +175,8 @@ impl LeaderHandle {
         self.send(LeaderCommand::Refused { tablet, position, transaction, cause }).await;
     }
 
-    /// Modifies the coordinator between two commands, and returns the result once the change is durable.
+    /// Modifies the coordinator between two commands, and returns the result once the change is
+    /// durable.
     pub(crate) async fn update<T: Send + 'static>(
         &self,
         update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
@@ -208,7 +214,10 @@ impl LeaderHandle {
     }
 
     /// Sends a command and waits for its reply.
-    pub(crate) async fn request<T>(&self, input: impl FnOnce(Reply<T>) -> LeaderCommand) -> Result<T, LeaderError> {
+    pub(crate) async fn request<T>(
+        &self,
+        input: impl FnOnce(Reply<T>) -> LeaderCommand,
+    ) -> Result<T, LeaderError> {
         let (reply, response) = oneshot::channel();
         self.send(input(reply)).await;
         response.await.unwrap_or_else(|_| Err(leader_exited()))

@@ -1,21 +1,28 @@
 //! Implements the transaction leader's trait for this process's leader by sending it commands.
 
 use super::contract::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
-    StreamState, TransactionLeader,
+    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
+    Reported, StreamOpened, StreamState, TransactionLeader,
 };
 use super::handle::{LeaderCommand, LeaderHandle};
 use crate::coordinator::{
-    Coordinator, NoticeResult, Notice, Outcome, PublishedTable, Refused, Report, RelationInfo, TransactionStatus,
+    Coordinator, Notice, NoticeResult, Outcome, PublishedTable, Refused, RelationInfo, Report,
+    TransactionStatus,
 };
 use crate::proto::transaction::{self as pb, TransactionRecord};
-use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId};
+use crate::record::{
+    Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
+};
 use async_trait::async_trait;
 use std::collections::BTreeSet;
 
 #[async_trait]
 impl TransactionLeader for LeaderHandle {
-    async fn open_stream(&self, name: &str, request: OpenStreamRequest) -> Result<StreamOpened, LeaderError> {
+    async fn open_stream(
+        &self,
+        name: &str,
+        request: OpenStreamRequest,
+    ) -> Result<StreamOpened, LeaderError> {
         let name = name.to_owned();
         self.request(|reply| LeaderCommand::OpenStream { name, request, reply }).await
     }
@@ -48,7 +55,11 @@ impl TransactionLeader for LeaderHandle {
         self.request(|reply| LeaderCommand::Published { puller, flushed, tables, reply }).await
     }
 
-    async fn copy_begun(&self, puller: PullerId, tables: Vec<String>) -> Result<HybridTime, LeaderError> {
+    async fn copy_begun(
+        &self,
+        puller: PullerId,
+        tables: Vec<String>,
+    ) -> Result<HybridTime, LeaderError> {
         self.request(|reply| LeaderCommand::CopyStarted { puller, tables, reply }).await
     }
 
@@ -77,7 +88,10 @@ impl TransactionLeader for LeaderHandle {
         self.request(|reply| LeaderCommand::State { stream, puller, state, reply }).await
     }
 
-    async fn transaction_record(&self, transaction: TransactionId) -> Result<Option<TransactionRecord>, LeaderError> {
+    async fn transaction_record(
+        &self,
+        transaction: TransactionId,
+    ) -> Result<Option<TransactionRecord>, LeaderError> {
         self.query(move |coordinator, _| record(coordinator, transaction)).await
     }
 }
@@ -92,10 +106,13 @@ fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRec
         status = TransactionStatus::WaitingToCommit;
     }
     let name = |stream: SourceTabletId| state.stream_name(stream).to_owned();
-    let listed = found.commit.as_ref().and_then(|commit| commit.listed.as_deref()).unwrap_or_default();
+    let listed =
+        found.commit.as_ref().and_then(|commit| commit.listed.as_deref()).unwrap_or_default();
     let branches = || found.branches.iter().filter(|branch| !branch.bystander);
-    let involved: BTreeSet<_> = listed.iter().map(|i| i.stream).chain(branches().map(|b| b.stream)).collect();
-    let applying: BTreeSet<_> = branches().filter(|branch| branch.applying).map(|branch| branch.stream).collect();
+    let involved: BTreeSet<_> =
+        listed.iter().map(|i| i.stream).chain(branches().map(|b| b.stream)).collect();
+    let applying: BTreeSet<_> =
+        branches().filter(|branch| branch.applying).map(|branch| branch.stream).collect();
     let time = match found.decision.map(|decision| decision.outcome) {
         Some(Outcome::Commit(time)) => Some(time),
         Some(Outcome::Abort) => None,
@@ -132,9 +149,9 @@ impl From<Refused> for LeaderError {
             Refused::Fenced { .. } => Self::Fenced(refused.to_string()),
             Refused::Inconsistent(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
             Refused::ForeignSlot(_) => Self::Refused(refused.to_string().into()),
-            Refused::UnknownStream(_) | Refused::CopyRequestedAgain(_) | Refused::CopyInProgress(_) => {
-                Self::Unavailable(refused.to_string())
-            }
+            Refused::UnknownStream(_)
+            | Refused::CopyRequestedAgain(_)
+            | Refused::CopyInProgress(_) => Self::Unavailable(refused.to_string()),
         }
     }
 }

@@ -10,7 +10,9 @@ use async_trait::async_trait;
 #[async_trait]
 impl JointCommitLog for LeaderHandle {
     async fn last(&self, tablet: ReplicaTabletId) -> Result<Option<JointCommitId>, TabletError> {
-        self.request(|reply| LeaderCommand::LastJointCommit { tablet, reply }).await.map_err(indeterminate)
+        self.request(|reply| LeaderCommand::LastJointCommit { tablet, reply })
+            .await
+            .map_err(indeterminate)
     }
 
     async fn decide(
@@ -19,7 +21,9 @@ impl JointCommitLog for LeaderHandle {
         joint_commit: JointCommitId,
         through: LogPosition,
     ) -> Result<(), TabletError> {
-        self.request(|reply| LeaderCommand::Prepared { tablet, joint_commit, through, reply }).await.map_err(indeterminate)
+        self.request(|reply| LeaderCommand::Prepared { tablet, joint_commit, through, reply })
+            .await
+            .map_err(indeterminate)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::task::LeaderTask;
 use crate::applier::local::{Commit, LocalCommand, LocalReply, TransactionOutcome};
-use crate::coordinator::{LocalOutcome, CreateTableError, Promise, ReadPoint};
+use crate::coordinator::{CreateTableError, LocalOutcome, Promise, ReadPoint};
 use crate::limits::LOCAL_TABLES_MAX;
-use crate::local::{LocalError, Reason, LocalLayout};
+use crate::local::{LocalError, LocalLayout, Reason};
 use crate::planted::{Bug, planted};
 use crate::record::{LocalColumn, LocalTransactionId, LogPosition};
 use std::sync::Arc;
@@ -28,7 +28,9 @@ impl LeaderTask {
                 Ok(at) => self.publish_when_durable(at, move || drop(reply.send(Ok(at.time)))),
                 Err(error) => drop(reply.send(Err(error))),
             },
-            LocalCommand::Create { name, columns, reply } => self.create_local(name, columns, reply),
+            LocalCommand::Create { name, columns, reply } => {
+                self.create_local(name, columns, reply)
+            }
             LocalCommand::Drop(layout, reply) => self.drop_local(layout, reply),
             LocalCommand::Horizon(reply) => {
                 let position = self.add_horizon();
@@ -37,7 +39,9 @@ impl LeaderTask {
             LocalCommand::Outcome(id, reply) => {
                 // Even "not committed" is certain only once this owner's entries are durable.
                 let outcome = self.local_outcome(id);
-                self.when_durable(self.coordinator.state().position, move || drop(reply.send(outcome)));
+                self.when_durable(self.coordinator.state().position, move || {
+                    drop(reply.send(outcome))
+                });
             }
         }
     }
@@ -50,7 +54,8 @@ impl LeaderTask {
         position
     }
 
-    /// The lock table stays locked throughout, so the transaction either expires before this or not at all.
+    /// The lock table stays locked throughout, so the transaction either expires before this or not
+    /// at all.
     fn commit_local(
         &mut self,
         Commit { ticket, id, tables, records, writes }: Commit,
@@ -58,38 +63,53 @@ impl LeaderTask {
         let (now, mut lock_table) = (self.local.now(), self.local.lock_table());
         lock_table.check_open(ticket, now)?;
         if tables.iter().any(|table| !self.coordinator.state().local.tables.contains_key(table)) {
-            return Err(Reason::Aborted.error("a table that the transaction wrote to was dropped meanwhile"));
+            return Err(Reason::Aborted
+                .error("a table that the transaction wrote to was dropped meanwhile"));
         }
         let at = self.coordinator.handle_local_commit(now.wall, lock_table.time(now), id, records);
         lock_table.committed(ticket, at, &tables, writes);
         Ok(at)
     }
 
-    /// Makes the change visible before responding, so that a client that has the response sees it in every new snapshot.
+    /// Makes the change visible before responding, so that a client that has the response sees it
+    /// in every new snapshot.
     fn publish_when_durable(&mut self, at: ReadPoint, respond: impl FnOnce() + Send + 'static) {
         let shared = Arc::clone(&self.local);
-        let after = if planted(Bug::LocalShownBeforeDurable) { LogPosition(0) } else { at.position };
+        let after =
+            if planted(Bug::LocalShownBeforeDurable) { LogPosition(0) } else { at.position };
         self.when_durable(after, move || {
             shared.lock_table().make_visible(at);
             respond();
         });
     }
 
-    fn create_local(&mut self, name: String, columns: Vec<LocalColumn>, reply: LocalReply<Arc<LocalLayout>>) {
-        let created = self.coordinator.handle_local_created(self.clock.now(), name.clone(), columns);
+    fn create_local(
+        &mut self,
+        name: String,
+        columns: Vec<LocalColumn>,
+        reply: LocalReply<Arc<LocalLayout>>,
+    ) {
+        let created =
+            self.coordinator.handle_local_created(self.clock.now(), name.clone(), columns);
         let after = self.coordinator.state().position;
         let created = created.map_err(|refused| match refused {
-            CreateTableError::Exists => Reason::TableExists.error(format!("table {name} exists already")),
-            CreateTableError::TooMany => {
-                Reason::Exhausted.error(format!("there are {LOCAL_TABLES_MAX} tables of one's own; drop some"))
+            CreateTableError::Exists => {
+                Reason::TableExists.error(format!("table {name} exists already"))
             }
+            CreateTableError::TooMany => Reason::Exhausted
+                .error(format!("there are {LOCAL_TABLES_MAX} tables of one's own; drop some")),
             CreateTableError::SchemaIsReplicated(table) => Reason::Replicated.error(format!(
-                "a source brings {table}, so tables of one's own need another schema: set local.schema"
+                "a source brings {table}, so tables of one's own need another schema: set \
+                 local.schema"
             )),
         });
-        let (shared, layout) =
-            (Arc::clone(&self.local), created.and_then(|Promise { value, .. }| LocalLayout::of(value)).map(Arc::new));
-        self.when_durable(after, move || drop(reply.send(layout.inspect(|shape| shared.add_table(shape)))));
+        let (shared, layout) = (
+            Arc::clone(&self.local),
+            created.and_then(|Promise { value, .. }| LocalLayout::of(value)).map(Arc::new),
+        );
+        self.when_durable(after, move || {
+            drop(reply.send(layout.inspect(|shape| shared.add_table(shape))))
+        });
     }
 
     fn drop_local(&mut self, layout: Arc<LocalLayout>, reply: LocalReply<()>) {
@@ -102,7 +122,8 @@ impl LeaderTask {
         };
         let Some(at) = at else {
             return drop(
-                reply.send(Err(Reason::UnknownTable.error(format!("table {} was dropped just now", layout.table.name)))),
+                reply.send(Err(Reason::UnknownTable
+                    .error(format!("table {} was dropped just now", layout.table.name)))),
             );
         };
         // Remove the table from the catalog first, so that no later snapshot has it.
@@ -111,11 +132,13 @@ impl LeaderTask {
     }
 
     fn local_outcome(&self, id: LocalTransactionId) -> Result<TransactionOutcome, LocalError> {
-        let (state, is_open) = (self.coordinator.state(), self.local.lock_table().is_open(id, self.local.now()));
+        let (state, is_open) =
+            (self.coordinator.state(), self.local.lock_table().is_open(id, self.local.now()));
         match (state.local.outcome(id), is_open) {
             (LocalOutcome::Committed(time), _) => Ok(TransactionOutcome::Committed(time)),
             _ if id.node > state.epoch => {
-                Err(Reason::Unavailable.error("a later leader gave this id, if any did; ask that one"))
+                Err(Reason::Unavailable
+                    .error("a later leader gave this id, if any did; ask that one"))
             }
             (_, None) => Err(Reason::UnknownTransaction.error("no transaction was given this id")),
             (_, Some(true)) => Ok(TransactionOutcome::Open),

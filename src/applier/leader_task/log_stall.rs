@@ -1,4 +1,5 @@
-//! Tracks how long the log thread has been busy with one write, and why. The coordinator runs ahead of the transaction log, so it cannot detect a stall.
+//! Tracks how long the log thread has been busy with one write, and why. The coordinator runs ahead
+//! of the transaction log, so it cannot detect a stall.
 
 use crate::limits::LOG_STALLED_AFTER;
 use crate::txn_log::LogError;
@@ -33,7 +34,10 @@ impl LogStall {
     pub(crate) fn current(&self) -> Option<(Duration, String)> {
         let write = self.0.lock();
         let write = write.as_ref().filter(|write| write.since.elapsed() >= LOG_STALLED_AFTER)?;
-        let cause = write.last_error.as_deref().unwrap_or("it does not answer; check its disk or its server");
+        let cause = write
+            .last_error
+            .as_deref()
+            .unwrap_or("it does not answer; check its disk or its server");
         Some((write.since.elapsed(), format!("the transaction log takes no writes: {cause}")))
     }
 }

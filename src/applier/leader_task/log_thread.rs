@@ -1,10 +1,13 @@
-//! The thread that owns the transaction log. Log engines block, and allow only one caller at a time.
+//! The thread that owns the transaction log. Log engines block, and allow only one caller at a
+//! time.
 
 use super::log_stall::LogStall;
 use crate::applier::exit::ExitReason;
 use crate::flow::Backoff;
 use crate::limits::{RETRY_FIRST_MS, RETRY_LAST_MS};
-use crate::metrics::{LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE};
+use crate::metrics::{
+    LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE,
+};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, LogPosition};
 use crate::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
@@ -48,11 +51,13 @@ pub(crate) async fn run(
         stall.begin();
         let event = match command {
             LogCommand::Append { position, entry } => {
-                append(log.as_mut(), epoch, position, entry, stall).await.map(|()| LogEvent::Durable(position))
+                append(log.as_mut(), epoch, position, entry, stall)
+                    .await
+                    .map(|()| LogEvent::Durable(position))
             }
-            LogCommand::Snapshot(snapshot) => {
-                store_snapshot(log.as_mut(), epoch, snapshot, stall).await.map(|()| LogEvent::SnapshotStored)
-            }
+            LogCommand::Snapshot(snapshot) => store_snapshot(log.as_mut(), epoch, snapshot, stall)
+                .await
+                .map(|()| LogEvent::SnapshotStored),
         };
         stall.end();
         let is_last = event.is_err();
@@ -62,7 +67,9 @@ pub(crate) async fn run(
     }
 }
 
-/// Appends until the outcome is known. An append without a response is repeated at the same position. Whichever attempt succeeds, the entry is stored once, and no other entry may take its position (rule "known outcome").
+/// Appends until the outcome is known. An append without a response is repeated at the same
+/// position. Whichever attempt succeeds, the entry is stored once, and no other entry may take its
+/// position (rule "known outcome").
 async fn append(
     log: &mut dyn TransactionLog,
     epoch: Epoch,
@@ -90,10 +97,14 @@ async fn append(
             LogError::Conflict { .. } => counter!(LOG_CONFLICTS).increment(1),
             LogError::Fenced { .. } => counter!(LOG_FENCED).increment(1),
             LogError::Indeterminate(_) => counter!(LOG_INDETERMINATE).increment(1),
-            LogError::Unavailable(_) | LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_) => {}
+            LogError::Unavailable(_)
+            | LogError::Damaged(_)
+            | LogError::Poisoned(_)
+            | LogError::Unusable(_) => {}
         }
         let happened = match &error {
-            // The position may contain this same entry, from an earlier attempt that got no response.
+            // The position may contain this same entry, from an earlier attempt that got no
+            // response.
             LogError::Conflict { .. } | LogError::Indeterminate(_) => {
                 match read_back(log, position, epoch, &entry).await {
                     Ok(AppendOutcome::Stored) => {
@@ -104,7 +115,8 @@ async fn append(
                     Ok(AppendOutcome::Pending) => None,
                     Err(error) => match ExitReason::from_log_error(&error) {
                         Some(exit) => return Err(exit),
-                        // The conflict may be with this same entry, so it is not fatal until the position has been read back.
+                        // The conflict may be with this same entry, so it is not fatal until the
+                        // position has been read back.
                         None => {
                             warn!(%position, %error, "the append is tried again");
                             tokio::time::sleep(backoff.next_wait()).await;
@@ -150,5 +162,9 @@ async fn store_snapshot(
 }
 
 fn new_backoff(epoch: Epoch) -> Backoff {
-    Backoff::new(Duration::from_millis(RETRY_FIRST_MS), Duration::from_millis(RETRY_LAST_MS), epoch.0)
+    Backoff::new(
+        Duration::from_millis(RETRY_FIRST_MS),
+        Duration::from_millis(RETRY_LAST_MS),
+        epoch.0,
+    )
 }

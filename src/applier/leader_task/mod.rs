@@ -1,25 +1,27 @@
 //! The running transaction leader of this process.
 //!
-//! `start` takes over the transaction log (`recovery`, `replay`, `moved_entry`). It then starts `task`, which owns the coordinator; `log_thread`, which owns the log; and an executor for each replica tablet. `probes` queries the source servers for the coordinator.
+//! `start` takes over the transaction log (`recovery`, `replay`, `moved_entry`). It then starts
+//! `task`, which owns the coordinator; `log_thread`, which owns the log; and an executor for each
+//! replica tablet. `probes` queries the source servers for the coordinator.
 
-mod replay;
 mod local;
 mod log_stall;
 mod log_thread;
 mod marker_errors;
+mod moved_entry;
 mod open_context;
 mod probes;
 mod recovery;
-mod moved_entry;
+mod replay;
 mod snapshots;
 mod start;
 mod task;
 mod wait_meter;
 
-pub use replay::{ReplayedLog, RecoveryError};
 pub(crate) use log_stall::LogStall;
 pub use recovery::Succession;
+pub use replay::{RecoveryError, ReplayedLog};
 pub(crate) use start::LocalLeader;
 pub use start::StartError;
 #[cfg(feature = "surfaces")]
-pub(crate) use {recovery::recover, moved_entry::MovedEntry};
+pub(crate) use {moved_entry::MovedEntry, recovery::recover};

@@ -4,10 +4,12 @@ use crate::record::Epoch;
 use crate::record::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 
-/// The entry's version byte. An older program that does not know this entry treats it as a newer format, and so also rejects the log.
+/// The entry's version byte. An older program that does not know this entry treats it as a newer
+/// format, and so also rejects the log.
 const MOVED_VERSION: u8 = u8::MAX;
 
-/// Permanently ends a log. It does not affect the replayed state, because the new log has a different entry at its position.
+/// Permanently ends a log. It does not affect the replayed state, because the new log has a
+/// different entry at its position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct MovedEntry {
     /// The human-readable location of the new log.
@@ -23,6 +25,8 @@ impl MovedEntry {
 
     /// Returns `None` for any other kind of entry.
     pub(super) fn decode(entry: &[u8]) -> Result<Option<Self>, CodecError> {
-        (entry.first() == Some(&MOVED_VERSION)).then(|| codec::decode(MOVED_VERSION, entry)).transpose()
+        (entry.first() == Some(&MOVED_VERSION))
+            .then(|| codec::decode(MOVED_VERSION, entry))
+            .transpose()
     }
 }

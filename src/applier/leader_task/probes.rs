@@ -10,7 +10,8 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tracing::debug;
 
-/// Runs probes in the background. The coordinator requests one round and one fence at a time, so few run concurrently.
+/// Runs probes in the background. The coordinator requests one round and one fence at a time, so
+/// few run concurrently.
 pub(crate) struct Probes {
     streams: Vec<Arc<StreamContext>>,
     inputs: LeaderHandle,
@@ -22,7 +23,10 @@ impl Probes {
         Self { streams, inputs, running: JoinSet::new() }
     }
 
-    /// Starts a probe; its result comes back as a leader input. Streams are matched by name, because a stream that rejoins gets a new ID. The server's identity comes from the transaction log, because another process may pull the stream and this one may never have opened it.
+    /// Starts a probe; its result comes back as a leader input. Streams are matched by name,
+    /// because a stream that rejoins gets a new ID. The server's identity comes from the
+    /// transaction log, because another process may pull the stream and this one may never have
+    /// opened it.
     pub(crate) fn run(&mut self, output: Output, state: &State) {
         while self.running.try_join_next().is_some() {}
         let inputs = self.inputs.clone();
@@ -36,7 +40,9 @@ impl Probes {
             of.iter().filter_map(context).collect()
         };
         let probe: BoxFuture<'static, ()> = match output {
-            Output::TakeRound { begun_after, streams: of } => Box::pin(take_round(streams(&of), inputs, begun_after)),
+            Output::TakeRound { begun_after, streams: of } => {
+                Box::pin(take_round(streams(&of), inputs, begun_after))
+            }
             Output::TakeFence { streams: of } => Box::pin(take_fence(streams(&of), inputs)),
             Output::CheckPrepared { stream, transactions } => {
                 Box::pin(check_prepared(streams(&[stream]), inputs, stream, transactions))
@@ -71,7 +77,8 @@ async fn take_fence(streams: Streams, inputs: LeaderHandle) {
     inputs.send(LeaderCommand::Fence(fence)).await;
 }
 
-/// Reads the prepared transactions of *every* server between two readings of every server's position.
+/// Reads the prepared transactions of *every* server between two readings of every server's
+/// position.
 async fn fence(streams: &Streams) -> Option<Fence> {
     let before = flushed(streams).await?;
     let requests = streams.iter().map(|(&stream, context)| async move {
@@ -92,10 +99,17 @@ async fn check_prepared(
     let Some(context) = streams.get(&stream) else { return };
     let request = async {
         let prepared = probe_source(context, "what is prepared", context.source.prepared()).await?;
-        let is_resolved = |t: &SourceTransactionId| !prepared.iter().any(|prepared| prepared.transaction == *t);
+        let is_resolved =
+            |t: &SourceTransactionId| !prepared.iter().any(|prepared| prepared.transaction == *t);
         let resolved: Vec<_> = transactions.into_iter().filter(is_resolved).collect();
-        // The position is read after the transactions were resolved, so all their records are before it.
-        Some((resolved, probe_source(context, "its position", context.source.flushed()).await?.unwrap_or(OpId::ZERO)))
+        // The position is read after the transactions were resolved, so all their records are
+        // before it.
+        Some((
+            resolved,
+            probe_source(context, "its position", context.source.flushed())
+                .await?
+                .unwrap_or(OpId::ZERO),
+        ))
     };
     // An empty result must be sent too, so that the coordinator asks again.
     let (transactions, position) = request.await.unwrap_or((Vec::new(), OpId::ZERO));

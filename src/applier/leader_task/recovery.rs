@@ -1,13 +1,14 @@
 //! Takes over a transaction log: opens it, then replays it.
 
-use super::replay::{ReplayedLog, RecoveryError};
+use super::replay::{RecoveryError, ReplayedLog};
 use crate::coordinator::Settings;
 use crate::record::Epoch;
 use crate::txn_log::TransactionLog;
 
 /// What a standby knows about the log that it takes over.
 pub struct Succession {
-    /// The epoch of the previous owner; `None` if there is no log yet. Of all daemons that name this epoch, only one succeeds.
+    /// The epoch of the previous owner; `None` if there is no log yet. Of all daemons that name
+    /// this epoch, only one succeeds.
     pub after: Option<Epoch>,
     /// What the daemon replayed as a standby.
     pub replayed: Option<ReplayedLog>,
@@ -24,5 +25,12 @@ pub(crate) async fn recover(
         Some(succession) => log.open_after(owner, succession.after).await?,
         None => log.open(owner).await?,
     };
-    Box::pin(ReplayedLog::replay(log, opened, &settings, succession.and_then(|succession| succession.replayed))).await?.check_not_moved()
+    Box::pin(ReplayedLog::replay(
+        log,
+        opened,
+        &settings,
+        succession.and_then(|succession| succession.replayed),
+    ))
+    .await?
+    .check_not_moved()
 }

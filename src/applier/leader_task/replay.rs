@@ -24,7 +24,10 @@ pub enum RecoveryError {
         last: LogPosition,
     },
     /// The log has moved to another location.
-    #[error("it has moved to {0}: name that place in [log]. If `untorn log copy` was interrupted, run it again first")]
+    #[error(
+        "it has moved to {0}: name that place in [log]. If `untorn log copy` was interrupted, \
+         run it again first"
+    )]
     Moved(String),
 }
 
@@ -35,7 +38,8 @@ pub struct ReplayedLog {
     pub(crate) opened: Opened,
     /// The position of the snapshot that the replay started from; 0 if there was none.
     pub(crate) base: LogPosition,
-    /// The size of that snapshot. Together with `bytes`, the size of the entries after it, it determines when the next snapshot is due.
+    /// The size of that snapshot. Together with `bytes`, the size of the entries after it, it
+    /// determines when the next snapshot is due.
     pub(crate) snapshot_bytes: usize,
     pub(crate) bytes: usize,
     /// The entry that ended the log, if it has moved. Later entries are ignored.
@@ -44,7 +48,8 @@ pub struct ReplayedLog {
 }
 
 impl ReplayedLog {
-    /// Replays the log to its end. An earlier replay of the same log avoids reading that part again.
+    /// Replays the log to its end. An earlier replay of the same log avoids reading that part
+    /// again.
     pub(crate) async fn replay(
         log: &mut dyn TransactionLog,
         opened: Opened,
@@ -52,7 +57,9 @@ impl ReplayedLog {
         earlier: Option<Self>,
     ) -> Result<Self, RecoveryError> {
         let mut replayed = match earlier {
-            Some(earlier) if earlier.is_prefix_of(log, &opened).await? => Self { opened, ..earlier },
+            Some(earlier) if earlier.is_prefix_of(log, &opened).await? => {
+                Self { opened, ..earlier }
+            }
             stale => {
                 drop(stale);
                 Self::from_snapshot(log, opened, settings).await?
@@ -70,9 +77,10 @@ impl ReplayedLog {
     ) -> Result<Self, RecoveryError> {
         let snapshot = log.read_snapshot().await?;
         let state = snapshot.as_ref().map(|snapshot| (snapshot.position, &snapshot.state[..]));
-        let (base, snapshot_bytes) = state.map_or((LogPosition(0), 0), |(position, bytes)| (position, bytes.len()));
-        let coordinator =
-            Coordinator::restore(settings.clone(), state).map_err(|error| RecoveryError::Codec { at: base, error })?;
+        let (base, snapshot_bytes) =
+            state.map_or((LogPosition(0), 0), |(position, bytes)| (position, bytes.len()));
+        let coordinator = Coordinator::restore(settings.clone(), state)
+            .map_err(|error| RecoveryError::Codec { at: base, error })?;
         Ok(Self { coordinator, opened, base, snapshot_bytes, bytes: 0, moved: None, last: None })
     }
 
@@ -86,7 +94,8 @@ impl ReplayedLog {
         self.coordinator.state().streams.iter().any(|stream| stream.slot.is_some())
     }
 
-    /// Replays up to the log's end or the entry that says it has moved, and passes each entry to `each` with the resulting state.
+    /// Replays up to the log's end or the entry that says it has moved, and passes each entry to
+    /// `each` with the resulting state.
     pub(crate) async fn replay_remaining<E: From<RecoveryError>>(
         &mut self,
         log: &mut dyn TransactionLog,
@@ -121,8 +130,14 @@ impl ReplayedLog {
         }
     }
 
-    /// Whether the log still contains every replayed entry. It may have been restored from a backup since. A fenced owner may also write to a trimmed position, so entries read from there are not trusted.
-    async fn is_prefix_of(&self, log: &mut dyn TransactionLog, opened: &Opened) -> Result<bool, LogError> {
+    /// Whether the log still contains every replayed entry. It may have been restored from a backup
+    /// since. A fenced owner may also write to a trimmed position, so entries read from there are
+    /// not trusted.
+    async fn is_prefix_of(
+        &self,
+        log: &mut dyn TransactionLog,
+        opened: &Opened,
+    ) -> Result<bool, LogError> {
         if opened.log_id != self.opened.log_id || opened.last < self.position() {
             return Ok(false);
         }
@@ -148,7 +163,11 @@ mod tests {
     /// Appends an entry in which a stream joins.
     async fn join(log: &mut MemoryLog, name: &str) {
         let Opened { epoch, last, .. } = log.open("owner").await.unwrap();
-        let item = Item::StreamJoined { stream: SourceTabletId(last.0 as u32), name: name.into(), at: HybridTime::MIN };
+        let item = Item::StreamJoined {
+            stream: SourceTabletId(last.0 as u32),
+            name: name.into(),
+            at: HybridTime::MIN,
+        };
         let entry = Entry { epoch, position: last.next(), items: vec![item], ..Entry::default() };
         log.append(entry.position, epoch, entry.encode().unwrap().into()).await.unwrap();
     }

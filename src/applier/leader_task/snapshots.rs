@@ -20,8 +20,16 @@ pub(crate) struct SnapshotSchedule {
 
 impl SnapshotSchedule {
     pub(super) fn new(after_bytes: usize, entry_overhead: usize, replayed: &ReplayedLog) -> Self {
-        let appended = replayed.bytes + entry_overhead * (replayed.position().0 - replayed.base.0) as usize;
-        Self { after_bytes, appended, entry_overhead, last_size: replayed.snapshot_bytes, in_flight: false, pending: None }
+        let appended =
+            replayed.bytes + entry_overhead * (replayed.position().0 - replayed.base.0) as usize;
+        Self {
+            after_bytes,
+            appended,
+            entry_overhead,
+            last_size: replayed.snapshot_bytes,
+            in_flight: false,
+            pending: None,
+        }
     }
 
     pub(super) fn count_entry(&mut self, bytes: usize) {
@@ -33,6 +41,12 @@ impl SnapshotSchedule {
     }
 
     pub(super) fn begin(&mut self, snapshot: Snapshot) {
-        *self = Self { appended: 0, last_size: snapshot.state.len(), in_flight: true, pending: Some(snapshot), ..*self };
+        *self = Self {
+            appended: 0,
+            last_size: snapshot.state.len(),
+            in_flight: true,
+            pending: Some(snapshot),
+            ..*self
+        };
     }
 }

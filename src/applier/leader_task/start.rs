@@ -1,10 +1,11 @@
-//! Starts the transaction leader of an applier: takes over the transaction log, and starts the leader's task, the log thread, and an executor for each replica tablet.
+//! Starts the transaction leader of an applier: takes over the transaction log, and starts the
+//! leader's task, the log thread, and an executor for each replica tablet.
 
-use super::replay::{ReplayedLog, RecoveryError};
 use super::log_stall::LogStall;
 use super::log_thread::{self, LogCommand, LogEvent};
 use super::probes::Probes;
 use super::recovery::{self, Succession};
+use super::replay::{RecoveryError, ReplayedLog};
 use super::snapshots::SnapshotSchedule;
 use super::task::LeaderTask;
 use super::wait_meter::WaitMeter;
@@ -36,7 +37,8 @@ pub enum StartError {
     /// The log could not be taken over.
     #[error("the transaction log: {0}")]
     Recovery(#[from] RecoveryError),
-    /// The log was created with a different configuration. The message says what differs and how to fix it.
+    /// The log was created with a different configuration. The message says what differs and how to
+    /// fix it.
     #[error("{0}")]
     Configuration(String),
     /// The log and the replica's tablets do not belong together.
@@ -82,29 +84,40 @@ impl LocalLeader {
         let local_settings = settings.local.clone();
         let OwnedLog { recovered, commands, events, stall } =
             take_over(host, log, settings, succession, owner, &mut background).await?;
-        let snapshots = SnapshotSchedule::new(host.snapshot_after_bytes, entry_overhead, &recovered);
+        let snapshots =
+            SnapshotSchedule::new(host.snapshot_after_bytes, entry_overhead, &recovered);
         let ReplayedLog { mut coordinator, opened: Opened { epoch, log_id, .. }, .. } = recovered;
         let now = host.clock.now();
-        coordinator.handle_opened(now, epoch, owner, &tablets.partitioning()).map_err(StartError::Configuration)?;
+        coordinator
+            .handle_opened(now, epoch, owner, &tablets.partitioning())
+            .map_err(StartError::Configuration)?;
         remove_unconfigured_streams(&mut coordinator, streams, now);
         let (sender, inputs) = mpsc::channel(LEADER_INPUTS);
         let leader = LeaderHandle::new(sender);
         let mut executors = JoinSet::new();
         let mut queues = BTreeMap::new();
-        let mapped = tablets.resolve(coordinator.map()).map_err(|problem| StartError::Configuration(problem.to_string()))?;
-        let local_shared = LocalShared::open(local_settings, coordinator.state(), &log_id, &host.clock);
-        let local_shared = Arc::new(
-            local_shared.map_err(|error| StartError::Configuration(format!("{error}; run the newer untorn that made it")))?,
-        );
+        let mapped = tablets
+            .resolve(coordinator.map())
+            .map_err(|problem| StartError::Configuration(problem.to_string()))?;
+        let local_shared =
+            LocalShared::open(local_settings, coordinator.state(), &log_id, &host.clock);
+        let local_shared = Arc::new(local_shared.map_err(|error| {
+            StartError::Configuration(format!("{error}; run the newer untorn that made it"))
+        })?);
         let router = Router::new(coordinator.map().clone());
         for (index, tablet) in mapped.iter().cloned().enumerate() {
             prepare_tablet(&tablet.leader, &coordinator, &leader, &mut background);
             if coordinator.is_read_directly() {
-                background.spawn(positions::publish(Arc::clone(&tablet.leader), leader.clone(), streams.to_vec()));
+                background.spawn(positions::publish(
+                    Arc::clone(&tablet.leader),
+                    leader.clone(),
+                    streams.to_vec(),
+                ));
             }
             let queue = Arc::new(ApplyQueue::default());
             queues.insert(tablet.id, (Arc::clone(&queue), Vec::new()));
-            let executor = Executor::new(tablet, queue, leader.clone(), &coordinator, (&log_id, epoch), host);
+            let executor =
+                Executor::new(tablet, queue, leader.clone(), &coordinator, (&log_id, epoch), host);
             executors.spawn(executor.run(host.seed(index)));
         }
         let all_queues: Vec<_> = queues.values().map(|(queue, _)| Arc::clone(queue)).collect();
@@ -163,7 +176,8 @@ struct OwnedLog {
     stall: Arc<LogStall>,
 }
 
-/// Recovers the log on the thread that owns it from then on. If its engine does not block, a task in `background` is used instead.
+/// Recovers the log on the thread that owns it from then on. If its engine does not block, a task
+/// in `background` is used instead.
 async fn take_over(
     host: &Host,
     mut log: Box<dyn TransactionLog>,
@@ -188,7 +202,8 @@ async fn take_over(
             log_thread::run(log, epoch, next_commands, events_out, &thread_stall).await;
         }
     };
-    // Stop when the applier is gone. Otherwise a process that outlives its applier would retry an unresponsive log forever.
+    // Stop when the applier is gone. Otherwise a process that outlives its applier would retry an
+    // unresponsive log forever.
     let work = async move {
         tokio::select! {
             biased;
@@ -202,12 +217,20 @@ async fn take_over(
     } else {
         background.spawn(work);
     }
-    let recovered = recovered.await.map_err(|_| std::io::Error::other("it ended before it had opened the log"))?;
+    let recovered = recovered
+        .await
+        .map_err(|_| std::io::Error::other("it ended before it had opened the log"))?;
     Ok(OwnedLog { recovered: recovered?, commands, events, stall })
 }
 
-/// Removes streams that are no longer in the configuration from the transaction log. If the configuration has no streams, nothing is removed: either pullers in other processes name them, or there are none.
-fn remove_unconfigured_streams(coordinator: &mut Coordinator, streams: &[Arc<StreamContext>], now: HybridTime) {
+/// Removes streams that are no longer in the configuration from the transaction log. If the
+/// configuration has no streams, nothing is removed: either pullers in other processes name them,
+/// or there are none.
+fn remove_unconfigured_streams(
+    coordinator: &mut Coordinator,
+    streams: &[Arc<StreamContext>],
+    now: HybridTime,
+) {
     let names: Vec<&str> = streams.iter().map(|context| context.name.as_str()).collect();
     if names.is_empty() {
         return;
@@ -220,8 +243,9 @@ fn remove_unconfigured_streams(coordinator: &mut Coordinator, streams: &[Arc<Str
     for removed in coordinator.handle_configured(now, &names) {
         warn!(
             stream = removed,
-            "the configuration does not name this source tablet any more: its rows {rows}, and what it had prepared is \
-             discarded. Its slot stays on its server and keeps WAL there until somebody drops it (pg_drop_replication_slot)"
+            "the configuration does not name this source tablet any more: its rows {rows}, and \
+             what it had prepared is discarded. Its slot stays on its server and keeps WAL there \
+             until somebody drops it (pg_drop_replication_slot)"
         );
     }
 }
@@ -245,30 +269,41 @@ fn prepare_tablet(
     background.spawn(copy_emptied(Arc::clone(tablet), leader.clone()));
 }
 
-/// Returns the initial puller states, as if every stream had just responded. A puller in another process may be gone, so its stream's lag counts from now until its source responds. And a puller that lost a stream must not take it back before the current owner has had time to send a heartbeat.
+/// Returns the initial puller states, as if every stream had just responded. A puller in another
+/// process may be gone, so its stream's lag counts from now until its source responds. And a puller
+/// that lost a stream must not take it back before the current owner has had time to send a
+/// heartbeat.
 fn pullers_at_start(coordinator: &Coordinator, now: HybridTime) -> PullerStates {
     let live = coordinator.state().streams.iter().filter(|stream| !stream.left);
     let responded_at: BTreeMap<_, _> = live.map(|stream| (stream.stream, now)).collect();
     PullerStates { heartbeat_at: responded_at.clone(), responded_at, ..PullerStates::default() }
 }
 
-/// Requests new copies of tables that a crash of the replica server emptied. Runs for as long as it is polled.
+/// Requests new copies of tables that a crash of the replica server emptied. Runs for as long as it
+/// is polled.
 async fn copy_emptied(leader: Arc<dyn TabletLeader>, leader_handle: LeaderHandle) {
     let mut known = Vec::new();
     loop {
         let emptied = leader.wait_for_emptied_change(&known).await;
         for table in emptied.iter().filter(|table| !known.contains(table)) {
             let result = leader_handle
-                .request(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply })
+                .request(|reply| LeaderCommand::Recopy {
+                    stream: None,
+                    table: Some(table.clone()),
+                    reply,
+                })
                 .await;
             match result {
                 Ok(Ok(_)) => warn!(
                     table,
-                    "a crash of the replica's server emptied this table, which is UNLOGGED there: it is copied again"
+                    "a crash of the replica's server emptied this table, which is UNLOGGED \
+                     there: it is copied again"
                 ),
                 Ok(Err(why)) => warn!(
                     table,
-                    why, "a crash of the replica's server emptied this table, and it cannot be copied again"
+                    why,
+                    "a crash of the replica's server emptied this table, and it cannot be copied \
+                     again"
                 ),
                 Err(_) => return,
             }

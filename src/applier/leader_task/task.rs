@@ -9,19 +9,23 @@ use super::wait_meter::WaitMeter;
 use crate::applier::exit::ExitReason;
 use crate::applier::host::Clock;
 use crate::applier::leader::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
-    StreamState,
+    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
+    Reported, StreamOpened, StreamState,
 };
 use crate::applier::leader::{LeaderCommand, Reply};
 use crate::applier::local::LocalShared;
 use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
 use crate::applier::tablets::ApplyQueue;
-use crate::coordinator::{CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, Refused, Report, Work};
+use crate::coordinator::{
+    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, Refused, Report, Work,
+};
 use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
 use crate::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
 use crate::planted::{Bug, planted};
 use crate::problem::Problem;
-use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId};
+use crate::record::{
+    Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 use crate::txn_log::Snapshot;
 use ::metrics::counter;
 use bytes::Bytes;
@@ -33,7 +37,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-/// The task that owns the coordinator. It drains inputs, appends one entry at a time, replies once entries are durable, and executes outputs. Facts accumulate while an append is in flight, which gives group commit.
+/// The task that owns the coordinator. It drains inputs, appends one entry at a time, replies once
+/// entries are durable, and executes outputs. Facts accumulate while an append is in flight, which
+/// gives group commit.
 pub(crate) struct LeaderTask {
     pub(crate) coordinator: Coordinator,
     pub(crate) local: Arc<LocalShared>,
@@ -60,7 +66,8 @@ pub(crate) struct LeaderTask {
     pub(crate) wait_meter: WaitMeter,
     pub(super) marker_errors: MarkerErrorLog,
     pub(crate) flush_waiters: Vec<oneshot::Sender<()>>,
-    /// Transactions that each stream's puller must check with its source. They are sent in the reply to its next heartbeat.
+    /// Transactions that each stream's puller must check with its source. They are sent in the
+    /// reply to its next heartbeat.
     pub(crate) to_check: BTreeMap<SourceTabletId, Vec<SourceTransactionId>>,
     pub(crate) finished: Arc<FinishedCounts>,
 }
@@ -119,7 +126,9 @@ impl LeaderTask {
             self.snapshot_if_due().await?;
             if let Some(entry) = self.coordinator.poll_entry() {
                 let position = entry.position;
-                let bytes = entry.encode().map_err(|error| ExitReason::Failed(format!("entry {position}: {error}")))?;
+                let bytes = entry
+                    .encode()
+                    .map_err(|error| ExitReason::Failed(format!("entry {position}: {error}")))?;
                 self.in_flight = Some((position, bytes.len()));
                 self.command(LogCommand::Append { position, entry: Bytes::from(bytes) }).await?;
             }
@@ -134,11 +143,15 @@ impl LeaderTask {
             self.run_output(output);
         }
         for (tablet, (queue, work)) in &mut self.queues {
-            // A downstream replica must not treat a state as complete that local readers are not allowed to read.
+            // A downstream replica must not treat a state as complete that local readers are not
+            // allowed to read.
             let state = self.coordinator.state();
-            let is_partial = |position| state.generation.is_joining() || state.misses_rows(position);
-            let safe =
-                self.coordinator.delivered_safe(*tablet).filter(|safe| !(self.is_a_source && is_partial(safe.position)));
+            let is_partial =
+                |position| state.generation.is_joining() || state.misses_rows(position);
+            let safe = self
+                .coordinator
+                .delivered_safe(*tablet)
+                .filter(|safe| !(self.is_a_source && is_partial(safe.position)));
             queue.hand_over(work, self.coordinator.delivered_through(*tablet), safe);
         }
         Ok(())
@@ -148,7 +161,8 @@ impl LeaderTask {
         if self.log.send(command).await.is_ok() {
             return Ok(());
         }
-        // The thread sends its exit reason before it exits. Report that reason, because being fenced is not a failure.
+        // The thread sends its exit reason before it exits. Report that reason, because being
+        // fenced is not a failure.
         while let Some(event) = self.log_events.recv().await {
             if let LogEvent::Exited(exit) = event {
                 return Err(exit);
@@ -157,14 +171,21 @@ impl LeaderTask {
         Err(ExitReason::Failed("the log's thread has ended".into()))
     }
 
-    /// Takes a snapshot if one is due. The snapshot includes entries that are not durable yet, so it is stored only once they are.
+    /// Takes a snapshot if one is due. The snapshot includes entries that are not durable yet, so
+    /// it is stored only once they are.
     async fn snapshot_if_due(&mut self) -> Result<(), ExitReason> {
         if self.snapshots.is_due() {
-            let (position, state) =
-                self.coordinator.snapshot().map_err(|error| ExitReason::Failed(format!("the snapshot: {error}")))?;
+            let (position, state) = self
+                .coordinator
+                .snapshot()
+                .map_err(|error| ExitReason::Failed(format!("the snapshot: {error}")))?;
             self.snapshots.begin(Snapshot { position, state: state.into() });
         }
-        match self.snapshots.pending.take_if(|snapshot| snapshot.position <= self.coordinator.durable()) {
+        match self
+            .snapshots
+            .pending
+            .take_if(|snapshot| snapshot.position <= self.coordinator.durable())
+        {
             Some(snapshot) => self.command(LogCommand::Snapshot(snapshot)).await,
             None => Ok(()),
         }
@@ -177,9 +198,11 @@ impl LeaderTask {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "committed").increment(1);
                 self.finished.committed.fetch_add(1, Ordering::Relaxed);
             }
-            Work::Commit { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
+            Work::Commit { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {
+            }
             Work::Discard { branches } => {
-                counter!(TRANSACTIONS_FINISHED, STATUS => "aborted").increment(branches.len() as u64);
+                counter!(TRANSACTIONS_FINISHED, STATUS => "aborted")
+                    .increment(branches.len() as u64);
                 self.finished.aborted.fetch_add(branches.len() as u64, Ordering::Relaxed);
             }
         }
@@ -194,8 +217,13 @@ impl LeaderTask {
         }
         let Some(oldest) = self.coordinator.oldest_waiting() else { return };
         let Some(wait) = oldest.waits_for else { return };
-        let stream = wait.stream().map_or("", |stream| self.coordinator.state().stream_name(stream)).to_owned();
-        let waited = self.wait_meter.take_whole_seconds(seconds * self.coordinator.transaction_counts().waiting_to_commit as f64);
+        let stream = wait
+            .stream()
+            .map_or("", |stream| self.coordinator.state().stream_name(stream))
+            .to_owned();
+        let waited = self.wait_meter.take_whole_seconds(
+            seconds * self.coordinator.transaction_counts().waiting_to_commit as f64,
+        );
         counter!(WAITED, CAUSE => wait.cause().to_string(), STREAM => stream).increment(waited);
     }
 
@@ -227,7 +255,8 @@ impl LeaderTask {
         }
     }
 
-    /// Handles a puller's heartbeat, whether or not its state changed, and returns the directives for it.
+    /// Handles a puller's heartbeat, whether or not its state changed, and returns the directives
+    /// for it.
     fn on_puller_state(
         &mut self,
         now: HybridTime,
@@ -240,12 +269,15 @@ impl LeaderTask {
             return Err(LeaderError::Fenced(self.fenced_by(stream)));
         }
         let changed = self.pullers.borrow().states.get(&stream) != Some(&state);
-        // Tell the coordinator even if the state is unchanged, because it assumes that a reopened stream is running.
+        // Tell the coordinator even if the state is unchanged, because it assumes that a reopened
+        // stream is running.
         let cause = match &state {
             StreamState::Stopped { cause } => Some(cause.clone()),
             _ => None,
         };
-        cause.iter().for_each(|problem| self.coordinator.handle_stream_problem(now, stream, problem));
+        cause
+            .iter()
+            .for_each(|problem| self.coordinator.handle_stream_problem(now, stream, problem));
         self.coordinator.handle_stream_stopped(stream, cause);
         self.pullers.send_if_modified(|pullers| {
             pullers.record_state(stream, &state, now);
@@ -265,7 +297,13 @@ impl LeaderTask {
     }
 
     /// Gives a puller ownership of a stream.
-    fn open_stream(&mut self, now: HybridTime, name: &str, request: OpenStreamRequest, reply: Reply<StreamOpened>) {
+    fn open_stream(
+        &mut self,
+        now: HybridTime,
+        name: &str,
+        request: OpenStreamRequest,
+        reply: Reply<StreamOpened>,
+    ) {
         let OpenStreamRequest { puller, previous_epoch: held, existing_slot: found } = request;
         if let Err(error) = self.check_may_take(name, held, now) {
             reply.send(Err(error)).ok();
@@ -308,29 +346,49 @@ impl LeaderTask {
         }
         match self.coordinator.handle_report(now, report) {
             Err(Refused::Disputed(cause, dispute)) => {
-                let Promise { after, value } = self.coordinator.handle_disputed(now, &cause, *dispute);
+                let Promise { after, value } =
+                    self.coordinator.handle_disputed(now, &cause, *dispute);
                 self.when_durable(after, move || drop(reply.send(Err(LeaderError::Stop(value)))));
             }
             promised => {
-                self.reply_when_durable(promised, reply, |checkpoint| Reported { checkpoint, acknowledge: checkpoint });
+                self.reply_when_durable(promised, reply, |checkpoint| Reported {
+                    checkpoint,
+                    acknowledge: checkpoint,
+                });
             }
         }
     }
 
-    /// Handles a stream's request to omit changes that its source cannot send, because a copy will contain them.
-    fn leave_out(&mut self, now: HybridTime, puller: PullerId, left_out: LeftOut, reply: Reply<()>) {
+    /// Handles a stream's request to omit changes that its source cannot send, because a copy will
+    /// contain them.
+    fn leave_out(
+        &mut self,
+        now: HybridTime,
+        puller: PullerId,
+        left_out: LeftOut,
+        reply: Reply<()>,
+    ) {
         let LeftOut { table, end, requests_copy: asks, .. } = &left_out;
-        let promised = self.coordinator.handle_omitted_changes(now, (puller.stream, puller.epoch), *end, table, *asks);
+        let promised = self.coordinator.handle_omitted_changes(
+            now,
+            (puller.stream, puller.epoch),
+            *end,
+            table,
+            *asks,
+        );
         if promised.is_ok() && *asks {
             warn!(cause = %left_out.cause, "changes of a table are left out until its copy");
         }
         match promised {
-            Err(Refused::Inconsistent(_)) => drop(reply.send(Err(LeaderError::Stop(left_out.cause)))),
+            Err(Refused::Inconsistent(_)) => {
+                drop(reply.send(Err(LeaderError::Stop(left_out.cause))))
+            }
             promised => self.reply_when_durable(promised, reply, |()| ()),
         }
     }
 
-    /// Checks that the slot found for a stream may belong to this log. If not, the error becomes the stream's state, even if no puller has opened the stream yet.
+    /// Checks that the slot found for a stream may belong to this log. If not, the error becomes
+    /// the stream's state, even if no puller has opened the stream yet.
     fn check_slot_owner(
         &mut self,
         now: HybridTime,
@@ -340,25 +398,40 @@ impl LeaderTask {
         let (error, state) = match existing_slot {
             Ok(None) => return Ok(()),
             Ok(Some(existing_slot)) => {
-                let Err(Refused::ForeignSlot(slot)) = self.coordinator.check_slot_owner(name, &existing_slot) else { return Ok(()) };
+                let Err(Refused::ForeignSlot(slot)) =
+                    self.coordinator.check_slot_owner(name, &existing_slot)
+                else {
+                    return Ok(());
+                };
                 (LeaderError::Stop(slot.problem()), StreamState::Stopped { cause: slot.problem() })
             }
             Err(_) if self.coordinator.may_have_slot(name) => return Ok(()),
-            Err(cause) => (LeaderError::Unavailable(cause.to_string()), StreamState::Waiting { cause }),
+            Err(cause) => {
+                (LeaderError::Unavailable(cause.to_string()), StreamState::Waiting { cause })
+            }
         };
-        if let Some((stream, puller)) = self.coordinator.state().stream_named(name).map(|s| (s.stream, s.puller)) {
+        if let Some((stream, puller)) =
+            self.coordinator.state().stream_named(name).map(|s| (s.stream, s.puller))
+        {
             self.on_puller_state(now, stream, puller, state).ok();
         }
         Err(error)
     }
 
     /// Checks whether a puller that owned the stream under this epoch may take it again.
-    fn check_may_take(&self, name: &str, previous_epoch: Option<Epoch>, now: HybridTime) -> Result<(), LeaderError> {
+    fn check_may_take(
+        &self,
+        name: &str,
+        previous_epoch: Option<Epoch>,
+        now: HybridTime,
+    ) -> Result<(), LeaderError> {
         let Some(record) = self.coordinator.state().stream_named(name) else { return Ok(()) };
         if let Some(cause) = self.coordinator.must_stop(record.stream) {
             return Err(LeaderError::Refused(cause));
         }
-        if previous_epoch.is_some_and(|held| held < record.puller) && self.pullers.borrow().is_alive(record.stream, now) {
+        if previous_epoch.is_some_and(|held| held < record.puller)
+            && self.pullers.borrow().is_alive(record.stream, now)
+        {
             return Err(LeaderError::Fenced(self.fenced_by(record.stream)));
         }
         Ok(())
@@ -375,8 +448,12 @@ impl LeaderTask {
         let (latest, safe) = (self.coordinator.latest(), self.coordinator.safe());
         let changed_schemas = self.coordinator.take_changed_schemas();
         let map = self.coordinator.map();
-        // Readers of a PostgreSQL replica are served only once its servers have applied the first cut.
-        if safe.is_some() && self.read_state.borrow().safe.is_none() && !self.coordinator.is_read_directly() {
+        // Readers of a PostgreSQL replica are served only once its servers have applied the first
+        // cut.
+        if safe.is_some()
+            && self.read_state.borrow().safe.is_none()
+            && !self.coordinator.is_read_directly()
+        {
             info!("ready: readers are served");
         }
         self.read_state.send_modify(|state| {
@@ -401,11 +478,17 @@ impl LeaderTask {
             Err(refused) => {
                 reply.send(Err(refused.into())).ok();
             }
-            Ok(Promise { after, value }) => self.when_durable(after, move || drop(reply.send(Ok(into_reply(value))))),
+            Ok(Promise { after, value }) => {
+                self.when_durable(after, move || drop(reply.send(Ok(into_reply(value)))))
+            }
         }
     }
 
-    pub(super) fn when_durable(&mut self, after: LogPosition, respond: impl FnOnce() + Send + 'static) {
+    pub(super) fn when_durable(
+        &mut self,
+        after: LogPosition,
+        respond: impl FnOnce() + Send + 'static,
+    ) {
         if after <= self.coordinator.durable() || planted(Bug::AnswerBeforeDurable) {
             respond();
         } else {
@@ -418,7 +501,8 @@ impl LeaderTask {
         match input {
             LeaderCommand::Report { report, reply } => self.report(now, report, reply),
             LeaderCommand::Notify { puller, notice, reply } => {
-                let promised = self.coordinator.handle_notice(now, (puller.stream, puller.epoch), notice);
+                let promised =
+                    self.coordinator.handle_notice(now, (puller.stream, puller.epoch), notice);
                 self.reply_when_durable(promised, reply, |noted| noted);
             }
             LeaderCommand::Skip { transaction, reply } => {
@@ -426,11 +510,14 @@ impl LeaderTask {
                 self.reply_when_durable(Ok(promise), reply, |given_up| given_up);
             }
             LeaderCommand::Refused { tablet, position, transaction, cause } => {
-                // This happens at every attempt. The executor has already logged it once, as a warning.
+                // This happens at every attempt. The executor has already logged it once, as a
+                // warning.
                 debug!(tablet = self.coordinator.map().name(tablet), %cause, "the replica tablet refuses a decision");
                 self.coordinator.handle_refused(tablet, position, transaction, cause);
             }
-            LeaderCommand::Applied { tablet, applied } => self.coordinator.handle_applied(tablet, applied),
+            LeaderCommand::Applied { tablet, applied } => {
+                self.coordinator.handle_applied(tablet, applied)
+            }
             LeaderCommand::Prepared { tablet, joint_commit: release, through, reply } => {
                 let promise = self.coordinator.handle_prepared(now, tablet, release, through);
                 self.reply_when_durable(Ok(promise), reply, |()| ());
@@ -439,7 +526,9 @@ impl LeaderTask {
                 let promise = self.coordinator.last_joint_commit(tablet);
                 self.reply_when_durable(Ok(promise), reply, |last| last);
             }
-            LeaderCommand::OpenStream { name, request, reply } => self.open_stream(now, &name, request, reply),
+            LeaderCommand::OpenStream { name, request, reply } => {
+                self.open_stream(now, &name, request, reply)
+            }
             LeaderCommand::Local(command) => self.handle_local(command),
             LeaderCommand::Table { name, columns, relation_info: spoken, reply } => {
                 if let Some(cause) = self.coordinator.local_schema_conflict(&name) {
@@ -453,11 +542,18 @@ impl LeaderTask {
             }
             LeaderCommand::Slot { puller: PullerId { stream, epoch }, slot, reply } => {
                 let CreatedSlot { start, identity, tables } = slot;
-                let promised = self.coordinator.handle_slot(now, stream, epoch, start, &identity, &tables);
+                let promised =
+                    self.coordinator.handle_slot(now, stream, epoch, start, &identity, &tables);
                 self.reply_when_durable(promised, reply, |base| base);
             }
-            LeaderCommand::Published { puller: PullerId { stream, epoch }, flushed, tables, reply } => {
-                let promised = self.coordinator.handle_published(now, stream, epoch, flushed, &tables);
+            LeaderCommand::Published {
+                puller: PullerId { stream, epoch },
+                flushed,
+                tables,
+                reply,
+            } => {
+                let promised =
+                    self.coordinator.handle_published(now, stream, epoch, flushed, &tables);
                 if promised.is_ok() {
                     self.pullers.send_modify(|pullers| _ = pullers.published.insert(stream, now));
                 }
@@ -469,10 +565,18 @@ impl LeaderTask {
             }
             LeaderCommand::Copied { puller: PullerId { stream, epoch }, copied, reply } => {
                 let CopyFinished { table, base, snapshot, rows } = copied;
-                let promised = self.coordinator.handle_copied(now, stream, epoch, &table, (base, snapshot, rows));
+                let promised = self.coordinator.handle_copied(
+                    now,
+                    stream,
+                    epoch,
+                    &table,
+                    (base, snapshot, rows),
+                );
                 self.reply_when_durable(promised, reply, |()| ());
             }
-            LeaderCommand::LeaveOut { puller, left_out, reply } => self.leave_out(now, puller, left_out, reply),
+            LeaderCommand::LeaveOut { puller, left_out, reply } => {
+                self.leave_out(now, puller, left_out, reply)
+            }
             LeaderCommand::LacksRow { stream, table, reply } => {
                 let promise = self.coordinator.handle_missing_row(now, stream, table);
                 self.reply_when_durable(Ok(promise), reply, |position| position);
@@ -482,7 +586,8 @@ impl LeaderTask {
                 self.when_durable(after, value);
             }
             LeaderCommand::Recopy { stream, table, reply } => {
-                // The coordinator assumes that a stream that is being reopened is running, so tell it which ones are stopped.
+                // The coordinator assumes that a stream that is being reopened is running, so tell
+                // it which ones are stopped.
                 for (stream, state) in &self.pullers.borrow().states {
                     if let StreamState::Stopped { cause } = state {
                         self.coordinator.handle_stream_stopped(*stream, Some(cause.clone()));

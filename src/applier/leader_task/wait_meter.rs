@@ -23,7 +23,8 @@ impl WaitMeter {
         std::mem::replace(&mut self.counted_at, Instant::now()).elapsed().as_secs_f64()
     }
 
-    /// Adds these seconds and returns the whole seconds accumulated, since a counter takes only integers.
+    /// Adds these seconds and returns the whole seconds accumulated, since a counter takes only
+    /// integers.
     pub(super) fn take_whole_seconds(&mut self, seconds: f64) -> u64 {
         self.remainder += seconds;
         let whole = self.remainder.trunc();

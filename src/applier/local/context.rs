@@ -1,9 +1,9 @@
 //! How local transactions access the leader and the tablets.
 
-use super::shared::{LocalShared, LocalCatalog, LocalCommand, LocalReply};
+use super::shared::{LocalCatalog, LocalCommand, LocalReply, LocalShared};
 use super::table::AnyTable;
 use crate::applier::leader::{LeaderCommand, LeaderHandle};
-use crate::applier::reader::{READ_RETRY_DELAY, NotReady, Reader};
+use crate::applier::reader::{NotReady, READ_RETRY_DELAY, Reader};
 use crate::applier::tablets::Tablet;
 use crate::coordinator::ReadPoint;
 use crate::limits::LOCAL_STORE_TIMEOUT;
@@ -29,14 +29,19 @@ pub(super) struct LocalContext {
 }
 
 impl LocalContext {
-    pub(super) async fn request<T>(&self, command: impl FnOnce(LocalReply<T>) -> LocalCommand) -> Result<T, LocalError> {
+    pub(super) async fn request<T>(
+        &self,
+        command: impl FnOnce(LocalReply<T>) -> LocalCommand,
+    ) -> Result<T, LocalError> {
         let (reply, response) = oneshot::channel();
         self.leader.send(LeaderCommand::Local(command(reply))).await;
-        let message = "the leader ended before it answered, so this may have happened; ask the next one";
+        let message =
+            "the leader ended before it answered, so this may have happened; ask the next one";
         response.await.unwrap_or_else(|_| Err(Reason::OutcomeUnknown.error(message)))
     }
 
-    /// Converts an unknown outcome into a retryable error, for a command that is harmless to repeat.
+    /// Converts an unknown outcome into a retryable error, for a command that is harmless to
+    /// repeat.
     pub(super) fn into_retryable(error: LocalError) -> LocalError {
         if error.reason == Reason::OutcomeUnknown {
             Reason::Unavailable.error("the leader has ended; try again")
@@ -45,16 +50,22 @@ impl LocalContext {
         }
     }
 
-    /// Looks up a table. An unqualified name is searched for among the local tables, then in `public`.
+    /// Looks up a table. An unqualified name is searched for among the local tables, then in
+    /// `public`.
     pub(super) fn table(&self, catalog: &LocalCatalog, name: &str) -> Result<AnyTable, LocalError> {
-        if let Some(layout) = catalog.get(name).or_else(|| catalog.get(&*table_name(&self.shared.settings.schema, name))) {
+        if let Some(layout) = catalog
+            .get(name)
+            .or_else(|| catalog.get(&*table_name(&self.shared.settings.schema, name)))
+        {
             return Ok(AnyTable::Local(Arc::clone(layout)));
         }
-        let schema = self.reader.table(name).or_else(|| self.reader.table(&table_name("public", name)));
+        let schema =
+            self.reader.table(name).or_else(|| self.reader.table(&table_name("public", name)));
         let replicated = schema.and_then(|schema| self.replicated(schema.table));
         replicated.ok_or_else(|| {
             let name: String = name.chars().take(200).collect();
-            Reason::UnknownTable.error(format!("there is no table {name:?}; create it, or see ListTables"))
+            Reason::UnknownTable
+                .error(format!("there is no table {name:?}; create it, or see ListTables"))
         })
     }
 
@@ -64,32 +75,46 @@ impl LocalContext {
 
     /// Returns the index of the tablet that stores a key.
     pub(super) fn tablet_index(&self, table: TableId, key: &[u8]) -> Result<usize, LocalError> {
-        self.router.tablet_index(table, key).ok_or_else(|| Reason::Unavailable.error("the replica has no tablets"))
+        self.router
+            .tablet_index(table, key)
+            .ok_or_else(|| Reason::Unavailable.error("the replica has no tablets"))
     }
 
-    /// Checks that every tablet supports local tables. One that does not would stop at their first log item, and stop replication with it.
+    /// Checks that every tablet supports local tables. One that does not would stop at their first
+    /// log item, and stop replication with it.
     pub(super) async fn check_tablets(&self) -> Result<(), LocalError> {
         let at = ReadPoint { position: LogPosition(0), time: HybridTime::MAX };
-        let empty_read =
-            LocalRead { table: TableId(u32::MAX), at, rows: LocalRows::Keys { keys: Vec::new(), with_rows: false } };
+        let empty_read = LocalRead {
+            table: TableId(u32::MAX),
+            at,
+            rows: LocalRows::Keys { keys: Vec::new(), with_rows: false },
+        };
         for tablet in &self.tablets {
-            let read = retry_tablet_call(LOCAL_STORE_TIMEOUT, || tablet.leader.read_local(empty_read.clone())).await;
+            let read = retry_tablet_call(LOCAL_STORE_TIMEOUT, || {
+                tablet.leader.read_local(empty_read.clone())
+            })
+            .await;
             read.map_err(|error| {
                 let cause = tablet_error(tablet, &error);
-                Reason::Unavailable.error(format!("{cause}; every tablet server must run, and be as new as the daemon"))
+                Reason::Unavailable.error(format!(
+                    "{cause}; every tablet server must run, and be as new as the daemon"
+                ))
             })?;
         }
         Ok(())
     }
 
     pub(super) fn change_logs(&self) -> Vec<(String, Arc<dyn ChangeLog>)> {
-        self.tablets.iter().filter_map(|tablet| Some((tablet.id.to_string(), tablet.leader.change_log()?))).collect()
+        self.tablets
+            .iter()
+            .filter_map(|tablet| Some((tablet.id.to_string(), tablet.leader.change_log()?)))
+            .collect()
     }
 
     pub(super) async fn newest_commit(&self) -> Result<HybridTime, LocalError> {
-        let newest = self
-            .leader
-            .query(|coordinator, _| coordinator.state().last_time.max(coordinator.state().local.last().time));
+        let newest = self.leader.query(|coordinator, _| {
+            coordinator.state().last_time.max(coordinator.state().local.last().time)
+        });
         newest.await.map_err(|error| Reason::Unavailable.error(error.to_string()))
     }
 }
@@ -102,7 +127,9 @@ pub(super) async fn retry_tablet_call<T, F: Future<Output = Result<T, TabletErro
     let started_at = Instant::now();
     loop {
         match call().await {
-            Err(TabletError::Indeterminate(_)) if started_at.elapsed() < timeout => sleep(READ_RETRY_DELAY).await,
+            Err(TabletError::Indeterminate(_)) if started_at.elapsed() < timeout => {
+                sleep(READ_RETRY_DELAY).await
+            }
             result => return result,
         }
     }
@@ -113,12 +140,15 @@ pub(super) fn tablet_error(tablet: &Tablet, error: &TabletError) -> LocalError {
         return Reason::Unavailable.error(format!("replica tablet {}: {error}", tablet.name));
     };
     // For a replicated table, the text has the position before the time.
-    let [requested, oldest] =
-        [asked, kept].map(|point| match point.rsplit(' ').next().and_then(|time| time.parse::<HybridTime>().ok()) {
+    let [requested, oldest] = [asked, kept].map(|point| {
+        match point.rsplit(' ').next().and_then(|time| time.parse::<HybridTime>().ok()) {
             Some(time) => format!("{} ({time})", timestamp::utc(time.micros())),
             None => point.clone(),
-        });
-    Reason::TimeNotKept.error(format!("versions of {requested} were collected; the oldest time that is left is {oldest}"))
+        }
+    });
+    Reason::TimeNotKept.error(format!(
+        "versions of {requested} were collected; the oldest time that is left is {oldest}"
+    ))
 }
 
 impl From<NotReady> for LocalError {

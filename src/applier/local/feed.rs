@@ -1,6 +1,9 @@
-//! A subscription to a table: its rows at one point in time, then its changes as complete transactions in commit order, read from the WALs of all tablets.
+//! A subscription to a table: its rows at one point in time, then its changes as complete
+//! transactions in commit order, read from the WALs of all tablets.
 //!
-//! A transaction is delivered once every tablet's SafeTime has reached it. Only the tablets that lag most are read, so little is buffered. Nothing is read unless the subscriber requests the next event, and the tablets drop an inactive subscriber after a minute.
+//! A transaction is delivered once every tablet's SafeTime has reached it. Only the tablets that
+//! lag most are read, so little is buffered. Nothing is read unless the subscriber requests the
+//! next event, and the tablets drop an inactive subscriber after a minute.
 
 use super::context::LocalContext;
 use super::table::{AnyTable, convert_cells};
@@ -13,7 +16,9 @@ use crate::proto::cdc::cdc_record::Record;
 use crate::proto::cdc::write::Operation;
 use crate::proto::cdc::{self, GetRowsRequest, KeyedRow};
 use crate::record::{HybridTime, Key, OpId, PackedCells, Row};
-use crate::tablet::change_log::{ChangeLog, ChangeLogError, ChangePage, TRANSIENT_READER_PREFIX, ReadChanges};
+use crate::tablet::change_log::{
+    ChangeLog, ChangeLogError, ChangePage, ReadChanges, TRANSIENT_READER_PREFIX,
+};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use prost::Message;
@@ -22,7 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a read waits for an idle tablet, and thus how often an idle subscriber receives a progress event.
+/// How long a read waits for an idle tablet, and thus how often an idle subscriber receives a
+/// progress event.
 const POLL: Duration = Duration::from_secs(1);
 /// How often a tablet that is not being read is sent a keepalive.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,7 +58,8 @@ struct TabletFeed {
     name: String,
     log: Arc<dyn ChangeLog>,
     after: OpId,
-    /// The tablet retains old rows for the subscriber, starting at the last SafeTime before this position.
+    /// The tablet retains old rows for the subscriber, starting at the last SafeTime before this
+    /// position.
     acknowledged: OpId,
     polled_at: Instant,
     safe: HybridTime,
@@ -84,9 +91,15 @@ impl Feed {
         full_deletes: bool,
     ) -> Result<Self, LocalError> {
         if let AnyTable::Replicated(_) = table {
-            context.leader.readable_point(&context.reader, table.name(), context.reader.safe()?, true).await?;
+            context
+                .leader
+                .readable_point(&context.reader, table.name(), context.reader.safe()?, true)
+                .await?;
         }
-        let reader = format!("{TRANSIENT_READER_PREFIX}{}", context.shared.lock_table().time(context.shared.now()));
+        let reader = format!(
+            "{TRANSIENT_READER_PREFIX}{}",
+            context.shared.lock_table().time(context.shared.now())
+        );
         let (mut tablets, mut delivered) = (Vec::new(), HybridTime::MIN);
         for (name, log) in context.change_logs() {
             let subscribed = with_retries(|| log.subscribe(&name, Some(reader.clone()))).await?;
@@ -119,7 +132,8 @@ impl Feed {
     /// Returns the next event.
     ///
     /// # Errors
-    /// The subscriber has fallen too far behind, the table was copied again or dropped, or a tablet stays unreachable.
+    /// The subscriber has fallen too far behind, the table was copied again or dropped, or a tablet
+    /// stays unreachable.
     pub async fn next(&mut self) -> Result<FeedEvent, LocalError> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -136,7 +150,8 @@ impl Feed {
 
     async fn copy(&mut self, index: usize, page: Bytes) -> Result<(), LocalError> {
         match self.rows(index, self.delivered, page.clone()).await {
-            // The tablet's safe time has not reached that time yet, which can last as long as a source is unreachable.
+            // The tablet's safe time has not reached that time yet, which can last as long as a
+            // source is unreachable.
             Err(ChangeLogError::Unavailable(_)) => {
                 self.context.newest_commit().await?;
                 self.copying = Some((index, page));
@@ -145,24 +160,45 @@ impl Feed {
             response => {
                 let (rows, next) = response.map_err(subscription_error)?;
                 self.copying = Some((index + usize::from(next.is_empty()), next));
-                let rows: Vec<_> = rows.into_iter().filter_map(|keyed| self.values(keyed.row?)).collect();
-                self.events.extend((!rows.is_empty()).then_some(FeedEvent::Rows { time: self.delivered, rows }));
+                let rows: Vec<_> =
+                    rows.into_iter().filter_map(|keyed| self.values(keyed.row?)).collect();
+                self.events.extend(
+                    (!rows.is_empty()).then_some(FeedEvent::Rows { time: self.delivered, rows }),
+                );
             }
         }
         Ok(())
     }
 
-    async fn rows(&self, index: usize, at: HybridTime, page: Bytes) -> Result<(Vec<KeyedRow>, Bytes), ChangeLogError> {
-        let (tablet, reader, table) = (&self.tablets[index], self.reader.clone(), self.table.name().to_owned());
+    async fn rows(
+        &self,
+        index: usize,
+        at: HybridTime,
+        page: Bytes,
+    ) -> Result<(Vec<KeyedRow>, Bytes), ChangeLogError> {
+        let (tablet, reader, table) =
+            (&self.tablets[index], self.reader.clone(), self.table.name().to_owned());
         let (hybrid_time, max_bytes) = (at.to_u64(), SCAN_PAGE_BYTES as u64);
         let response = tablet
             .log
-            .rows(GetRowsRequest { tablet: tablet.name.clone(), reader, hybrid_time, table, page, max_bytes })
+            .rows(GetRowsRequest {
+                tablet: tablet.name.clone(),
+                reader,
+                hybrid_time,
+                table,
+                page,
+                max_bytes,
+            })
             .await?;
         Ok((response.rows, response.next_page))
     }
 
-    async fn read(&self, index: usize, max_bytes: usize, wait: Duration) -> Result<ChangePage, LocalError> {
+    async fn read(
+        &self,
+        index: usize,
+        max_bytes: usize,
+        wait: Duration,
+    ) -> Result<ChangePage, LocalError> {
         let tablet = &self.tablets[index];
         let request = ReadChanges {
             tablet: tablet.name.clone(),
@@ -194,15 +230,20 @@ impl Feed {
     /// Reads more changes, and emits the transactions that all tablets have passed.
     async fn follow(&mut self) -> Result<(), LocalError> {
         let before = self.safe();
-        let behind: Vec<_> = (0..self.tablets.len()).filter(|index| self.tablets[*index].safe == before).collect();
-        let pages = try_join_all(behind.iter().map(|index| self.read(*index, SCAN_PAGE_BYTES, POLL))).await?;
+        let behind: Vec<_> =
+            (0..self.tablets.len()).filter(|index| self.tablets[*index].safe == before).collect();
+        let pages =
+            try_join_all(behind.iter().map(|index| self.read(*index, SCAN_PAGE_BYTES, POLL)))
+                .await?;
         let is_idle = pages.iter().all(|page| page.records.is_empty());
         if is_idle {
-            // Check that the leader is still running. Tablet servers outlive it, so this would otherwise wait forever.
+            // Check that the leader is still running. Tablet servers outlive it, so this would
+            // otherwise wait forever.
             self.context.newest_commit().await?;
         }
         for (index, page) in behind.into_iter().zip(pages) {
-            (self.tablets[index].after, self.tablets[index].polled_at) = (page.upto, Instant::now());
+            (self.tablets[index].after, self.tablets[index].polled_at) =
+                (page.upto, Instant::now());
             page.records
                 .into_iter()
                 .filter_map(|record| record.record)
@@ -211,7 +252,8 @@ impl Feed {
         let safe = self.safe();
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= safe) {
             let ((time, _), writes) = first.remove_entry();
-            self.waiting_bytes -= writes.iter().map(|(_, write)| write.encoded_len()).sum::<usize>();
+            self.waiting_bytes -=
+                writes.iter().map(|(_, write)| write.encoded_len()).sum::<usize>();
             if time > self.delivered {
                 let changes = self.changes(time, writes).await?;
                 self.events.push_back(FeedEvent::Transaction { time, changes });
@@ -236,33 +278,51 @@ impl Feed {
                 tablet.open.push(write);
             }
             Record::Commit(commit) if !tablet.open.is_empty() => {
-                let key = (HybridTime::from_u64(commit.commit_hybrid_time), commit.transaction.unwrap_or_default().id);
-                self.waiting.entry(key).or_default().extend(tablet.open.drain(..).map(|write| (index, write)));
-            }
-            Record::SafeTime(safe) => tablet.safe = tablet.safe.max(HybridTime::from_u64(safe.hybrid_time)),
-            Record::Recopy(_) if !self.table.id().is_local() => {
-                return Err(
-                    Reason::Aborted.error("the subscription ends, because tables were copied again; subscribe anew")
+                let key = (
+                    HybridTime::from_u64(commit.commit_hybrid_time),
+                    commit.transaction.unwrap_or_default().id,
                 );
+                self.waiting
+                    .entry(key)
+                    .or_default()
+                    .extend(tablet.open.drain(..).map(|write| (index, write)));
+            }
+            Record::SafeTime(safe) => {
+                tablet.safe = tablet.safe.max(HybridTime::from_u64(safe.hybrid_time))
+            }
+            Record::Recopy(_) if !self.table.id().is_local() => {
+                return Err(Reason::Aborted.error(
+                    "the subscription ends, because tables were copied again; subscribe anew",
+                ));
             }
             _ => {}
         }
         if self.waiting_bytes > FEED_BYTES_MAX {
-            return Err(Reason::Exhausted.error(format!("the subscription ends: more than {FEED_BYTES_MAX} bytes of changes wait to be told together; subscribe anew")));
+            return Err(Reason::Exhausted.error(format!(
+                "the subscription ends: more than {FEED_BYTES_MAX} bytes of changes wait to be \
+                 told together; subscribe anew"
+            )));
         }
         Ok(())
     }
 
-    async fn changes(&self, time: HybridTime, writes: Vec<(usize, cdc::Write)>) -> Result<Vec<FeedChange>, LocalError> {
+    async fn changes(
+        &self,
+        time: HybridTime,
+        writes: Vec<(usize, cdc::Write)>,
+    ) -> Result<Vec<FeedChange>, LocalError> {
         let mut changes = Vec::with_capacity(writes.len());
         for (index, write) in writes {
             match write.operation {
-                Some(Operation::Put(row)) => changes.extend(self.values(row).map(FeedChange::Upsert)),
+                Some(Operation::Put(row)) => {
+                    changes.extend(self.values(row).map(FeedChange::Upsert))
+                }
                 Some(Operation::Delete(_)) => {
                     changes.extend(self.deleted(time, write.key).await?.map(FeedChange::Delete))
                 }
                 Some(Operation::Truncate(_)) if self.table.id().is_local() => {
-                    return Err(Reason::UnknownTable.error(format!("table {} was dropped", self.table.name())));
+                    return Err(Reason::UnknownTable
+                        .error(format!("table {} was dropped", self.table.name())));
                 }
                 Some(Operation::Truncate(_)) => self.truncated(index, time, &mut changes).await?,
                 None => {}
@@ -272,17 +332,28 @@ impl Feed {
     }
 
     /// Emits a truncation as a delete of every row that its tablet had.
-    async fn truncated(&self, index: usize, time: HybridTime, changes: &mut Vec<FeedChange>) -> Result<(), LocalError> {
+    async fn truncated(
+        &self,
+        index: usize,
+        time: HybridTime,
+        changes: &mut Vec<FeedChange>,
+    ) -> Result<(), LocalError> {
         let (mut page, mut bytes) = (Bytes::new(), 0);
         loop {
-            let (rows, next) = with_retries(|| self.rows(index, time.previous(), page.clone())).await?;
+            let (rows, next) =
+                with_retries(|| self.rows(index, time.previous(), page.clone())).await?;
             bytes += rows.iter().map(Message::encoded_len).sum::<usize>();
             if bytes > FEED_BYTES_MAX {
                 return Err(Reason::Exhausted.error(
-                    "the subscription ends: the table was truncated, and had too many rows to tell; subscribe anew",
+                    "the subscription ends: the table was truncated, and had too many rows to \
+                     tell; subscribe anew",
                 ));
             }
-            changes.extend(rows.into_iter().filter_map(|keyed| self.values(keyed.row?)).map(FeedChange::Delete));
+            changes.extend(
+                rows.into_iter()
+                    .filter_map(|keyed| self.values(keyed.row?))
+                    .map(FeedChange::Delete),
+            );
             if next.is_empty() {
                 return Ok(());
             }
@@ -290,11 +361,19 @@ impl Feed {
         }
     }
 
-    async fn deleted(&self, time: HybridTime, key: Vec<Bytes>) -> Result<Option<Values>, LocalError> {
+    async fn deleted(
+        &self,
+        time: HybridTime,
+        key: Vec<Bytes>,
+    ) -> Result<Option<Values>, LocalError> {
         if !self.full_deletes {
             let mut key = key.into_iter();
             return Ok(Some(
-                self.table.columns().iter().map(|column| if column.key { key.next() } else { None }).collect(),
+                self.table
+                    .columns()
+                    .iter()
+                    .map(|column| if column.key { key.next() } else { None })
+                    .collect(),
             ));
         }
         let before = LocalTransaction::begin(&self.context, ScanAt::Time(time.previous()))?;
@@ -303,7 +382,9 @@ impl Feed {
             AnyTable::Replicated(_) => Key::from_columns(key.iter().map(|text| &text[..])),
         };
         let row = match before.get(&self.table, &plain).await? {
-            None if !self.table.id().is_local() => before.get(&self.table, &plain.with_content_prefix()).await?,
+            None if !self.table.id().is_local() => {
+                before.get(&self.table, &plain.with_content_prefix()).await?
+            }
             row => row,
         };
         Ok(row.map(|row| self.to_subscribed_columns(&row)))
@@ -317,16 +398,21 @@ impl Feed {
     fn to_subscribed_columns(&self, row: &[u8]) -> Values {
         let AnyTable::Replicated(versions) = &self.table else { return self.table.values(row) };
         let schemas = self.context.reader.schemas();
-        let cells = convert_cells(PackedCells::of(row), schemas.of(self.table.id()), versions.last());
+        let cells =
+            convert_cells(PackedCells::of(row), schemas.of(self.table.id()), versions.last());
         cells.into_iter().map(|cell| cell.map(Bytes::copy_from_slice)).collect()
     }
 }
 
-async fn with_retries<T, F: Future<Output = Result<T, ChangeLogError>>>(call: impl Fn() -> F) -> Result<T, LocalError> {
+async fn with_retries<T, F: Future<Output = Result<T, ChangeLogError>>>(
+    call: impl Fn() -> F,
+) -> Result<T, LocalError> {
     let deadline = Instant::now() + Duration::from_millis(READ_RETRY_TIMEOUT_MS);
     loop {
         match call().await {
-            Err(ChangeLogError::Unavailable(_)) if Instant::now() < deadline => sleep(READ_RETRY_DELAY).await,
+            Err(ChangeLogError::Unavailable(_)) if Instant::now() < deadline => {
+                sleep(READ_RETRY_DELAY).await
+            }
             response => return response.map_err(subscription_error),
         }
     }
@@ -335,7 +421,8 @@ async fn with_retries<T, F: Future<Output = Result<T, ChangeLogError>>>(call: im
 fn subscription_error(error: ChangeLogError) -> LocalError {
     match error {
         ChangeLogError::Trimmed { .. } | ChangeLogError::TooOld(_) => Reason::TimeNotKept.error(
-            "the subscription has fallen too far behind, and the changes that it needs next are gone; subscribe anew",
+            "the subscription has fallen too far behind, and the changes that it needs next are \
+             gone; subscribe anew",
         ),
         error => Reason::Unavailable.error(format!("the subscription ends: {error}")),
     }

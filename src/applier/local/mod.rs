@@ -1,4 +1,5 @@
-//! Transactions over the tablets. They write local tables, and read all tables in one snapshot. [`crate::local`] describes the protocol.
+//! Transactions over the tablets. They write local tables, and read all tables in one snapshot.
+//! [`crate::local`] describes the protocol.
 //!
 //! | what | file |
 //! |---|---|
@@ -8,19 +9,19 @@
 //! | a transaction: its snapshot and end; its reads; its writes and commit | `transaction`; `reading`, `scan`; `writing` |
 //! | a subscription to a table's committed changes | `feed` |
 
-mod shared;
-mod feed;
 mod context;
+mod feed;
 mod reading;
 mod scan;
+mod shared;
 mod table;
 mod transaction;
 mod writing;
 
-pub use shared::TransactionOutcome;
-pub(crate) use shared::{Commit, LocalShared, LocalCommand, LocalReply};
 pub use feed::{Feed, FeedChange, FeedEvent};
 pub use scan::RowScan;
+pub use shared::TransactionOutcome;
+pub(crate) use shared::{Commit, LocalCommand, LocalReply, LocalShared};
 pub use table::AnyTable;
 pub use transaction::LocalTransaction;
 pub use writing::{LocalChange, already_committed};
@@ -29,7 +30,7 @@ use super::leader::LeaderHandle;
 use super::tablets::Tablet;
 use super::{Reader, ScanAt};
 use crate::coordinator::LocalSettings;
-use crate::local::{LocalError, Reason, LocalLayout};
+use crate::local::{LocalError, LocalLayout, Reason};
 use crate::metrics::{LOCAL_OPEN, LOCAL_WRITE_BYTES};
 use crate::record::{HybridTime, LocalColumn, split_table_name, table_name};
 use crate::router::Router;
@@ -77,7 +78,8 @@ impl LocalTables {
     #[must_use]
     pub fn named(&self, name: &str) -> Option<AnyTable> {
         let schemas = self.0.reader.schemas();
-        let replicated = schemas.tables().find(|versions| versions.last().is_some_and(|now| now.name == name));
+        let replicated =
+            schemas.tables().find(|versions| versions.last().is_some_and(|now| now.name == name));
         replicated
             .and_then(AnyTable::replicated)
             .or_else(|| self.0.shared.catalog().get(name).cloned().map(AnyTable::Local))
@@ -93,14 +95,21 @@ impl LocalTables {
 
     /// # Errors
     /// The name is taken, the columns are invalid, or a tablet cannot store local tables.
-    pub async fn create_table(&self, name: &str, columns: Vec<LocalColumn>) -> Result<Arc<LocalLayout>, LocalError> {
+    pub async fn create_table(
+        &self,
+        name: &str,
+        columns: Vec<LocalColumn>,
+    ) -> Result<Arc<LocalLayout>, LocalError> {
         let local_schema = &self.settings().schema;
         let (schema, table) = split_table_name(name).unwrap_or((local_schema.into(), name));
         if schema != local_schema.as_str() {
-            return Err(Reason::BadRequest
-                .error(format!("tables of one's own stand in the schema {local_schema} (local.schema), not in {schema}")));
+            return Err(Reason::BadRequest.error(format!(
+                "tables of one's own stand in the schema {local_schema} (local.schema), not \
+                     in {schema}"
+            )));
         }
-        let (columns, name) = (LocalLayout::validate_columns(table, columns)?, table_name(local_schema, table));
+        let (columns, name) =
+            (LocalLayout::validate_columns(table, columns)?, table_name(local_schema, table));
         self.0.check_tablets().await?;
         self.0.request(|reply| LocalCommand::Create { name, columns, reply }).await
     }
@@ -112,7 +121,8 @@ impl LocalTables {
         self.0.request(|reply| LocalCommand::Drop(layout, reply)).await
     }
 
-    /// Begins a transaction that reads replicated tables at this read point. With an explicit time, all tables are read at that time and the transaction is read-only.
+    /// Begins a transaction that reads replicated tables at this read point. With an explicit time,
+    /// all tables are read at that time and the transaction is read-only.
     ///
     /// # Errors
     /// Too many transactions are open, or the time is in the future.
@@ -136,11 +146,13 @@ impl LocalTables {
     /// A tablet does not respond, or the leader has exited.
     pub async fn trim(&self) -> Result<Trimmed, LocalError> {
         let (context, mut total) = (&self.0, Trimmed::default());
-        let has_had_tables = context.leader.query(|coordinator, _| coordinator.state().local.created > 0).await;
+        let has_had_tables =
+            context.leader.query(|coordinator, _| coordinator.state().local.created > 0).await;
         if has_had_tables == Ok(false) {
             return Ok(total);
         }
-        let position = context.request(LocalCommand::Horizon).await.map_err(LocalContext::into_retryable)?;
+        let position =
+            context.request(LocalCommand::Horizon).await.map_err(LocalContext::into_retryable)?;
         let oldest = context.shared.lock_table().oldest_reader(context.shared.now());
         for tablet in &context.tablets {
             let mut next = Some(Default::default());
@@ -156,20 +168,29 @@ impl LocalTables {
                 || "a transaction that only reads".into(),
                 |id| format!("transaction {}", context.shared.id_text(id)),
             );
-            total.pinned_by.push(format!("{description}, open for {:.1} s", open_for.as_secs_f64()));
+            total
+                .pinned_by
+                .push(format!("{description}, open for {:.1} s", open_for.as_secs_f64()));
         }
         Ok(total)
     }
 
-    /// Subscribes to a table: its rows if `with_rows` is set, then its changes. `full_deletes` requests all columns of a deleted row.
+    /// Subscribes to a table: its rows if `with_rows` is set, then its changes. `full_deletes`
+    /// requests all columns of a deleted row.
     ///
     /// # Errors
     /// The table cannot be read now.
-    pub async fn subscribe(&self, table: AnyTable, with_rows: bool, full_deletes: bool) -> Result<Feed, LocalError> {
+    pub async fn subscribe(
+        &self,
+        table: AnyTable,
+        with_rows: bool,
+        full_deletes: bool,
+    ) -> Result<Feed, LocalError> {
         Feed::open(Arc::clone(&self.0), table, with_rows, full_deletes).await
     }
 
-    /// Returns the change streams of the tablets in this process, with the names that they have as a source.
+    /// Returns the change streams of the tablets in this process, with the names that they have as
+    /// a source.
     #[must_use]
     pub fn change_logs(&self) -> Vec<(String, Arc<dyn ChangeLog>)> {
         if self.0.reader.tablets.are_in_process() { self.0.change_logs() } else { Vec::new() }
@@ -183,7 +204,8 @@ impl LocalTables {
         self.0.newest_commit().await
     }
 
-    /// Returns the number of open transactions, the bytes of their writes, and the number of keys and commits in the lock table.
+    /// Returns the number of open transactions, the bytes of their writes, and the number of keys
+    /// and commits in the lock table.
     #[must_use]
     pub fn usage(&self) -> [usize; 3] {
         let lock_table = self.0.shared.lock_table();

@@ -31,7 +31,14 @@ impl LocalTransaction {
             let key = Some(key.clone());
             self.read_replicated(
                 index,
-                ReadRequest { table: table.id(), at, key, after: None, history: false, max_bytes: 0 },
+                ReadRequest {
+                    table: table.id(),
+                    at,
+                    key,
+                    after: None,
+                    history: false,
+                    max_bytes: 0,
+                },
             )
         };
         let likely = self.fixed.get().copied().map_or_else(|| self.replicated.clone(), Ok)?;
@@ -41,16 +48,28 @@ impl LocalTransaction {
     }
 
     /// Like [`Self::get`] for several keys. For a local table it makes one call per tablet.
-    pub async fn get_all(&self, table: &AnyTable, keys: &[Key]) -> Result<Vec<Option<ByteView>>, LocalError> {
+    pub async fn get_all(
+        &self,
+        table: &AnyTable,
+        keys: &[Key],
+    ) -> Result<Vec<Option<ByteView>>, LocalError> {
         match table {
             AnyTable::Local(_) => {
-                self.rows_of(table.id(), &keys.iter().map(|key| &key.0[..]).collect::<Vec<_>>(), true).await
+                self.rows_of(
+                    table.id(),
+                    &keys.iter().map(|key| &key.0[..]).collect::<Vec<_>>(),
+                    true,
+                )
+                .await
             }
-            AnyTable::Replicated(_) => try_join_all(keys.iter().map(|key| self.get(table, key))).await,
+            AnyTable::Replicated(_) => {
+                try_join_all(keys.iter().map(|key| self.get(table, key))).await
+            }
         }
     }
 
-    /// Returns the rows of a local table with these keys. Their cells are included only if `with_cells` is set.
+    /// Returns the rows of a local table with these keys. Their cells are included only if
+    /// `with_cells` is set.
     pub(super) async fn rows_of(
         &self,
         table: TableId,
@@ -58,11 +77,19 @@ impl LocalTransaction {
         with_cells: bool,
     ) -> Result<Vec<Option<ByteView>>, LocalError> {
         self.check_open()?;
-        let (mut rows, mut stored, mut min_position) = (vec![None; keys.len()], Vec::new(), LogPosition(0));
+        let (mut rows, mut stored, mut min_position) =
+            (vec![None; keys.len()], Vec::new(), LogPosition(0));
         for (index, key) in keys.iter().enumerate() {
-            let own = self.progress.lock().writes.get(table, key).map(|own| Lookup::Known(own.visible_row().cloned()));
+            let own = self
+                .progress
+                .lock()
+                .writes
+                .get(table, key)
+                .map(|own| Lookup::Known(own.visible_row().cloned()));
             let own = own.filter(|_| !planted(Bug::OwnWritesUnseen));
-            match own.unwrap_or_else(|| self.context.shared.lock_table().look_up(self.snapshot, table, key)) {
+            match own.unwrap_or_else(|| {
+                self.context.shared.lock_table().look_up(self.snapshot, table, key)
+            }) {
                 Lookup::Known(row) => rows[index] = row,
                 Lookup::Stored(position) => {
                     min_position = min_position.max(position);
@@ -70,13 +97,22 @@ impl LocalTransaction {
                 }
             }
         }
-        let found =
-            |index: usize, version: PackedRow<'_>| rows[index] = (!version.row.is_empty()).then(|| version.row.into());
-        self.versions_of(table, stored, ReadPoint { position: min_position, ..self.snapshot }, with_cells, found).await?;
+        let found = |index: usize, version: PackedRow<'_>| {
+            rows[index] = (!version.row.is_empty()).then(|| version.row.into())
+        };
+        self.versions_of(
+            table,
+            stored,
+            ReadPoint { position: min_position, ..self.snapshot },
+            with_cells,
+            found,
+        )
+        .await?;
         Ok(rows)
     }
 
-    /// Reads each key's visible version from its tablet, and passes it to `found` with the key's index.
+    /// Reads each key's visible version from its tablet, and passes it to `found` with the key's
+    /// index.
     pub(super) async fn versions_of(
         &self,
         table: TableId,
@@ -85,14 +121,21 @@ impl LocalTransaction {
         with_cells: bool,
         mut found: impl FnMut(usize, PackedRow<'_>),
     ) -> Result<(), LocalError> {
-        let routed = keys.into_iter().map(|(key_index, key)| Ok((self.context.tablet_index(table, key)?, key, key_index)));
+        let routed = keys
+            .into_iter()
+            .map(|(key_index, key)| Ok((self.context.tablet_index(table, key)?, key, key_index)));
         let mut routed = routed.collect::<Result<Vec<_>, LocalError>>()?;
         routed.sort_unstable();
-        let runs: Vec<_> =
-            routed.chunk_by(|one, other| one.0 == other.0).flat_map(|run| run.chunks(LOCAL_KEYS_AT_ONCE)).collect();
+        let runs: Vec<_> = routed
+            .chunk_by(|one, other| one.0 == other.0)
+            .flat_map(|run| run.chunks(LOCAL_KEYS_AT_ONCE))
+            .collect();
         let read = |run: &&[(usize, &[u8], usize)]| {
             let keys = run.iter().map(|(_, key, _)| Key(Bytes::copy_from_slice(key))).collect();
-            self.read_local(run[0].0, LocalRead { table, at, rows: LocalRows::Keys { keys, with_rows: with_cells } })
+            self.read_local(
+                run[0].0,
+                LocalRead { table, at, rows: LocalRows::Keys { keys, with_rows: with_cells } },
+            )
         };
         let reads: Vec<_> = runs.iter().map(read).collect();
         for (run, page) in runs.into_iter().zip(try_join_all(reads).await?) {
@@ -106,7 +149,8 @@ impl LocalTransaction {
         Ok(())
     }
 
-    /// Scans a range, returning at most `limit` rows. Writes made after this call are not visible to the scan.
+    /// Scans a range, returning at most `limit` rows. Writes made after this call are not visible
+    /// to the scan.
     ///
     /// # Errors
     /// The transaction has ended, or bounds were given for a replicated table.
@@ -132,12 +176,20 @@ impl LocalTransaction {
             return Ok(RowScan::new(pages, tablets, None, limit));
         }
         self.check_open()?;
-        let own = self.progress.lock().writes.of(id).map(|writes| (Arc::clone(writes), range.clone()));
-        let at = ReadPoint { position: self.context.shared.lock_table().scan_position(self.snapshot, id), ..self.snapshot };
+        let own =
+            self.progress.lock().writes.of(id).map(|writes| (Arc::clone(writes), range.clone()));
+        let at = ReadPoint {
+            position: self.context.shared.lock_table().scan_position(self.snapshot, id),
+            ..self.snapshot
+        };
         let pages: PageReader = Arc::new(move |index, after| {
-            let (range, max_rows) = (KeyRange { after, ..range.clone() }, limit.unwrap_or(usize::MAX));
-            let read =
-                LocalRead { table: id, at, rows: LocalRows::Range { range, max_rows, max_bytes: SCAN_PAGE_BYTES } };
+            let (range, max_rows) =
+                (KeyRange { after, ..range.clone() }, limit.unwrap_or(usize::MAX));
+            let read = LocalRead {
+                table: id,
+                at,
+                rows: LocalRows::Range { range, max_rows, max_bytes: SCAN_PAGE_BYTES },
+            };
             let transaction = Arc::clone(&transaction);
             async move { transaction.read_local(index, read).await }.boxed()
         });
@@ -151,12 +203,20 @@ impl LocalTransaction {
         after: Option<Key>,
     ) -> Result<PackedRows, LocalError> {
         let at = self.replicated_point(table).await?;
-        let request =
-            ReadRequest { table: table.id(), at, key: None, after, history: false, max_bytes: SCAN_PAGE_BYTES };
+        let request = ReadRequest {
+            table: table.id(),
+            at,
+            key: None,
+            after,
+            history: false,
+            max_bytes: SCAN_PAGE_BYTES,
+        };
         self.read_replicated(index, request).await
     }
 
-    /// Returns the read point for replicated tables, if this table is complete there. Each table is checked only once, because the log cannot confirm that for a point before the table's latest copy became visible.
+    /// Returns the read point for replicated tables, if this table is complete there. Each table is
+    /// checked only once, because the log cannot confirm that for a point before the table's latest
+    /// copy became visible.
     async fn replicated_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
         let at = *self.fixed.get_or_try_init(|| self.first_point(table)).await?;
         if !self.progress.lock().readable.contains(&table.id()) {
@@ -166,32 +226,46 @@ impl LocalTransaction {
         Ok(at)
     }
 
-    /// Returns the read point from the transaction's start, or a slightly later one; see [`crate::applier::leader::LeaderHandle::readable_point`].
+    /// Returns the read point from the transaction's start, or a slightly later one; see
+    /// [`crate::applier::leader::LeaderHandle::readable_point`].
     async fn first_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
         let LocalContext { leader, reader, .. } = &*self.context;
-        let at = leader.readable_point(reader, table.name(), self.replicated.clone()?, self.is_at_safe).await?;
+        let at = leader
+            .readable_point(reader, table.name(), self.replicated.clone()?, self.is_at_safe)
+            .await?;
         self.progress.lock().readable.push(table.id());
         Ok(at)
     }
 
-    async fn read_replicated(&self, index: usize, request: ReadRequest) -> Result<PackedRows, LocalError> {
+    async fn read_replicated(
+        &self,
+        index: usize,
+        request: ReadRequest,
+    ) -> Result<PackedRows, LocalError> {
         let tablet = &self.context.tablets[index];
-        let page =
-            retry_tablet_call(Duration::from_millis(READ_RETRY_TIMEOUT_MS), || tablet.leader.read_packed(request.clone())).await;
+        let page = retry_tablet_call(Duration::from_millis(READ_RETRY_TIMEOUT_MS), || {
+            tablet.leader.read_packed(request.clone())
+        })
+        .await;
         // The tablet may have skipped a write while this read was waiting for it.
         self.context.reader.latest()?;
         page.map_err(|error| tablet_error(tablet, &error))
     }
 
     async fn read_local(&self, index: usize, request: LocalRead) -> Result<PackedRows, LocalError> {
-        let (tablet, timeout) = (&self.context.tablets[index], self.context.shared.settings.max_transaction_duration);
+        let (tablet, timeout) =
+            (&self.context.tablets[index], self.context.shared.settings.max_transaction_duration);
         let page = retry_tablet_call(timeout, || tablet.leader.read_local(request.clone())).await;
         page.map_err(|error| match tablet_error(tablet, &error) {
             // If the snapshot is gone because the transaction has ended, report that instead.
-            error if error.reason == Reason::TimeNotKept => self.check_open().err().unwrap_or(error),
+            error if error.reason == Reason::TimeNotKept => {
+                self.check_open().err().unwrap_or(error)
+            }
             error => match self.check_open() {
                 Ok(()) => error,
-                Err(ended) => ended.reason.error(format!("{}; it waited for {}", ended.message, error.message)),
+                Err(ended) => ended
+                    .reason
+                    .error(format!("{}; it waited for {}", ended.message, error.message)),
             },
         })
     }

@@ -43,12 +43,18 @@ impl Cursor {
         }
     }
 
-    /// Waits for the next page, and returns whether there was one. With `reads_ahead`, also requests the page after it.
+    /// Waits for the next page, and returns whether there was one. With `reads_ahead`, also
+    /// requests the page after it.
     async fn next_page(&mut self, reads_ahead: bool) -> Result<bool, LocalError> {
         let Some(mut next) = self.next.take() else { return Ok(false) };
         (&mut next).await;
-        (self.page, self.at) = (Pin::new(&mut next).take_output().transpose()?.unwrap_or_default(), 0);
-        let after = self.page.last().filter(|_| self.page.more).map(|last| Key(Bytes::copy_from_slice(last.key)));
+        (self.page, self.at) =
+            (Pin::new(&mut next).take_output().transpose()?.unwrap_or_default(), 0);
+        let after = self
+            .page
+            .last()
+            .filter(|_| self.page.more)
+            .map(|last| Key(Bytes::copy_from_slice(last.key)));
         self.next = after.map(|after| maybe_done((self.read_page)(self.index, Some(after))));
         if reads_ahead {
             self.prefetch().await;
@@ -58,7 +64,8 @@ impl Cursor {
 }
 
 pub struct RowScan {
-    /// The cursor over the transaction's own writes comes first, so it wins when two keys are equal.
+    /// The cursor over the transaction's own writes comes first, so it wins when two keys are
+    /// equal.
     cursors: Vec<Cursor>,
     has_own: bool,
     /// The cursors that have a row, the smallest key last. `None` before the first page.
@@ -74,11 +81,14 @@ impl RowScan {
         own: Option<(TableWrites, KeyRange)>,
         limit: Option<usize>,
     ) -> Self {
-        let own: Option<PageReader> = own
-            .map(|(writes, range)| Arc::new(move |_, after| ready(Ok(own_page(&writes, &range, after))).boxed()) as _);
+        let own: Option<PageReader> = own.map(|(writes, range)| {
+            Arc::new(move |_, after| ready(Ok(own_page(&writes, &range, after))).boxed()) as _
+        });
         let has_own = own.is_some();
         let cursors = own.map(|own| Cursor::new(own, 0)).into_iter();
-        let cursors = cursors.chain((0..tablets).map(|index| Cursor::new(Arc::clone(&pages), index))).collect();
+        let cursors = cursors
+            .chain((0..tablets).map(|index| Cursor::new(Arc::clone(&pages), index)))
+            .collect();
         Self { cursors, has_own, order: None, remaining: limit, is_ordered: tablets > 1 }
     }
 
@@ -117,7 +127,8 @@ impl RowScan {
             None => self.first_pages().await?,
         };
         let mut page = PackedRows::default();
-        // The key of the transaction's most recent own write. A tablet's row with that key comes right after it, and is skipped.
+        // The key of the transaction's most recent own write. A tablet's row with that key comes
+        // right after it, and is skipped.
         let mut replaced = Vec::new();
         while let Some(&smallest) = order.last() {
             let cursor = &mut self.cursors[smallest];
@@ -136,7 +147,9 @@ impl RowScan {
             }
             cursor.at += 1;
             order.pop();
-            if cursor.row().is_some() || self.remaining != Some(0) && cursor.next_page(self.remaining.is_none()).await? {
+            if cursor.row().is_some()
+                || self.remaining != Some(0) && cursor.next_page(self.remaining.is_none()).await?
+            {
                 self.enqueue(&mut order, smallest);
             }
         }
@@ -167,11 +180,19 @@ impl RowScan {
 
 /// Returns a page of the transaction's own writes. A delete has an empty row.
 fn own_page(writes: &TableWrites, range: &KeyRange, after: Option<Key>) -> PackedRows {
-    let from = after.as_ref().map_or(Bound::Included(&range.from.0[..]), |after| Bound::Excluded(&after.0[..]));
+    let from = after
+        .as_ref()
+        .map_or(Bound::Included(&range.from.0[..]), |after| Bound::Excluded(&after.0[..]));
     let is_inside = |key: &[u8]| range.below.as_ref().is_none_or(|below| key < &below.0[..]);
     let mut page = PackedRows::default();
-    for (key, write) in writes.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| is_inside(key)) {
-        page.push(PackedRow { key, row: write.visible_row().map_or(&[], |row| &row[..]), time: HybridTime::MAX });
+    for (key, write) in
+        writes.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| is_inside(key))
+    {
+        page.push(PackedRow {
+            key,
+            row: write.visible_row().map_or(&[], |row| &row[..]),
+            time: HybridTime::MAX,
+        });
         page.more = page.bytes() >= SCAN_PAGE_BYTES;
         if page.more {
             break;

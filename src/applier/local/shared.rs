@@ -1,9 +1,12 @@
-//! The state that the leader's task shares with local transactions, and the commands that they send to it.
+//! The state that the leader's task shares with local transactions, and the commands that they send
+//! to it.
 
 use crate::applier::host::Clock;
 use crate::coordinator::{LocalSettings, State};
-use crate::local::{LockTable, LocalError, ClockReading, Reason, LocalLayout, Ticket, Writes};
-use crate::record::{Epoch, HybridTime, LocalColumn, LocalTransactionId, LogPosition, ReplicaTabletId, TableId};
+use crate::local::{ClockReading, LocalError, LocalLayout, LockTable, Reason, Ticket, Writes};
+use crate::record::{
+    Epoch, HybridTime, LocalColumn, LocalTransactionId, LogPosition, ReplicaTabletId, TableId,
+};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -17,7 +20,8 @@ pub(super) type LocalCatalog = Arc<BTreeMap<Arc<str>, Arc<LocalLayout>>>;
 
 pub(crate) type LocalReply<T> = oneshot::Sender<Result<T, LocalError>>;
 
-/// A command for the leader's task. The reply is sent once the log entries that it depends on are durable.
+/// A command for the leader's task. The reply is sent once the log entries that it depends on are
+/// durable.
 pub(crate) enum LocalCommand {
     Create {
         name: String,
@@ -56,7 +60,8 @@ pub(crate) struct LocalShared {
     catalog: RwLock<LocalCatalog>,
     clock: Clock,
     started_at: Instant,
-    /// The suffix of every transaction ID, so that an ID from another log is not mistaken for one from this log.
+    /// The suffix of every transaction ID, so that an ID from another log is not mistaken for one
+    /// from this log.
     log_hash: u32,
     /// Bytes of uncommitted writes.
     reserved: AtomicUsize,
@@ -71,7 +76,11 @@ impl LocalShared {
         log_id: &str,
         clock: &Clock,
     ) -> Result<Self, LocalError> {
-        let lock_table = LockTable::new(settings.clone(), state, ClockReading { wall: clock.now(), ..ClockReading::default() });
+        let lock_table = LockTable::new(
+            settings.clone(),
+            state,
+            ClockReading { wall: clock.now(), ..ClockReading::default() },
+        );
         let shared = Self {
             settings,
             lock_table: Mutex::new(lock_table),
@@ -100,7 +109,8 @@ impl LocalShared {
     }
 
     pub(crate) fn add_table(&self, layout: &Arc<LocalLayout>) {
-        Arc::make_mut(&mut self.catalog.write()).insert(layout.table.name.as_str().into(), Arc::clone(layout));
+        Arc::make_mut(&mut self.catalog.write())
+            .insert(layout.table.name.as_str().into(), Arc::clone(layout));
     }
 
     pub(crate) fn remove_table(&self, layout: &LocalLayout) {
@@ -115,23 +125,25 @@ impl LocalShared {
         let mut parts = text.splitn(3, '-');
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
         let (Some(time), Some(node), Some(log_hash)) = (number(10), number(10), number(16)) else {
-            return Err(
-                Reason::UnknownTransaction.error("this is no transaction's id; pass the one that Begin answered")
-            );
+            return Err(Reason::UnknownTransaction
+                .error("this is no transaction's id; pass the one that Begin answered"));
         };
         if log_hash != u64::from(self.log_hash) {
-            return Err(Reason::UnknownTransaction.error("another replica gave this transaction's id; ask that one"));
+            return Err(Reason::UnknownTransaction
+                .error("another replica gave this transaction's id; ask that one"));
         }
         Ok(LocalTransactionId { time: HybridTime::from_u64(time), node: Epoch(node) })
     }
 
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, LocalError> {
         let limit = self.settings.memory;
-        let result = self.reserved.fetch_update(Relaxed, Relaxed, |reserved| Some(reserved + bytes).filter(|held| *held <= limit));
+        let result = self.reserved.fetch_update(Relaxed, Relaxed, |reserved| {
+            Some(reserved + bytes).filter(|held| *held <= limit)
+        });
         result.map(|_| Reservation { shared: self, bytes }).map_err(|reserved| {
             Reason::Exhausted.error(format!(
-                "these writes take {bytes} bytes beside the {reserved} of open transactions, and local.memory is {limit}: commit in \
-                 smaller parts, or raise that key"
+                "these writes take {bytes} bytes beside the {reserved} of open transactions, and \
+                 local.memory is {limit}: commit in smaller parts, or raise that key"
             ))
         })
     }
@@ -152,7 +164,8 @@ pub(super) struct Reservation<'a> {
 }
 
 impl Reservation<'_> {
-    /// Transfers the reservation to the transaction, whose usage changed from `before` to `after`, and releases the rest.
+    /// Transfers the reservation to the transaction, whose usage changed from `before` to `after`,
+    /// and releases the rest.
     pub(super) fn transfer(mut self, before: usize, after: usize) {
         self.bytes = self.bytes + before - after;
     }

@@ -1,6 +1,6 @@
 //! A local or replicated table, and the conversion of its rows to its newest columns.
 
-use crate::local::{LocalError, Reason, LocalLayout, Values};
+use crate::local::{LocalError, LocalLayout, Reason, Values};
 use crate::record::{Column, Key, PackedCells, TableId, TableSchema};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -22,7 +22,9 @@ impl AnyTable {
     pub fn id(&self) -> TableId {
         match self {
             Self::Local(layout) => layout.id(),
-            Self::Replicated(versions) => versions.last().map(|schema| schema.table).unwrap_or_default(),
+            Self::Replicated(versions) => {
+                versions.last().map(|schema| schema.table).unwrap_or_default()
+            }
         }
     }
 
@@ -38,7 +40,9 @@ impl AnyTable {
     pub fn columns(&self) -> Vec<Column> {
         match self {
             Self::Local(layout) => layout.table.schema().columns,
-            Self::Replicated(versions) => versions.last().map(|schema| schema.columns.clone()).unwrap_or_default(),
+            Self::Replicated(versions) => {
+                versions.last().map(|schema| schema.columns.clone()).unwrap_or_default()
+            }
         }
     }
 
@@ -48,8 +52,9 @@ impl AnyTable {
         match self {
             Self::Local(layout) => Ok(layout),
             Self::Replicated(_) => Err(Reason::Replicated.error(format!(
-                "{} is replicated, and only its source changes it: a change here would make the replica differ, and be overwritten; \
-                 write at the source, or to a table of one's own",
+                "{} is replicated, and only its source changes it: a change here would make the \
+                 replica differ, and be overwritten; write at the source, or to a table of one's \
+                 own",
                 self.name()
             ))),
         }
@@ -60,19 +65,25 @@ impl AnyTable {
     pub fn key(&self, texts: &[Bytes]) -> Result<Key, LocalError> {
         let columns = match self {
             Self::Local(layout) => return layout.key(texts),
-            Self::Replicated(versions) => {
-                versions.last().iter().flat_map(|schema| &schema.columns).filter(|column| column.key).count()
-            }
+            Self::Replicated(versions) => versions
+                .last()
+                .iter()
+                .flat_map(|schema| &schema.columns)
+                .filter(|column| column.key)
+                .count(),
         };
         if columns == 0 || columns != texts.len() {
             let name = self.name();
-            return Err(Reason::BadRequest
-                .error(format!("the key of {name} has {columns} columns, and {} values were given", texts.len())));
+            return Err(Reason::BadRequest.error(format!(
+                "the key of {name} has {columns} columns, and {} values were given",
+                texts.len()
+            )));
         }
         Ok(Key::from_columns(texts.iter().map(|text| &text[..])))
     }
 
-    /// Returns the cells of a packed row. A column added since the row was written is NULL, and a dropped one is omitted.
+    /// Returns the cells of a packed row. A column added since the row was written is NULL, and a
+    /// dropped one is omitted.
     #[inline]
     #[must_use]
     pub fn cells<'a>(&self, row: &'a [u8]) -> SmallVec<[Option<&'a [u8]>; 16]> {
@@ -83,17 +94,22 @@ impl AnyTable {
         }
     }
 
-    /// Passes the cells at these ascending column indexes to `with`, each with its position in `indexes`.
+    /// Passes the cells at these ascending column indexes to `with`, each with its position in
+    /// `indexes`.
     #[inline]
-    pub fn pick<'a>(&self, row: &'a [u8], indexes: &[usize], mut with: impl FnMut(usize, Option<&'a [u8]>)) {
+    pub fn pick<'a>(
+        &self,
+        row: &'a [u8],
+        indexes: &[usize],
+        mut with: impl FnMut(usize, Option<&'a [u8]>),
+    ) {
         let mut cells = PackedCells::of(row);
         if matches!(self, Self::Replicated(versions) if versions.last().is_some_and(|now| now.version != cells.schema_version))
         {
             let cells = self.cells(row);
-            return indexes
-                .iter()
-                .enumerate()
-                .for_each(|(position, index)| with(position, cells.get(*index).copied().flatten()));
+            return indexes.iter().enumerate().for_each(|(position, index)| {
+                with(position, cells.get(*index).copied().flatten())
+            });
         }
         let mut next = 0;
         for (position, index) in indexes.iter().enumerate() {
@@ -119,6 +135,7 @@ pub(super) fn convert_cells<'a>(
     let (version, cells) = (cells.schema_version, cells.collect::<SmallVec<[_; 16]>>());
     let Some(target) = target.filter(|wanted| wanted.version != version) else { return cells };
     let written = versions.iter().find(|schema| schema.version == version).unwrap_or(target);
-    let index = |column: &Column| written.columns.iter().position(|written| written.name == column.name);
+    let index =
+        |column: &Column| written.columns.iter().position(|written| written.name == column.name);
     target.columns.iter().map(|column| *cells.get(index(column)?)?).collect()
 }

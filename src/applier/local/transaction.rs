@@ -1,7 +1,7 @@
 //! A local transaction's snapshot, ID and end.
 
-use super::shared::{LocalCatalog, LocalCommand};
 use super::context::LocalContext;
+use super::shared::{LocalCatalog, LocalCommand};
 use super::table::AnyTable;
 use crate::applier::{NotReady, ScanAt};
 use crate::coordinator::ReadPoint;
@@ -18,9 +18,11 @@ pub struct LocalTransaction {
     pub(super) ticket: Ticket,
     /// The read point for local tables.
     pub(super) snapshot: ReadPoint,
-    /// The initial read point for replicated tables. It does not expire with the transaction, because their tablets retain history independently.
+    /// The initial read point for replicated tables. It does not expire with the transaction,
+    /// because their tablets retain history independently.
     pub(super) replicated: Result<ReadPoint, NotReady>,
-    /// The read point for replicated tables, fixed at the first read; see [`Self::replicated_point`].
+    /// The read point for replicated tables, fixed at the first read; see
+    /// [`Self::replicated_point`].
     pub(super) fixed: tokio::sync::OnceCell<ReadPoint>,
     pub(super) is_at_safe: bool,
     pub(super) is_past: bool,
@@ -44,20 +46,29 @@ pub(super) struct Progress {
 
 impl LocalTransaction {
     pub(super) fn begin(context: &Arc<LocalContext>, at: ScanAt) -> Result<Self, LocalError> {
-        let safe = || context.reader.safe().ok().map(|safe| safe.time).filter(|time| *time < HybridTime::MAX);
+        let safe = || {
+            context.reader.safe().ok().map(|safe| safe.time).filter(|time| *time < HybridTime::MAX)
+        };
         let (time, safe) = match at {
             ScanAt::Time(time) => (Some(time), safe()),
             ScanAt::Safe | ScanAt::Latest => (None, None),
         };
-        // A time copied from `untorn status` means safe time itself, although it parses as the end of its microsecond.
+        // A time copied from `untorn status` means safe time itself, although it parses as the end
+        // of its microsecond.
         let at = at.or_safe(safe);
-        let time = time.map(|time| if at == ScanAt::Time(time) { time } else { safe.unwrap_or(time) });
-        let (ticket, snapshot) = context.shared.lock_table().begin(context.shared.now(), time, safe.unwrap_or_default())?;
+        let time =
+            time.map(|time| if at == ScanAt::Time(time) { time } else { safe.unwrap_or(time) });
+        let (ticket, snapshot) = context.shared.lock_table().begin(
+            context.shared.now(),
+            time,
+            safe.unwrap_or_default(),
+        )?;
         Ok(Self {
             context: Arc::clone(context),
             ticket,
             snapshot,
-            // Taken after the snapshot, so that no commit in the snapshot has read newer replicated data than this.
+            // Taken after the snapshot, so that no commit in the snapshot has read newer replicated
+            // data than this.
             replicated: context.reader.point(at),
             fixed: tokio::sync::OnceCell::new(),
             is_at_safe: time.is_none() && at == ScanAt::Safe,
@@ -79,7 +90,9 @@ impl LocalTransaction {
     /// # Errors
     /// No table has this name.
     pub fn table(&self, name: &str) -> Result<AnyTable, LocalError> {
-        self.context.table(&self.catalog, name).or_else(|_| self.context.table(&self.context.shared.catalog(), name))
+        self.context
+            .table(&self.catalog, name)
+            .or_else(|_| self.context.table(&self.context.shared.catalog(), name))
     }
 
     /// Like [`Self::table`], for a table whose ID is known.
@@ -91,13 +104,16 @@ impl LocalTransaction {
             catalog.get(name).filter(|layout| layout.id() == id).cloned().map(AnyTable::Local)
         };
         let found = match id.is_local() {
-            true => find_local(&self.catalog).or_else(|| find_local(&self.context.shared.catalog())),
+            true => {
+                find_local(&self.catalog).or_else(|| find_local(&self.context.shared.catalog()))
+            }
             false => self.context.replicated(id),
         };
         found.ok_or_else(|| Reason::UnknownTable.error(format!("table {name} was dropped")))
     }
 
-    /// Returns the transaction's ID, which the first call assigns. That may wait for the transaction log.
+    /// Returns the transaction's ID, which the first call assigns. That may wait for the
+    /// transaction log.
     ///
     /// # Errors
     /// The transaction has ended, the leader's clock is too far off, or the leader has exited.
@@ -112,7 +128,10 @@ impl LocalTransaction {
         let book = &self.context.shared;
         let (id, is_allowed) = book.lock_table().assign_id(self.ticket, book.now())?;
         if !is_allowed {
-            self.context.request(LocalCommand::Horizon).await.map_err(LocalContext::into_retryable)?;
+            self.context
+                .request(LocalCommand::Horizon)
+                .await
+                .map_err(LocalContext::into_retryable)?;
         }
         self.progress.lock().id = Some(id);
         Ok(id)
@@ -121,7 +140,8 @@ impl LocalTransaction {
     /// # Errors
     /// The transaction has ended. The error says how.
     pub fn check_open(&self) -> Result<(), LocalError> {
-        let open = self.context.shared.lock_table().check_open(self.ticket, self.context.shared.now());
+        let open =
+            self.context.shared.lock_table().check_open(self.ticket, self.context.shared.now());
         let end = self.progress.lock().end.clone();
         end.map_or_else(|| open.map_err(|expired| self.abort(expired)), Err)
     }
@@ -131,7 +151,8 @@ impl LocalTransaction {
         self.abort(Reason::Aborted.error("the transaction was rolled back"));
     }
 
-    /// Aborts the transaction unless it has already ended, and returns the error that says how it ended.
+    /// Aborts the transaction unless it has already ended, and returns the error that says how it
+    /// ended.
     pub(super) fn abort(&self, error: LocalError) -> LocalError {
         let mut progress = self.progress.lock();
         if let Some(end) = &progress.end {
@@ -142,10 +163,18 @@ impl LocalTransaction {
         error
     }
 
-    /// Releases the transaction's locks and memory, and counts it in the metrics. `failure` is `None` after a commit.
-    pub(super) fn finish(&self, mut progress: parking_lot::MutexGuard<'_, Progress>, failure: Option<Reason>) {
-        let (writes, reserved, id) =
-            (std::mem::take(&mut progress.writes), std::mem::take(&mut progress.reserved), progress.id);
+    /// Releases the transaction's locks and memory, and counts it in the metrics. `failure` is
+    /// `None` after a commit.
+    pub(super) fn finish(
+        &self,
+        mut progress: parking_lot::MutexGuard<'_, Progress>,
+        failure: Option<Reason>,
+    ) {
+        let (writes, reserved, id) = (
+            std::mem::take(&mut progress.writes),
+            std::mem::take(&mut progress.reserved),
+            progress.id,
+        );
         drop(progress);
         if failure.is_some() {
             self.context.shared.lock_table().abort(self.ticket);

@@ -1,14 +1,18 @@
 //! The writes and the commit of a local transaction.
 
-use super::shared::{Commit, LocalCommand};
 use super::context::{retry_tablet_call, tablet_error};
+use super::shared::{Commit, LocalCommand};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
 use crate::coordinator::ReadPoint;
 use crate::limits::{LOCAL_KEYS_AT_ONCE, LOCAL_STORE_TIMEOUT};
-use crate::local::{WriteConflict, KeyHash, LocalError, Reason, Savepoint, LocalLayout, Values, Writes};
+use crate::local::{
+    KeyHash, LocalError, LocalLayout, Reason, Savepoint, Values, WriteConflict, Writes,
+};
 use crate::metrics::LOCAL_COMMIT_SECONDS;
-use crate::record::{HybridTime, LocalBatch, LocalTransactionId, LocalWrite, LogPosition, PackedRow, ReplicaTabletId};
+use crate::record::{
+    HybridTime, LocalBatch, LocalTransactionId, LocalWrite, LogPosition, PackedRow, ReplicaTabletId,
+};
 use ::metrics::histogram;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -32,15 +36,25 @@ impl LocalTransaction {
     pub async fn write(&self, table: &AnyTable, changes: &[LocalChange]) -> Result<(), LocalError> {
         let written = self.try_write(table, changes).await;
         written.map_err(|error| {
-            if matches!(error.reason, Reason::Conflict | Reason::Expired) { self.abort(error) } else { error }
+            if matches!(error.reason, Reason::Conflict | Reason::Expired) {
+                self.abort(error)
+            } else {
+                error
+            }
         })
     }
 
     /// Like [`Self::write`], but the transaction also stays open after a conflict.
-    pub async fn try_write(&self, table: &AnyTable, changes: &[LocalChange]) -> Result<(), LocalError> {
+    pub async fn try_write(
+        &self,
+        table: &AnyTable,
+        changes: &[LocalChange],
+    ) -> Result<(), LocalError> {
         let layout = table.writable()?;
         if self.is_past {
-            return Err(Reason::BadRequest.error("a transaction that reads a past time writes nothing"));
+            return Err(
+                Reason::BadRequest.error("a transaction that reads a past time writes nothing")
+            );
         }
         let _guard = self.write_lock.lock().await;
         self.check_open()?;
@@ -86,15 +100,22 @@ impl LocalTransaction {
     }
 
     /// Checks that no insert collides with a row in the snapshot or from an earlier change.
-    async fn check_duplicates(&self, layout: &LocalLayout, changes: &[LocalChange], writes: &[LocalWrite]) -> Result<(), LocalError> {
+    async fn check_duplicates(
+        &self,
+        layout: &LocalLayout,
+        changes: &[LocalChange],
+        writes: &[LocalWrite],
+    ) -> Result<(), LocalError> {
         let is_insert = |change: &LocalChange| matches!(change, LocalChange::Insert(_));
         if !changes.iter().any(is_insert) {
             return Ok(());
         }
         let duplicate = |write: &LocalWrite| {
             let key = display_key(layout, write).join(", ");
-            Err(Reason::DuplicateKey
-                .error(format!("duplicate key value: {} has a row with the key ({key})", layout.table.name)))
+            Err(Reason::DuplicateKey.error(format!(
+                "duplicate key value: {} has a row with the key ({key})",
+                layout.table.name
+            )))
         };
         let (mut has_row, mut unknown) = (FxHashMap::default(), Vec::new());
         for (change, write) in changes.iter().zip(writes) {
@@ -109,49 +130,83 @@ impl LocalTransaction {
         rows.iter().position(Option::is_some).map_or(Ok(()), |index| duplicate(unknown[index]))
     }
 
-    async fn lock_rows(&self, layout: &LocalLayout, writes: &[LocalWrite]) -> Result<(), LocalError> {
-        let keys: Vec<_> = writes.iter().map(|write| KeyHash::of(write.table, &write.key)).collect();
-        let locked = self.context.shared.lock_table().lock_rows(self.ticket, self.context.shared.now(), &keys)?;
+    async fn lock_rows(
+        &self,
+        layout: &LocalLayout,
+        writes: &[LocalWrite],
+    ) -> Result<(), LocalError> {
+        let keys: Vec<_> =
+            writes.iter().map(|write| KeyHash::of(write.table, &write.key)).collect();
+        let locked = self.context.shared.lock_table().lock_rows(
+            self.ticket,
+            self.context.shared.now(),
+            &keys,
+        )?;
         let conflict = match (locked.conflicts.first(), locked.unchecked) {
             (Some(conflict), _) => Some(*conflict),
-            (None, Some(min_position)) => self.stored_conflict(layout, writes, min_position).await?,
+            (None, Some(min_position)) => {
+                self.stored_conflict(layout, writes, min_position).await?
+            }
             (None, None) => None,
         };
-        let Some(WriteConflict { index: place, winner, has_committed }) = conflict else { return Ok(()) };
-        let (key, winner) = (display_key(layout, &writes[place]), winner.map(|id| self.context.shared.id_text(id)));
+        let Some(WriteConflict { index: place, winner, has_committed }) = conflict else {
+            return Ok(());
+        };
+        let (key, winner) =
+            (display_key(layout, &writes[place]), winner.map(|id| self.context.shared.id_text(id)));
         let message = format!(
             "key ({}) of {} was written first by {}, which {}; begin again",
             key.join(", "),
             layout.table.name,
-            winner.as_ref().map_or_else(|| "another transaction".into(), |id| format!("transaction {id}")),
+            winner
+                .as_ref()
+                .map_or_else(|| "another transaction".into(), |id| format!("transaction {id}")),
             if has_committed { "committed after this one's snapshot" } else { "is open" }
         );
-        Err(LocalError { conflict: Some(Box::new((key, winner))), ..Reason::Conflict.error(message) })
+        Err(LocalError {
+            conflict: Some(Box::new((key, winner))),
+            ..Reason::Conflict.error(message)
+        })
     }
 
-    /// Queries the tablets for commits after the snapshot that the lock table has evicted. The keys are locked, so no new ones can appear.
+    /// Queries the tablets for commits after the snapshot that the lock table has evicted. The keys
+    /// are locked, so no new ones can appear.
     async fn stored_conflict(
         &self,
         layout: &LocalLayout,
         writes: &[LocalWrite],
         min_position: LogPosition,
     ) -> Result<Option<WriteConflict>, LocalError> {
-        let (keys, mut newer) = (writes.iter().map(|write| &write.key[..]).enumerate().collect(), None);
+        let (keys, mut newer) =
+            (writes.iter().map(|write| &write.key[..]).enumerate().collect(), None);
         let found = |index, version: PackedRow<'_>| {
             if version.time > self.snapshot.time {
                 newer = Some((index, version.time));
             }
         };
-        self.versions_of(layout.id(), keys, ReadPoint { position: min_position, time: HybridTime::MAX }, false, found).await?;
+        self.versions_of(
+            layout.id(),
+            keys,
+            ReadPoint { position: min_position, time: HybridTime::MAX },
+            false,
+            found,
+        )
+        .await?;
         let Some((index, time)) = newer else { return Ok(None) };
-        let winner = self.context.leader.query(move |coordinator, _| coordinator.state().local.committed_at(time)).await;
+        let winner = self
+            .context
+            .leader
+            .query(move |coordinator, _| coordinator.state().local.committed_at(time))
+            .await;
         Ok(Some(WriteConflict { index, winner: winner.ok().flatten(), has_committed: true }))
     }
 
-    /// Commits the transaction and returns the commit time, or the snapshot's time if it wrote nothing.
+    /// Commits the transaction and returns the commit time, or the snapshot's time if it wrote
+    /// nothing.
     ///
     /// # Errors
-    /// The transaction is aborted, unless the error is [`Reason::OutcomeUnknown`]. In that case, or if the future is dropped, the caller must query the outcome by ID.
+    /// The transaction is aborted, unless the error is [`Reason::OutcomeUnknown`]. In that case, or
+    /// if the future is dropped, the caller must query the outcome by ID.
     pub async fn commit(&self) -> Result<HybridTime, LocalError> {
         let _guard = self.write_lock.lock().await;
         self.check_open()?;
@@ -179,7 +234,8 @@ impl LocalTransaction {
         Ok(time)
     }
 
-    /// Stores the writes durably as provisional records, and returns the number of records on each tablet.
+    /// Stores the writes durably as provisional records, and returns the number of records on each
+    /// tablet.
     async fn store(
         &self,
         transaction: LocalTransactionId,
@@ -192,29 +248,50 @@ impl LocalTransaction {
             let (pending, bytes) = &mut batches[index];
             if *bytes >= self.context.shared.settings.record_bytes {
                 *bytes = 0;
-                self.context.shared.lock_table().check_open(self.ticket, self.context.shared.now())?;
-                self.store_at(index, std::mem::replace(pending, batch(pending.follows + 1))).await?;
+                self.context
+                    .shared
+                    .lock_table()
+                    .check_open(self.ticket, self.context.shared.now())?;
+                self.store_at(index, std::mem::replace(pending, batch(pending.follows + 1)))
+                    .await?;
             }
             *bytes += write.key.len() + write.row.len();
             pending.writes.push(write);
         }
-        let last = batches.into_iter().enumerate().filter(|(_, (batch, _))| !batch.writes.is_empty());
-        try_join_all(last.map(|(index, (batch, _))| self.store_at(index, LocalBatch { last: true, ..batch }))).await
+        let last =
+            batches.into_iter().enumerate().filter(|(_, (batch, _))| !batch.writes.is_empty());
+        try_join_all(
+            last.map(|(index, (batch, _))| {
+                self.store_at(index, LocalBatch { last: true, ..batch })
+            }),
+        )
+        .await
     }
 
-    async fn store_at(&self, index: usize, batch: LocalBatch) -> Result<(ReplicaTabletId, u32), LocalError> {
+    async fn store_at(
+        &self,
+        index: usize,
+        batch: LocalBatch,
+    ) -> Result<(ReplicaTabletId, u32), LocalError> {
         let tablet = &self.context.tablets[index];
-        match retry_tablet_call(LOCAL_STORE_TIMEOUT, || tablet.leader.store_local(batch.clone())).await {
+        match retry_tablet_call(LOCAL_STORE_TIMEOUT, || tablet.leader.store_local(batch.clone()))
+            .await
+        {
             Ok(()) => Ok((tablet.id, batch.follows + 1)),
             Err(error) => {
-                self.context.shared.lock_table().check_open(self.ticket, self.context.shared.now())?;
-                Err(Reason::Aborted.error(format!("the transaction is aborted: {}", tablet_error(tablet, &error))))
+                self.context
+                    .shared
+                    .lock_table()
+                    .check_open(self.ticket, self.context.shared.now())?;
+                Err(Reason::Aborted
+                    .error(format!("the transaction is aborted: {}", tablet_error(tablet, &error))))
             }
         }
     }
 }
 
-/// A commit in progress. However the commit ends, dropping the guard ends the transaction: the lock table accepts the decision or the abort, whichever comes first.
+/// A commit in progress. However the commit ends, dropping the guard ends the transaction: the lock
+/// table accepts the decision or the abort, whichever comes first.
 struct CommitGuard<'a> {
     transaction: &'a LocalTransaction,
     outcome: Option<Result<HybridTime, LocalError>>,
@@ -224,7 +301,9 @@ impl<'a> CommitGuard<'a> {
     fn begin(transaction: &'a LocalTransaction) -> Result<(Self, Writes), LocalError> {
         let mut progress = transaction.progress.lock();
         progress.end.clone().map_or(Ok(()), Err)?;
-        progress.end = Some(Reason::OutcomeUnknown.error("the transaction's commit has begun; ask for its outcome"));
+        progress.end = Some(
+            Reason::OutcomeUnknown.error("the transaction's commit has begun; ask for its outcome"),
+        );
         Ok((Self { transaction, outcome: None }, std::mem::take(&mut progress.writes)))
     }
 }
@@ -251,5 +330,9 @@ pub fn already_committed(time: HybridTime) -> LocalError {
 }
 
 fn display_key(layout: &LocalLayout, write: &LocalWrite) -> Vec<String> {
-    layout.key_texts(&write.row).iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
+    layout
+        .key_texts(&write.row)
+        .iter()
+        .map(|text| String::from_utf8_lossy(text).into_owned())
+        .collect()
 }

@@ -1,4 +1,6 @@
-//! Read-your-writes: readers wait until a source server's WAL is visible on the replica up to a position. They ask either the daemon (`wait`) or a PostgreSQL replica, to which the daemon writes the positions (`publish`).
+//! Read-your-writes: readers wait until a source server's WAL is visible on the replica up to a
+//! position. They ask either the daemon (`wait`) or a PostgreSQL replica, to which the daemon
+//! writes the positions (`publish`).
 
 mod publish;
 mod wait;
@@ -7,12 +9,20 @@ pub(super) use publish::publish;
 
 use super::leader::LeaderHandle;
 use crate::coordinator::{ReadPoint, SourcePositions};
-use crate::limits::{POSITIONS_POLL_INTERVAL, POSITIONS_PAUSE_PER_UNDECIDED};
+use crate::limits::{POSITIONS_PAUSE_PER_UNDECIDED, POSITIONS_POLL_INTERVAL};
 use std::time::Duration;
 
 /// Returns the leader's source positions, and how long to wait before polling again.
-async fn poll_positions(leader: &LeaderHandle) -> Result<(Option<(ReadPoint, SourcePositions)>, Duration), String> {
-    let query = leader.query(|coordinator, _| (coordinator.source_positions(), coordinator.state().undecided.len()));
+async fn poll_positions(
+    leader: &LeaderHandle,
+) -> Result<(Option<(ReadPoint, SourcePositions)>, Duration), String> {
+    let query = leader.query(|coordinator, _| {
+        (coordinator.source_positions(), coordinator.state().undecided.len())
+    });
     let (positions, undecided) = query.await.map_err(|error| error.to_string())?;
-    Ok((positions, POSITIONS_POLL_INTERVAL + POSITIONS_PAUSE_PER_UNDECIDED * u32::try_from(undecided).unwrap_or(u32::MAX)))
+    Ok((
+        positions,
+        POSITIONS_POLL_INTERVAL
+            + POSITIONS_PAUSE_PER_UNDECIDED * u32::try_from(undecided).unwrap_or(u32::MAX),
+    ))
 }

@@ -1,11 +1,13 @@
-//! Writes the source servers' positions to a replica that clients read directly: immediately while a reader is waiting, otherwise rarely.
+//! Writes the source servers' positions to a replica that clients read directly: immediately while
+//! a reader is waiting, otherwise rarely.
 
 use super::poll_positions;
 use crate::applier::leader::LeaderHandle;
 use crate::applier::pull::StreamContext;
 use crate::coordinator::{ReadPoint, SourcePositions};
 use crate::limits::{
-    POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX, POSITIONS_WRITE_EVERY,
+    POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX,
+    POSITIONS_WRITE_EVERY,
 };
 use crate::source::wal::Wal;
 use crate::tablet::TabletLeader;
@@ -62,13 +64,17 @@ async fn keep_current(
         if is_awaited {
             poll_fast_until = now + POSITIONS_WRITE_EVERY;
         }
-        let mut pause = if now < poll_fast_until { POSITIONS_POLL_INTERVAL } else { POSITIONS_IDLE_EVERY };
+        let mut pause =
+            if now < poll_fast_until { POSITIONS_POLL_INTERVAL } else { POSITIONS_IDLE_EVERY };
         if is_awaited || now >= due {
             let (polled, min_pause) = poll_positions(leader).await?;
             (due, pause) = (now + POSITIONS_WRITE_EVERY, pause.max(min_pause));
-            // If no reader is waiting, write only after a decision. Each write advances the WAL of a source that shares the replica's server.
+            // If no reader is waiting, write only after a decision. Each write advances the WAL of
+            // a source that shares the replica's server.
             let has_changed = |polled: &(ReadPoint, SourcePositions)| {
-                newest.as_ref().is_none_or(|newest| newest.0 != polled.0 || is_awaited && newest.1 != polled.1)
+                newest
+                    .as_ref()
+                    .is_none_or(|newest| newest.0 != polled.0 || is_awaited && newest.1 != polled.1)
             };
             if let Some(polled) = polled.filter(has_changed) {
                 queue.truncate(POSITIONS_QUEUED_MAX - 1);
@@ -76,7 +82,9 @@ async fn keep_current(
             }
         }
         let visible = table.visible_position();
-        let ready = queue.drain(..queue.partition_point(|(point, _)| point.position <= visible)).next_back();
+        let ready = queue
+            .drain(..queue.partition_point(|(point, _)| point.position <= visible))
+            .next_back();
         if let Some((_, positions)) = ready {
             table.write(&positions).await?;
         }
@@ -84,10 +92,12 @@ async fn keep_current(
     }
 }
 
-/// Flushes the source's WAL while readers keep waiting. A reader may be waiting for a position that its server has not flushed, and the position is not known here.
+/// Flushes the source's WAL while readers keep waiting. A reader may be waiting for a position that
+/// its server has not flushed, and the position is not known here.
 async fn flush_while_awaited(wal: &dyn Wal, mut awaited: watch::Receiver<bool>) {
     while awaited.wait_for(|awaited| *awaited).await.is_ok() {
-        let still_waiting = tokio::time::timeout(POSITIONS_FLUSH_AFTER, awaited.changed()).await.is_err();
+        let still_waiting =
+            tokio::time::timeout(POSITIONS_FLUSH_AFTER, awaited.changed()).await.is_err();
         if still_waiting && wal.flush().await.is_err() {
             // The stream reports the server's problem.
             sleep(POSITIONS_WRITE_EVERY).await;

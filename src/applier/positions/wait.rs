@@ -11,23 +11,33 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 impl Inspector {
-    /// Waits until reads at `safe` and `latest` see every commit of a server up to a position. The name may be empty if there is only one server.
+    /// Waits until reads at `safe` and `latest` see every commit of a server up to a position. The
+    /// name may be empty if there is only one server.
     ///
     /// # Errors
     /// The server does not exist or has not written that position, or the deadline has passed.
-    pub async fn wait_for(&self, server: &str, position: u64, deadline: Instant) -> Result<(), String> {
+    pub async fn wait_for(
+        &self,
+        server: &str,
+        position: u64,
+        deadline: Instant,
+    ) -> Result<(), String> {
         let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
         let StreamContext { name, source, .. } = &*self.named(server)?;
-        let wal = source.wal().ok_or_else(|| format!("{name} is no PostgreSQL server, and has no WAL positions"))?;
+        let wal = source
+            .wal()
+            .ok_or_else(|| format!("{name} is no PostgreSQL server, and has no WAL positions"))?;
         let requested = lsn(position);
         tokio::select! {
             biased;
             result = until_visible(view, name, position) => result,
             end = wal_ends_before(wal, position) => {
-                Err(format!("the WAL of {name} ends at {}, before {requested}; name the server that the position is from", lsn(end)))
+                Err(format!("the WAL of {name} ends at {}, before {requested}; name the server that the \
+                     position is from", lsn(end)))
             }
             () = sleep_until(deadline) => {
-                Err(format!("the replica did not reach {requested} of {name} in time; see untorn status, or raise --timeout"))
+                Err(format!("the replica did not reach {requested} of {name} in time; see untorn status, \
+                     or raise --timeout"))
             }
         }
     }
@@ -52,7 +62,9 @@ async fn until_visible(view: &LeaderView, name: &str, position: u64) -> Result<(
         match poll_positions(&view.leader).await? {
             (Some((point, visible)), _) if visible.get(name) >= Some(&position) => break point,
             // Back off, because many readers may be waiting during an outage.
-            (_, pause) => sleep(pause + (started_at.elapsed() / 20).min(POSITIONS_WRITE_EVERY)).await,
+            (_, pause) => {
+                sleep(pause + (started_at.elapsed() / 20).min(POSITIONS_WRITE_EVERY)).await
+            }
         }
     };
     let tablets = view.reader.tablets.named();
@@ -64,7 +76,8 @@ async fn until_visible(view: &LeaderView, name: &str, position: u64) -> Result<(
     Ok(())
 }
 
-/// Makes the server flush its WAL if the wait takes long. Returns the end of the WAL if that is before the position, and otherwise never returns.
+/// Makes the server flush its WAL if the wait takes long. Returns the end of the WAL if that is
+/// before the position, and otherwise never returns.
 async fn wal_ends_before(wal: &dyn Wal, position: u64) -> u64 {
     loop {
         sleep(POSITIONS_FLUSH_AFTER).await;

@@ -1,6 +1,10 @@
 //! Limits how far pulling may run ahead of the replica tablets.
 //!
-//! Records that are pulled long before they are applied are written to table files and read back, which takes CPU time from the tablets and makes a backlog drain later. So streams are throttled while a working tablet has many decisions queued. A tablet that is unreachable or refuses decisions throttles nothing: its records take disk space, and the source need not retain its WAL.
+//! Records that are pulled long before they are applied are written to table files and read back,
+//! which takes CPU time from the tablets and makes a backlog drain later. So streams are throttled
+//! while a working tablet has many decisions queued. A tablet that is unreachable or refuses
+//! decisions throttles nothing: its records take disk space, and the source need not retain its
+//! WAL.
 
 use crate::applier::tablets::ApplyQueue;
 use crate::limits::DECISIONS_AHEAD;

@@ -22,9 +22,11 @@ impl Catalog for LeaderCatalog {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
-        self.leader.table(self.puller.stream, name, columns, relation_info).await.map_err(|error| match error {
-            LeaderError::Stop(cause) => SourceError::Stop(cause),
-            other => SourceError::Retry(other.to_string().into()),
+        self.leader.table(self.puller.stream, name, columns, relation_info).await.map_err(|error| {
+            match error {
+                LeaderError::Stop(cause) => SourceError::Stop(cause),
+                other => SourceError::Retry(other.to_string().into()),
+            }
         })
     }
 
@@ -34,7 +36,8 @@ impl Catalog for LeaderCatalog {
         end: Option<OpId>,
         (cause, requests_copy): (&Problem, bool),
     ) -> Result<(), SourceError> {
-        let left_out = LeftOut { table: table.to_owned(), end, cause: cause.clone(), requests_copy };
+        let left_out =
+            LeftOut { table: table.to_owned(), end, cause: cause.clone(), requests_copy };
         self.leader.leave_out(self.puller, left_out).await.map_err(|error| match error {
             LeaderError::Stop(cause) => SourceError::Stop(cause),
             other => SourceError::Retry(other.to_string().into()),

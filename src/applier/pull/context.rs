@@ -74,7 +74,9 @@ impl StreamContext {
     }
 
     pub(crate) fn note_publication_read(&self, at: HybridTime) {
-        self.update_progress(|progress| (progress.publication_read_at, progress.publication_error) = (Some(at), None));
+        self.update_progress(|progress| {
+            (progress.publication_read_at, progress.publication_error) = (Some(at), None)
+        });
     }
 
     /// Locks the progress of the running copies for reading or updating.
@@ -106,7 +108,8 @@ impl StreamContext {
         self.snapshot.lock().take()
     }
 
-    /// Waits until the stream is opened or a snapshot is passed. The copy can start after whichever happens second.
+    /// Waits until the stream is opened or a snapshot is passed. The copy can start after whichever
+    /// happens second.
     pub(crate) async fn copy_requested(&self) {
         self.to_copy.notified().await;
     }
@@ -121,7 +124,8 @@ impl StreamContext {
         *self.opened.lock() = None;
     }
 
-    /// Records that another process's puller owns the stream, and drops the pending snapshot. A copy made here would be useless, and the snapshot holds back VACUUM at the source.
+    /// Records that another process's puller owns the stream, and drops the pending snapshot. A
+    /// copy made here would be useless, and the snapshot holds back VACUUM at the source.
     pub(crate) fn set_elsewhere(&self) {
         self.elsewhere.store(true, Ordering::Release);
         drop(self.take_snapshot());
@@ -136,15 +140,21 @@ impl StreamContext {
         self.reply.lock()
     }
 
-    /// Starts a session: clears the leader's directives, and makes late replies to the previous session obsolete.
+    /// Starts a session: clears the leader's directives, and makes late replies to the previous
+    /// session obsolete.
     pub(crate) fn begin_session(&self) {
         self.clear_opened();
         *self.reply() = LeaderReply::default();
     }
 
     /// Handles the leader's reply to a heartbeat.
-    pub(crate) fn on_reply(&self, puller: (SourceTabletId, Epoch), result: Result<Directives, LeaderError>) {
-        let is_current = self.last_state().is_some_and(|(stream, epoch, _)| (stream, epoch) == puller);
+    pub(crate) fn on_reply(
+        &self,
+        puller: (SourceTabletId, Epoch),
+        result: Result<Directives, LeaderError>,
+    ) {
+        let is_current =
+            self.last_state().is_some_and(|(stream, epoch, _)| (stream, epoch) == puller);
         let mut reply = self.reply();
         match result {
             Ok(Directives { pause_for, check_running, terms }) => {
@@ -154,7 +164,9 @@ impl StreamContext {
                 reply.pause_for = pause_for;
                 reply.to_check.extend(check_running);
             }
-            Err(error @ (LeaderError::Stop(_) | LeaderError::Refused(_) | LeaderError::Fenced(_))) if is_current => {
+            Err(
+                error @ (LeaderError::Stop(_) | LeaderError::Refused(_) | LeaderError::Fenced(_)),
+            ) if is_current => {
                 reply.end = Some(error);
             }
             // A failed heartbeat is made up for by the next one.
@@ -216,7 +228,8 @@ impl StreamContext {
         }
     }
 
-    /// Returns the stream's ID, the puller's epoch, and the state last passed to [`StreamContext::report_state`]. While tables are being copied, the state is their progress.
+    /// Returns the stream's ID, the puller's epoch, and the state last passed to
+    /// [`StreamContext::report_state`]. While tables are being copied, the state is their progress.
     pub(crate) fn last_state(&self) -> Option<(SourceTabletId, Epoch, StreamState)> {
         let opened = self.opened()?;
         let StreamProgress { state, copy, .. } = self.progress();
@@ -230,7 +243,8 @@ impl StreamContext {
         Some((opened.stream, opened.puller, state))
     }
 
-    /// Records that a query to the source succeeded, or failed with this cause. Returns whether to log the failure, which is only when the cause is new.
+    /// Records that a query to the source succeeded, or failed with this cause. Returns whether to
+    /// log the failure, which is only when the cause is new.
     pub(crate) fn record_query_result(&self, query: &'static str, cause: Option<&String>) -> bool {
         let mut query_errors = self.query_errors.lock();
         match cause {
@@ -242,10 +256,12 @@ impl StreamContext {
         }
     }
 
-    /// Records that the source does not know these transactions. They are reported once the stream has passed the position.
+    /// Records that the source does not know these transactions. They are reported once the stream
+    /// has passed the position.
     pub(crate) fn not_running(&self, passed_at: OpId, transactions: Vec<SourceTransactionId>) {
         let mut waiting = self.not_running.lock();
-        // A repeated check returns the same transactions with a later position. The earlier position is enough.
+        // A repeated check returns the same transactions with a later position. The earlier
+        // position is enough.
         if !waiting.iter().any(|(_, known)| *known == transactions) {
             waiting.push((passed_at, transactions));
         }
@@ -270,7 +286,8 @@ impl StreamContext {
         self.pulled.load(Ordering::Acquire)
     }
 
-    /// Retries the stream immediately if it is stopped or waiting for its next attempt. Returns whether it was.
+    /// Retries the stream immediately if it is stopped or waiting for its next attempt. Returns
+    /// whether it was.
     pub(crate) fn request_retry(&self) -> bool {
         let state = self.progress().state;
         if matches!(state, StreamState::Stopped { .. }) {

@@ -1,16 +1,21 @@
-//! Copies a stream's tables concurrently with its puller: the initial copies from the slot's snapshot, and any that the transaction leader requests later. Tables are read in parallel, each over its own connection. Only a table whose copy was interrupted is restarted.
+//! Copies a stream's tables concurrently with its puller: the initial copies from the slot's
+//! snapshot, and any that the transaction leader requests later. Tables are read in parallel, each
+//! over its own connection. Only a table whose copy was interrupted is restarted.
 
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
 use super::puller::{Puller, drain_requested};
 use crate::applier::exit::{ExitReason, SessionError};
 use crate::applier::host::Clock;
-use crate::applier::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
+use crate::applier::leader::{
+    CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader,
+};
 use crate::applier::tablets::{Tablet, Tablets};
 use crate::coordinator::{CommitOrder, Notice, StreamPhase, StreamTerms};
 use crate::flow::{Backoff, RateLimiter};
 use crate::limits::{
-    PUBLICATION_POLL_MS, COPY_PAGE_BYTES, COPY_PAGES_AHEAD, RETRY_FIRST_MS, RETRY_LAST_MS, STOPPED_RETRY_MS,
+    COPY_PAGE_BYTES, COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, RETRY_FIRST_MS, RETRY_LAST_MS,
+    STOPPED_RETRY_MS,
 };
 use crate::metrics::{STREAM, STREAM_COPIED_ROWS};
 use crate::planted::{Bug, planted};
@@ -88,8 +93,11 @@ impl Copier {
     }
 
     async fn run_rounds(&self, seed: u64) -> Result<(), ExitReason> {
-        let mut backoff =
-            Backoff::new(Duration::from_millis(RETRY_FIRST_MS), Duration::from_millis(RETRY_LAST_MS), seed);
+        let mut backoff = Backoff::new(
+            Duration::from_millis(RETRY_FIRST_MS),
+            Duration::from_millis(RETRY_LAST_MS),
+            seed,
+        );
         loop {
             let round = self.round().await;
             self.context.copy_progress().end();
@@ -100,10 +108,14 @@ impl Copier {
                     (None, Duration::from_millis(PUBLICATION_POLL_MS))
                 }
                 Err(SessionError::Exit(exit)) => return Err(exit),
-                Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => (Some(cause), backoff.next_wait()),
-                Err(SessionError::Stop(cause) | SessionError::Blocked(cause) | SessionError::LacksRow(_, cause)) => {
-                    (Some(cause), Duration::from_millis(STOPPED_RETRY_MS))
+                Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => {
+                    (Some(cause), backoff.next_wait())
                 }
+                Err(
+                    SessionError::Stop(cause)
+                    | SessionError::Blocked(cause)
+                    | SessionError::LacksRow(_, cause),
+                ) => (Some(cause), Duration::from_millis(STOPPED_RETRY_MS)),
             };
             self.log_cause(cause);
             tokio::select! {
@@ -128,7 +140,8 @@ impl Copier {
     async fn round(&self) -> Result<NextRound, SessionError> {
         let Some(opened) = self.context.opened() else { return Ok(NextRound::Later) };
         if let Some((base, snapshot)) = self.context.take_snapshot() {
-            let tables = snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
+            let tables =
+                snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
             return self.copy(opened, base, snapshot, tables).await;
         }
         if !opened.slot_exists {
@@ -146,7 +159,9 @@ impl Copier {
             Err(error) => {
                 // The stream's own connection reports the same error as a warning.
                 debug!(stream = %self.context.name, %error, "the publication could not be looked at");
-                self.context.update_progress(|progress| progress.publication_error = Some(error.into_problem()));
+                self.context.update_progress(|progress| {
+                    progress.publication_error = Some(error.into_problem())
+                });
                 return Ok(NextRound::Later);
             }
         };
@@ -170,16 +185,20 @@ impl Copier {
     }
 
     /// With a common clock, the leader chooses one time for the copies of all streams.
-    async fn copy_at_common_time(&self, opened: Arc<StreamOpened>) -> Result<NextRound, SessionError> {
+    async fn copy_at_common_time(
+        &self,
+        opened: Arc<StreamOpened>,
+    ) -> Result<NextRound, SessionError> {
         let StreamTerms { to_copy, is_child, safe_time, .. } = *self.context.terms.borrow();
         // A child tablet learns its history from its first records.
-        let has_started =
-            !matches!(opened.resume.terms.phase, StreamPhase::Waiting(_)) && (!is_child || safe_time > HybridTime::MIN);
+        let has_started = !matches!(opened.resume.terms.phase, StreamPhase::Waiting(_))
+            && (!is_child || safe_time > HybridTime::MIN);
         let Some(time) = to_copy.filter(|_| has_started) else { return Ok(NextRound::Later) };
         let stream = opened.stream;
         let copy = async {
             let snapshot = self.context.source.snapshot_at(time).await?;
-            let tables: Vec<_> = snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
+            let tables: Vec<_> =
+                snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
             let noted = self.call_leader(stream, |leader, puller| {
                 let notice = Notice::Tables(time, tables.clone());
                 async move { leader.notify(puller, notice).await }.boxed()
@@ -194,7 +213,8 @@ impl Copier {
         }
     }
 
-    /// Calls the leader as this stream's puller. Retries if the puller's epoch changes while the call is in flight.
+    /// Calls the leader as this stream's puller. Retries if the puller's epoch changes while the
+    /// call is in flight.
     async fn call_leader<T>(
         &self,
         stream: SourceTabletId,
@@ -203,24 +223,30 @@ impl Copier {
         loop {
             let Some(opened) = self.context.opened() else {
                 if self.context.is_elsewhere() {
-                    return Err(SessionError::Fenced("another process pulls the stream now".to_owned().into()));
+                    return Err(SessionError::Fenced(
+                        "another process pulls the stream now".to_owned().into(),
+                    ));
                 }
                 // The stream is being reopened.
                 sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                 continue;
             };
             if opened.stream != stream {
-                return Err(SessionError::Retry("the stream has joined again since".to_owned().into()));
+                return Err(SessionError::Retry(
+                    "the stream has joined again since".to_owned().into(),
+                ));
             }
             let puller = PullerId { stream: opened.stream, epoch: opened.puller };
             match call(Arc::clone(&self.leader), puller).await {
-                Err(LeaderError::Fenced(_)) if self.context.opened().is_none_or(|now| now.puller != opened.puller) => {}
+                Err(LeaderError::Fenced(_))
+                    if self.context.opened().is_none_or(|now| now.puller != opened.puller) => {}
                 result => return Ok(result?),
             }
         }
     }
 
-    /// Copies tables, and reports each one when it is durable. Returns the first error, after all copies have ended.
+    /// Copies tables, and reports each one when it is durable. Returns the first error, after all
+    /// copies have ended.
     async fn copy(
         &self,
         opened: Arc<StreamOpened>,
@@ -254,7 +280,8 @@ impl Copier {
             })
         };
         let copies: Vec<_> = tables.iter().map(|name| table(name).boxed()).collect();
-        let results: Vec<_> = stream::iter(copies).buffer_unordered(self.options.parallel.max(1)).collect().await;
+        let results: Vec<_> =
+            stream::iter(copies).buffer_unordered(self.options.parallel.max(1)).collect().await;
         let errors: Vec<SessionError> = results.into_iter().filter_map(Result::err).collect();
         let is_fatal = |error: &SessionError| matches!(error, SessionError::Exit(_));
         let first = errors.iter().find(|error| is_fatal(error)).or(errors.first());
@@ -278,7 +305,10 @@ impl SnapshotCopy<'_> {
         let mut reader = self.snapshot.read(table, Arc::new(catalog)).await?;
         let schema = reader.schema().clone();
         for other in reader.other_schemas().to_vec() {
-            try_join_all(self.tablets.iter().map(|tablet| self.send(tablet, &other, Vec::new(), (0, false)))).await?;
+            try_join_all(
+                self.tablets.iter().map(|tablet| self.send(tablet, &other, Vec::new(), (0, false))),
+            )
+            .await?;
         }
         // The next rows are read while the current ones are being stored.
         let (ahead, mut pages) = mpsc::channel(COPY_PAGES_AHEAD);
@@ -289,9 +319,11 @@ impl SnapshotCopy<'_> {
                 if ahead.send(rows).await.is_err() {
                     break;
                 }
-                // After a large page, send an empty one. It is consumed once the large page is stored, and only then is the next page read.
+                // After a large page, send an empty one. It is consumed once the large page is
+                // stored, and only then is the next page read.
                 if bytes >= COPY_PAGES_AHEAD * COPY_PAGE_BYTES
-                    && (ahead.send(Vec::new()).await.is_err() || ahead.reserve_many(COPY_PAGES_AHEAD).await.is_err())
+                    && (ahead.send(Vec::new()).await.is_err()
+                        || ahead.reserve_many(COPY_PAGES_AHEAD).await.is_err())
                 {
                     break;
                 }
@@ -301,7 +333,8 @@ impl SnapshotCopy<'_> {
         let store = async {
             let mut sent = vec![0; self.tablets.len()];
             while let Some(rows) = pages.recv().await {
-                counter!(STREAM_COPIED_ROWS, STREAM => context.name.clone()).increment(rows.len() as u64);
+                counter!(STREAM_COPIED_ROWS, STREAM => context.name.clone())
+                    .increment(rows.len() as u64);
                 self.add_rows(table, rows.len() as u64);
                 self.send_rows(&schema, rows, false, &mut sent).await?;
             }
@@ -312,7 +345,8 @@ impl SnapshotCopy<'_> {
         self.send_rows(&schema, Vec::new(), !planted(Bug::CopyEndUnheard), &mut sent).await?;
         let copied = sent.iter().sum();
         let snapshot: OpId = self.snapshot.position();
-        let done = CopyFinished { table: table.to_owned(), base: self.base, snapshot, rows: copied };
+        let done =
+            CopyFinished { table: table.to_owned(), base: self.base, snapshot, rows: copied };
         let reported = self.copier.call_leader(self.opened.stream, |leader, puller| {
             let done = done.clone();
             async move { leader.copied(puller, done).await }.boxed()
@@ -344,21 +378,25 @@ impl SnapshotCopy<'_> {
     ) -> Result<(), SessionError> {
         // Hashed keys are spread roughly evenly.
         let per_tablet = rows.len() / self.tablets.len().max(1) * 5 / 4;
-        let mut routed: Vec<Vec<(Key, Row)>> = self.tablets.iter().map(|_| Vec::with_capacity(per_tablet)).collect();
+        let mut routed: Vec<Vec<(Key, Row)>> =
+            self.tablets.iter().map(|_| Vec::with_capacity(per_tablet)).collect();
         for (key, row) in rows {
             let id = self.router.route(schema.table, &key);
             let index = self.tablets.iter().position(|tablet| Some(tablet.id) == id);
-            let Some(index) = index else { return Err(SessionError::Stop("the map names no replica tablets".into())) };
+            let Some(index) = index else {
+                return Err(SessionError::Stop("the map names no replica tablets".into()));
+            };
             routed[index].push((key, row));
         }
-        let parts = self.tablets.iter().zip(routed).zip(sent).map(|((tablet, rows), sent)| async move {
-            if rows.is_empty() && !last {
-                return Ok(());
-            }
-            let follows = *sent;
-            *sent += rows.len() as u64;
-            self.send(tablet, schema, rows, (follows, last)).await
-        });
+        let parts =
+            self.tablets.iter().zip(routed).zip(sent).map(|((tablet, rows), sent)| async move {
+                if rows.is_empty() && !last {
+                    return Ok(());
+                }
+                let follows = *sent;
+                *sent += rows.len() as u64;
+                self.send(tablet, schema, rows, (follows, last)).await
+            });
         try_join_all(parts).await.map(|_| ())
     }
 
@@ -383,9 +421,15 @@ impl SnapshotCopy<'_> {
         };
         tablet.leader.copy_rows(batch).await.map_err(|error| {
             let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
-            if matches!(error, TabletError::Fenced { .. }) && self.copier.context.opened().is_some_and(is_same_stream) {
-                // A stream with nothing to store would not notice the new owner by itself. This does not apply to a stream that has left, or to another one that has since joined under its name.
-                self.copier.context.request_reopen(format!("replica tablet {}: {error}", tablet.name));
+            if matches!(error, TabletError::Fenced { .. })
+                && self.copier.context.opened().is_some_and(is_same_stream)
+            {
+                // A stream with nothing to store would not notice the new owner by itself. This
+                // does not apply to a stream that has left, or to another one that has since joined
+                // under its name.
+                self.copier
+                    .context
+                    .request_reopen(format!("replica tablet {}: {error}", tablet.name));
             }
             tablet.session_error(&error)
         })

@@ -9,8 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Periodically sends the puller's state to the leader, because a silent puller counts as dead and a restarted leader needs the state. Records the leader's directives, and checks with the source the transactions that the leader asks about (rule "aborts are facts").
-pub(super) async fn send_heartbeats(context: Arc<StreamContext>, leader: Arc<dyn TransactionLeader>) {
+/// Periodically sends the puller's state to the leader, because a silent puller counts as dead and
+/// a restarted leader needs the state. Records the leader's directives, and checks with the source
+/// the transactions that the leader asks about (rule "aborts are facts").
+pub(super) async fn send_heartbeats(
+    context: Arc<StreamContext>,
+    leader: Arc<dyn TransactionLeader>,
+) {
     let mut checking: OptionFuture<BoxFuture<'_, ()>> = None.into();
     let mut busy = false;
     let mut responded_at = Instant::now();
@@ -24,7 +29,8 @@ pub(super) async fn send_heartbeats(context: Arc<StreamContext>, leader: Arc<dyn
                     if !matches!(result, Err(LeaderError::Unavailable(_))) {
                         responded_at = Instant::now();
                     } else if context.pause_for().is_some() && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS) {
-                        // Another puller may own the stream by now. A paused puller would not notice, and would keep the slot in use.
+                        // Another puller may own the stream by now. A paused puller would not
+                        // notice, and would keep the slot in use.
                         context.request_reopen("the transaction leader does not answer".to_owned());
                     }
                     context.on_reply((stream, puller), result);

@@ -1,6 +1,9 @@
 //! Pulls the source streams.
 //!
-//! A [`Puller`] opens and reopens its stream (`sessions`) and pulls it while it is open. `stream` has the main loop, `work` the writes in flight to the replica tablets, and `pacing` the delays. A [`Copier`] copies the stream's tables concurrently. These tasks share the stream's [`StreamContext`].
+//! A [`Puller`] opens and reopens its stream (`sessions`) and pulls it while it is open. `stream`
+//! has the main loop, `work` the writes in flight to the replica tablets, and `pacing` the delays.
+//! A [`Copier`] copies the stream's tables concurrently. These tasks share the stream's
+//! [`StreamContext`].
 
 mod backlog;
 mod budget;
@@ -11,9 +14,9 @@ mod heartbeat;
 mod pacing;
 mod progress;
 mod puller;
-mod source_queries;
 mod retention;
 mod sessions;
+mod source_queries;
 mod stream;
 mod streams;
 mod work;

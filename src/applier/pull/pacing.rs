@@ -1,4 +1,5 @@
-//! The timing of a pull: when it stores a run, when it is throttled, and when it reports although it is idle.
+//! The timing of a pull: when it stores a run, when it is throttled, and when it reports although
+//! it is idle.
 
 use crate::flow::{Linger, RateLimiter};
 use crate::limits::{AHEAD_BYTES_PER_SECOND, REPORT_IDLE_MS};
@@ -19,7 +20,13 @@ impl Pacing {
     pub(crate) fn new() -> Self {
         let started_at = Instant::now();
         let pace = RateLimiter::new(Some(AHEAD_BYTES_PER_SECOND));
-        Self { started_at, pace, paced_until: started_at, linger: Linger::default(), linger_until: started_at }
+        Self {
+            started_at,
+            pace,
+            paced_until: started_at,
+            linger: Linger::default(),
+            linger_until: started_at,
+        }
     }
 
     pub(crate) fn is_lingering(&self) -> bool {
@@ -44,11 +51,13 @@ impl Pacing {
     }
 }
 
-/// Schedules reports while the stream is idle, so that the transaction log learns what has been acknowledged to the source.
+/// Schedules reports while the stream is idle, so that the transaction log learns what has been
+/// acknowledged to the source.
 pub(crate) struct IdleReports {
     pub(crate) until: Instant,
     acknowledged: OpId,
-    /// Forces the first idle report. The previous puller may not have acknowledged what the log contains, and a tablet that was split sends nothing more.
+    /// Forces the first idle report. The previous puller may not have acknowledged what the log
+    /// contains, and a tablet that was split sends nothing more.
     is_first: bool,
 }
 
@@ -61,7 +70,8 @@ impl IdleReports {
         *self = Self { until: after_ms(REPORT_IDLE_MS), acknowledged, is_first: false };
     }
 
-    /// Restarts the timer, and returns whether the transaction log has yet to learn of this acknowledged position.
+    /// Restarts the timer, and returns whether the transaction log has yet to learn of this
+    /// acknowledged position.
     pub(crate) fn needs_report(&mut self, acknowledged: OpId) -> bool {
         self.until = after_ms(REPORT_IDLE_MS);
         std::mem::take(&mut self.is_first) || acknowledged > self.acknowledged

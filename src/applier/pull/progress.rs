@@ -21,7 +21,8 @@ pub struct StreamProgress {
     pub checkpointed: OpId,
     /// When the source last responded, by this process's clock; zero before the first response.
     pub responded_at: HybridTime,
-    /// How old the last commit was when its server sent it; zero once the server has nothing more to send.
+    /// How old the last commit was when its server sent it; zero once the server has nothing more
+    /// to send.
     pub lateness: Duration,
     /// The end of the server's WAL when the stream was last opened.
     pub backlog_end: OpId,
@@ -40,9 +41,11 @@ pub struct StreamProgress {
 }
 
 impl StreamProgress {
-    /// Updates the lateness from a batch. Within the backlog, a batch without commits does not mean that the stream has caught up.
+    /// Updates the lateness from a batch. Within the backlog, a batch without commits does not mean
+    /// that the stream has caught up.
     pub(super) fn note_lateness(&mut self, batch: &SourceBatch) {
-        let without_commits = if batch.upto.term < self.backlog_end.term { self.lateness } else { Duration::ZERO };
+        let without_commits =
+            if batch.upto.term < self.backlog_end.term { self.lateness } else { Duration::ZERO };
         self.lateness = batch.lateness().unwrap_or(without_commits);
         // The rest of the backlog had nothing for this stream.
         if batch.head >= self.backlog_end {
@@ -113,13 +116,18 @@ impl CopyProgress {
 
     /// Resets the progress when no copy is running, but keeps the last failure.
     pub(crate) fn end(&mut self) {
-        *self = Self { cause: self.cause.take(), interrupted: std::mem::take(&mut self.interrupted), ..Self::default() };
+        *self = Self {
+            cause: self.cause.take(),
+            interrupted: std::mem::take(&mut self.interrupted),
+            ..Self::default()
+        };
     }
 
     /// Returns the rows copied so far, and the total if it is known for every table.
     #[must_use]
     pub fn rows(&self) -> (u64, Option<u64>) {
-        let total = self.tables.values().map(|(rows, total)| total.map(|total| total.max(*rows))).sum();
+        let total =
+            self.tables.values().map(|(rows, total)| total.map(|total| total.max(*rows))).sum();
         (self.tables.values().map(|(rows, _)| rows).sum(), total)
     }
 }

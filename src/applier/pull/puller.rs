@@ -1,4 +1,5 @@
-//! A stream's puller: its dependencies, and how it reports its state to the leader. [`super::sessions`] has its main loop.
+//! A stream's puller: its dependencies, and how it reports its state to the leader.
+//! [`super::sessions`] has its main loop.
 
 use super::backlog::ApplyBacklog;
 use super::budget::SharedBudget;
@@ -23,7 +24,8 @@ pub(crate) struct Puller {
     /// The human-readable name of this process.
     pub(crate) puller: String,
     pub(crate) clock: Clock,
-    /// Whether the log is shared, so that other daemons may have used the stream's slot or be using it now.
+    /// Whether the log is shared, so that other daemons may have used the stream's slot or be using
+    /// it now.
     pub(crate) has_shared_log: bool,
 }
 
@@ -44,7 +46,8 @@ impl Puller {
         state: StreamState,
     ) -> Result<(), LeaderError> {
         self.context.report_state(state.clone());
-        let result = self.leader.stream_state(stream, puller, self.context.unless_silent(state)).await;
+        let result =
+            self.leader.stream_state(stream, puller, self.context.unless_silent(state)).await;
         self.context.on_reply((stream, puller), result.clone());
         result.map(|_| ())
     }

@@ -1,9 +1,12 @@
-//! Monitors the WAL that each stream's slot retains on its server: sets gauges, and warns before the slot is lost or the disk fills up.
+//! Monitors the WAL that each stream's slot retains on its server: sets gauges, and warns before
+//! the slot is lost or the disk fills up.
 
 use super::context::StreamContext;
 use crate::flow::{Forecast, Warning};
 use crate::limits::RETENTION_EVERY;
-use crate::metrics::{SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM, WITHDRAWN};
+use crate::metrics::{
+    SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM, WITHDRAWN,
+};
 use ::metrics::gauge;
 use tokio::time::Instant;
 use tracing::warn;
@@ -13,7 +16,9 @@ struct RetentionGauges<'a>(&'a str);
 
 impl RetentionGauges<'_> {
     fn set(&self, values: [f64; 3]) {
-        for (name, value) in [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST].into_iter().zip(values) {
+        for (name, value) in
+            [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST].into_iter().zip(values)
+        {
             gauge!(name, STREAM => self.0.to_owned()).set(value);
         }
     }
@@ -40,7 +45,10 @@ pub(crate) async fn watch(context: &StreamContext) {
                 retention.prepared_oldest_seconds,
             ]);
             let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-            forecast.observe(now, &retention).into_iter().for_each(|warning| log_warning(&context.name, warning));
+            forecast
+                .observe(now, &retention)
+                .into_iter()
+                .for_each(|warning| log_warning(&context.name, warning));
         } else if gauges.take().is_some() {
             context.update_progress(|progress| progress.wal_retained = None);
         }
@@ -52,26 +60,28 @@ fn log_warning(stream: &str, warning: Warning) {
     match warning {
         Warning::LostIn { seconds: 0 } => warn!(
             stream,
-            "the server may drop this stream's slot at any moment: it holds more WAL than max_slot_wal_keep_size; raise \
-             that setting now"
+            "the server may drop this stream's slot at any moment: it holds more WAL than \
+             max_slot_wal_keep_size; raise that setting now"
         ),
         Warning::LostIn { seconds } => warn!(
             stream,
             seconds,
-            "at this pace the server drops this stream's slot soon, and its tables must be copied again: raise \
-             max_slot_wal_keep_size, or see untorn status for what holds the stream up"
+            "at this pace the server drops this stream's slot soon, and its tables must be \
+             copied again: raise max_slot_wal_keep_size, or see untorn status for what holds the \
+             stream up"
         ),
         Warning::Growing { retained } => warn!(
             stream,
             gib = retained >> 30,
-            "the server keeps ever more WAL for this stream, until its disk is full: see untorn status for what holds it \
-             up, and set max_slot_wal_keep_size"
+            "the server keeps ever more WAL for this stream, until its disk is full: see untorn \
+             status for what holds it up, and set max_slot_wal_keep_size"
         ),
         Warning::Prepared { seconds } => warn!(
             stream,
             seconds,
-            "a transaction stays prepared on this server, and holds back WAL and every transaction behind it: untorn check \
-             --connect names it and the statement that ends it"
+            "a transaction stays prepared on this server, and holds back WAL and every \
+             transaction behind it: untorn check --connect names it and the statement that ends \
+             it"
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! A puller's sessions: it creates its stream's slot, then opens and pulls the stream in a retry loop.
+//! A puller's sessions: it creates its stream's slot, then opens and pulls the stream in a retry
+//! loop.
 
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
@@ -7,11 +8,16 @@ use super::puller::{Puller, SessionEnd, drain_requested};
 use super::retention;
 use super::stream::Pull;
 use crate::applier::exit::{ExitReason, SessionError};
-use crate::applier::leader::{CreatedSlot, LeaderError, OpenStreamRequest, PullerId, StreamOpened, StreamState};
+use crate::applier::leader::{
+    CreatedSlot, LeaderError, OpenStreamRequest, PullerId, StreamOpened, StreamState,
+};
 use crate::applier::tablets::Tablet;
 use crate::coordinator::{CommitOrder, StreamPhase};
 use crate::flow::{Backoff, BatchRouter, Opening};
-use crate::limits::{PULLER_HEARTBEAT_MS, RETRY_RESET_AFTER_MS, RETRY_FIRST_MS, RETRY_LAST_MS, STOPPED_RETRY_MS, TICK_MS};
+use crate::limits::{
+    PULLER_HEARTBEAT_MS, RETRY_FIRST_MS, RETRY_LAST_MS, RETRY_RESET_AFTER_MS, STOPPED_RETRY_MS,
+    TICK_MS,
+};
 use crate::metrics::{STREAM, STREAM_RECONNECTS};
 use crate::problem::Kind;
 use crate::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
@@ -28,7 +34,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 impl Puller {
-    /// Runs until a drain is requested or the applier must exit. Concurrently, sends heartbeats to the leader and monitors WAL retention.
+    /// Runs until a drain is requested or the applier must exit. Concurrently, sends heartbeats to
+    /// the leader and monitors WAL retention.
     pub(crate) async fn run(self, seed: u64) -> Result<(), ExitReason> {
         let (context, watched, leader) =
             (Arc::clone(&self.context), Arc::clone(&self.context), Arc::clone(&self.leader));
@@ -41,8 +48,11 @@ impl Puller {
     }
 
     async fn run_sessions(mut self, seed: u64) -> Result<(), ExitReason> {
-        let mut backoff =
-            Backoff::new(Duration::from_millis(RETRY_FIRST_MS), Duration::from_millis(RETRY_LAST_MS), seed);
+        let mut backoff = Backoff::new(
+            Duration::from_millis(RETRY_FIRST_MS),
+            Duration::from_millis(RETRY_LAST_MS),
+            seed,
+        );
         let mut logged = None;
         let (mut previous_epoch, mut slot_guard) = (None, None);
         loop {
@@ -53,7 +63,8 @@ impl Puller {
             let session = tokio::select! {
                 biased;
                 session = self.session(previous_epoch, &mut opened, &mut slot_guard, &mut backoff) => session,
-                // A session that is still opening or copying is not waited for. One that is pulling drains by itself.
+                // A session that is still opening or copying is not waited for. One that is pulling
+                // drains by itself.
                 () = drained_before_pulling(&mut draining, &context) => {
                     self.abandon_slot().await;
                     return Ok(());
@@ -73,10 +84,13 @@ impl Puller {
             };
             self.context.update_progress(|progress| progress.state = state.clone());
             if let Some((stream, puller)) = opened {
-                // If the report fails, the next attempt to open the stream contacts the leader anyway.
+                // If the report fails, the next attempt to open the stream contacts the leader
+                // anyway.
                 self.report_state(stream, puller, state.clone()).await.ok();
                 if self.context.terms.borrow().phase == StreamPhase::Replaced {
-                    self.context.report_state(StreamState::Waiting { cause: "it joins again, with a new copy".into() });
+                    self.context.report_state(StreamState::Waiting {
+                        cause: "it joins again, with a new copy".into(),
+                    });
                     continue;
                 }
             }
@@ -100,7 +114,8 @@ impl Puller {
         opened: Option<(SourceTabletId, Epoch)>,
         backoff: &mut Backoff,
     ) -> Result<(StreamState, Duration), ExitReason> {
-        let stopped = |cause| (StreamState::Stopped { cause }, Duration::from_millis(STOPPED_RETRY_MS));
+        let stopped =
+            |cause| (StreamState::Stopped { cause }, Duration::from_millis(STOPPED_RETRY_MS));
         Ok(match error {
             SessionError::Exit(exit) => return Err(exit),
             SessionError::Stop(cause) if cause.kind != Kind::SourceRewound => stopped(cause),
@@ -132,8 +147,12 @@ impl Puller {
             return;
         }
         match state {
-            StreamState::Stopped { cause } => warn!(stream = %self.context.name, %cause, "the stream stops"),
-            StreamState::Waiting { cause } => warn!(stream = %self.context.name, %cause, "the stream is opened again"),
+            StreamState::Stopped { cause } => {
+                warn!(stream = %self.context.name, %cause, "the stream stops")
+            }
+            StreamState::Waiting { cause } => {
+                warn!(stream = %self.context.name, %cause, "the stream is opened again")
+            }
             _ => {}
         }
         *logged = Some(state.clone());
@@ -146,11 +165,16 @@ impl Puller {
         slot_guard: &mut SlotCreationGuard,
         backoff: &mut Backoff,
     ) -> Result<SessionEnd, SessionError> {
-        let holders = if self.has_shared_log && slot_guard.is_none() { self.slot_holders().await } else { Vec::new() };
+        let holders = if self.has_shared_log && slot_guard.is_none() {
+            self.slot_holders().await
+        } else {
+            Vec::new()
+        };
         let opened = Arc::new(self.acquire_stream(previous_epoch).await?);
         // The copier queries the source before the stream is open, and must ignore an old primary.
         self.context.source.set_expected_identity(&opened.resume.identity);
-        // The leader has cleared a stored stop, and would store it again if the state stayed `Stopped`.
+        // The leader has cleared a stored stop, and would store it again if the state stayed
+        // `Stopped`.
         if matches!(self.context.progress().state, StreamState::Stopped { cause } if cause.kind == Kind::SourceRewound)
         {
             self.context.report_state(StreamState::NotPolled);
@@ -165,7 +189,11 @@ impl Puller {
             }
         });
         match opened.resume.terms.phase {
-            StreamPhase::Finished => return self.wait_while_idle(&opened, Duration::from_millis(PULLER_HEARTBEAT_MS)).await,
+            StreamPhase::Finished => {
+                return self
+                    .wait_while_idle(&opened, Duration::from_millis(PULLER_HEARTBEAT_MS))
+                    .await;
+            }
             StreamPhase::Waiting(_) if opened.slot_exists => {
                 return self.wait_while_idle(&opened, Duration::from_millis(TICK_MS)).await;
             }
@@ -173,7 +201,8 @@ impl Puller {
         }
         let streams = opened.streams.iter().cloned().collect();
         let tablets = self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?;
-        let tablets: Vec<Tablet> = tablets.into_iter().map(|tablet| tablet.with_stream_names(&streams)).collect();
+        let tablets: Vec<Tablet> =
+            tablets.into_iter().map(|tablet| tablet.with_stream_names(&streams)).collect();
         let watermarks = announce(&self.context.name, &tablets, &opened).await?;
         self.evict(&holders).await?;
         let catalog = Arc::new(LeaderCatalog {
@@ -193,11 +222,14 @@ impl Puller {
         };
         let (stream, connection) = self.context.source.open(resume, catalog).await?;
         drop(creation_guard);
-        if let Some(identity) = stream.identity().filter(|identity| *identity != opened.resume.identity) {
+        if let Some(identity) =
+            stream.identity().filter(|identity| *identity != opened.resume.identity)
+        {
             let (identity, start) = (identity.to_owned(), stream.start());
             self.report_identity(&opened, start.unwrap_or(opened.resume.after), identity).await?;
             if start.is_some() {
-                // The stream now continues from a different position than the one that this session was opened with.
+                // The stream now continues from a different position than the one that this session
+                // was opened with.
                 return Ok(SessionEnd::Reopen);
             }
         }
@@ -226,7 +258,11 @@ impl Puller {
     }
 
     /// Keeps ownership of a stream that currently has nothing to pull, until that changes.
-    async fn wait_while_idle(&self, opened: &StreamOpened, poll_interval: Duration) -> Result<SessionEnd, SessionError> {
+    async fn wait_while_idle(
+        &self,
+        opened: &StreamOpened,
+        poll_interval: Duration,
+    ) -> Result<SessionEnd, SessionError> {
         loop {
             let state = match &self.context.terms.borrow().phase {
                 StreamPhase::Waiting(cause) => StreamState::Waiting { cause: cause.clone().into() },
@@ -249,8 +285,14 @@ impl Puller {
         }
     }
 
-    /// Records in the transaction log which server the stream is read from. Until then, queries to the source name the previous server.
-    async fn report_identity(&self, opened: &StreamOpened, start: OpId, identity: String) -> Result<(), LeaderError> {
+    /// Records in the transaction log which server the stream is read from. Until then, queries to
+    /// the source name the previous server.
+    async fn report_identity(
+        &self,
+        opened: &StreamOpened,
+        start: OpId,
+        identity: String,
+    ) -> Result<(), LeaderError> {
         let puller = PullerId { stream: opened.stream, epoch: opened.puller };
         let slot = CreatedSlot { start, identity: identity.clone(), tables: Vec::new() };
         self.leader.slot(puller, slot).await?;
@@ -258,7 +300,9 @@ impl Puller {
         Ok(())
     }
 
-    /// Returns the sessions that are using the slot. This must be called *before* the log gives this puller the stream, which fences all of them. That way, a process that was frozen in between never terminates its successor's sessions.
+    /// Returns the sessions that are using the slot. This must be called *before* the log gives
+    /// this puller the stream, which fences all of them. That way, a process that was frozen in
+    /// between never terminates its successor's sessions.
     async fn slot_holders(&self) -> Vec<SlotSession> {
         // Opening the stream reports the problem of an unresponsive server.
         self.context.source.slot_sessions().await.unwrap_or_default()
@@ -272,22 +316,30 @@ impl Puller {
         Ok(())
     }
 
-    /// Abandons the slot, unless the log is shared: then the slot may belong to a successor by now. If it does not, the next puller of the stream creates it again.
+    /// Abandons the slot, unless the log is shared: then the slot may belong to a successor by now.
+    /// If it does not, the next puller of the stream creates it again.
     async fn abandon_slot(&self) {
         if !self.has_shared_log {
             self.context.source.abandon_slot().await;
         }
     }
 
-    /// Takes ownership of the stream. On this process's first attempt, an existing slot may be one that this log never created.
-    async fn acquire_stream(&self, previous_epoch: Option<Epoch>) -> Result<StreamOpened, SessionError> {
+    /// Takes ownership of the stream. On this process's first attempt, an existing slot may be one
+    /// that this log never created.
+    async fn acquire_stream(
+        &self,
+        previous_epoch: Option<Epoch>,
+    ) -> Result<StreamOpened, SessionError> {
         let existing_slot = match previous_epoch {
             Some(_) => Ok(None),
             None => self.context.source.describe_slot().await.map_err(SourceError::into_problem),
         };
         let opened = self
             .leader
-            .open_stream(&self.context.name, OpenStreamRequest { puller: self.puller.clone(), previous_epoch, existing_slot })
+            .open_stream(
+                &self.context.name,
+                OpenStreamRequest { puller: self.puller.clone(), previous_epoch, existing_slot },
+            )
             .await;
         if matches!(opened, Err(LeaderError::Fenced(_))) {
             self.context.set_elsewhere();
@@ -295,8 +347,12 @@ impl Puller {
         Ok(opened?)
     }
 
-    /// Creates the stream's slot, but stops if another puller takes the stream meanwhile. Creation may wait for a long time, and an unfinished slot would block that puller.
-    async fn create_slot_while_ours(&self, opened: &StreamOpened) -> Result<SlotCreationGuard, SessionError> {
+    /// Creates the stream's slot, but stops if another puller takes the stream meanwhile. Creation
+    /// may wait for a long time, and an unfinished slot would block that puller.
+    async fn create_slot_while_ours(
+        &self,
+        opened: &StreamOpened,
+    ) -> Result<SlotCreationGuard, SessionError> {
         let created = tokio::select! {
             biased;
             created = self.create_slot(opened) => created,
@@ -308,15 +364,20 @@ impl Puller {
         created
     }
 
-    /// Creates the stream's slot, and passes its snapshot to the copier once the slot is recorded in the transaction log.
+    /// Creates the stream's slot, and passes its snapshot to the copier once the slot is recorded
+    /// in the transaction log.
     async fn create_slot(&self, opened: &StreamOpened) -> Result<SlotCreationGuard, SessionError> {
         let puller = PullerId { stream: opened.stream, epoch: opened.puller };
-        // Use the same reader name on all tablets, so that a service can retain a child's log for its parent's readers.
+        // Use the same reader name on all tablets, so that a service can retain a child's log for
+        // its parent's readers.
         let (known, new) = (&opened.resume.identity, format!("untorn-{}", opened.log_id));
-        if let Some(notice) = self.context.source.subscribe(if known.is_empty() { &new } else { known }).await? {
+        if let Some(notice) =
+            self.context.source.subscribe(if known.is_empty() { &new } else { known }).await?
+        {
             return Ok(self.leader.notify(puller, notice).await.map(|_| None)?);
         }
-        let NewSlot { start, identity, snapshot, creation_guard: making } = self.context.source.create_slot().await?;
+        let NewSlot { start, identity, snapshot, creation_guard: making } =
+            self.context.source.create_slot().await?;
         let tables = snapshot.iter().flat_map(|snapshot| snapshot.tables());
         let tables = tables.map(|table| table.published.clone()).collect();
         self.context.source.keep_slot();
@@ -328,7 +389,8 @@ impl Puller {
     }
 }
 
-/// Completes when a drain is requested while no records are in flight. A stream that is being pulled drains by itself, and this must not complete before it does.
+/// Completes when a drain is requested while no records are in flight. A stream that is being
+/// pulled drains by itself, and this must not complete before it does.
 async fn drained_before_pulling(draining: &mut watch::Receiver<bool>, context: &StreamContext) {
     drain_requested(draining).await;
     if context.is_pulled() {
@@ -336,16 +398,19 @@ async fn drained_before_pulling(draining: &mut watch::Receiver<bool>, context: &
     }
 }
 
-/// Announces the new puller to every tablet before reading its watermark (rule "fencing"), and checks that the tablet has what the log says it stored (rule "map in the log").
+/// Announces the new puller to every tablet before reading its watermark (rule "fencing"), and
+/// checks that the tablet has what the log says it stored (rule "map in the log").
 async fn announce(
     name: &str,
     tablets: &[Tablet],
     opened: &StreamOpened,
 ) -> Result<Vec<(ReplicaTabletId, OpId)>, SessionError> {
     let announced = tablets.iter().map(|tablet| async move {
-        let watermark = tablet.leader.announce_puller(opened.stream, opened.owner, opened.puller).await;
+        let watermark =
+            tablet.leader.announce_puller(opened.stream, opened.owner, opened.puller).await;
         let watermark = watermark.map_err(|error| tablet.session_error(&error))?.stored;
-        let logged = opened.stored.iter().find(|(id, _)| *id == tablet.id).map_or(OpId::ZERO, |(_, at)| *at);
+        let logged =
+            opened.stored.iter().find(|(id, _)| *id == tablet.id).map_or(OpId::ZERO, |(_, at)| *at);
         tablet.check_watermark(name, watermark, logged)?;
         Ok((tablet.id, watermark))
     });
@@ -354,7 +419,8 @@ async fn announce(
 
 fn opening(opened: &StreamOpened, watermarks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
     let branches = |applying: bool| {
-        let chosen = opened.resume.open_branches.iter().filter(move |branch| branch.applying == applying);
+        let chosen =
+            opened.resume.open_branches.iter().filter(move |branch| branch.applying == applying);
         chosen.map(|branch| (branch.transaction.clone(), branch.opened)).collect()
     };
     Opening {
@@ -366,9 +432,15 @@ fn opening(opened: &StreamOpened, watermarks: Vec<(ReplicaTabletId, OpId)>) -> O
         streams: opened.streams.iter().cloned().collect(),
         checkpoint: opened.resume.after,
         open: branches(false),
-        // Only if a branch is identified by its transaction alone. A prepared branch is ended by the position at which it opened.
-        applied: if opened.commit_order == CommitOrder::CommonClock { branches(true) } else { Vec::new() },
+        // Only if a branch is identified by its transaction alone. A prepared branch is ended by
+        // the position at which it opened.
+        applied: if opened.commit_order == CommitOrder::CommonClock {
+            branches(true)
+        } else {
+            Vec::new()
+        },
         watermarks,
-        terms: (opened.commit_order == CommitOrder::CommonClock).then(|| opened.resume.terms.clone()),
+        terms: (opened.commit_order == CommitOrder::CommonClock)
+            .then(|| opened.resume.terms.clone()),
     }
 }

@@ -11,7 +11,9 @@ use tokio::time::timeout;
 use tracing::warn;
 
 /// Waits for a server's response, with a timeout.
-pub(crate) async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SourceError>>) -> Result<T, String> {
+pub(crate) async fn with_probe_timeout<T>(
+    request: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, String> {
     match timeout(Duration::from_millis(PROBE_DEADLINE_MS), request).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => Err(error.to_string()),
@@ -19,7 +21,8 @@ pub(crate) async fn with_probe_timeout<T>(request: impl Future<Output = Result<T
     }
 }
 
-/// Runs a query that the caller repeats, many times per second, until it succeeds. Each cause of failure is logged only once.
+/// Runs a query that the caller repeats, many times per second, until it succeeds. Each cause of
+/// failure is logged only once.
 pub(crate) async fn probe_source<T>(
     context: &StreamContext,
     question: &'static str,
@@ -34,11 +37,19 @@ pub(crate) async fn probe_source<T>(
     result.ok()
 }
 
-/// Asks a stream's source which of these transactions are no longer running (rule "aborts are facts").
-pub(crate) fn check_running(context: &StreamContext, transactions: Vec<SourceTransactionId>) -> BoxFuture<'_, ()> {
+/// Asks a stream's source which of these transactions are no longer running
+/// (rule "aborts are facts").
+pub(crate) fn check_running(
+    context: &StreamContext,
+    transactions: Vec<SourceTransactionId>,
+) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        match probe_source(context, "what is running", context.source.not_running(transactions)).await {
-            Some((finished, passed_at)) if !finished.is_empty() => context.not_running(passed_at, finished),
+        match probe_source(context, "what is running", context.source.not_running(transactions))
+            .await
+        {
+            Some((finished, passed_at)) if !finished.is_empty() => {
+                context.not_running(passed_at, finished)
+            }
             _ => {}
         }
     })

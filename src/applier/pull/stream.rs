@@ -1,4 +1,5 @@
-//! Pulls an open stream: receives records, writes them to the tablets, and reports them to the leader.
+//! Pulls an open stream: receives records, writes them to the tablets, and reports them to the
+//! leader.
 
 use super::pacing::{IdleReports, Pacing};
 use super::puller::{Puller, SessionEnd, drain_requested};
@@ -20,7 +21,8 @@ use tracing::info;
 
 /// An open stream that is being pulled.
 ///
-/// A single loop without subtasks pipelines the work: while one run is being stored, the next one accumulates, and the reports of earlier runs are in flight to the transaction log.
+/// A single loop without subtasks pipelines the work: while one run is being stored, the next one
+/// accumulates, and the reports of earlier runs are in flight to the transaction log.
 pub(crate) struct Pull<'a> {
     puller: &'a Puller,
     opened: &'a StreamOpened,
@@ -72,20 +74,24 @@ impl<'a> Pull<'a> {
             self.follow_leader().await?;
             let drain = *draining.borrow();
             // Linger only while the run can still grow.
-            let lingers = !(drain || self.staging.is_full()) && self.has_capacity() && self.pacing.is_lingering();
+            let lingers = !(drain || self.staging.is_full())
+                && self.has_capacity()
+                && self.pacing.is_lingering();
             if !lingers {
                 self.store_next();
             }
             // A chunk whose first row must be filled in waits until everything before it is stored.
-            self.staging.begin_next(self.tablets, !self.storing.is_busy() && self.router.is_empty());
+            self.staging
+                .begin_next(self.tablets, !self.storing.is_busy() && self.router.is_empty());
             if drain && self.window.is_empty() && self.staging.is_idle() {
                 return Ok(SessionEnd::Drained);
             }
             let (freed, stalls) = (budget.freed(), self.storing.stalls());
             let paused = self.paused_for.is_some();
             let throttled = backlog.is_long() && self.pacing.is_paced();
-            let may_pull =
-                !(drain || self.staging.is_full() || paused || throttled) && self.has_capacity() && budget.may_pull(*index);
+            let may_pull = !(drain || self.staging.is_full() || paused || throttled)
+                && self.has_capacity()
+                && budget.may_pull(*index);
             tokio::select! {
                 biased;
                 Some(stored) = &mut self.storing.job => self.on_stored(stored).await?,
@@ -119,7 +125,8 @@ impl<'a> Pull<'a> {
         }
     }
 
-    /// Follows the transaction leader's directives: ends the session, pauses, or reports transactions that are no longer running.
+    /// Follows the transaction leader's directives: ends the session, pauses, or reports
+    /// transactions that are no longer running.
     async fn follow_leader(&mut self) -> Result<(), SessionError> {
         let context = &self.puller.context;
         if let Some(error) = context.take_end() {
@@ -128,7 +135,8 @@ impl<'a> Pull<'a> {
         let pause_for = context.pause_for();
         if pause_for != self.paused_for {
             self.paused_for.clone_from(&pause_for);
-            let state = pause_for.map_or(StreamState::Running, |tablet| StreamState::BackPressure { tablet });
+            let state = pause_for
+                .map_or(StreamState::Running, |tablet| StreamState::BackPressure { tablet });
             self.report_state(state).await?;
         }
         for transactions in context.take_not_running(self.router.reached()) {
@@ -142,7 +150,8 @@ impl<'a> Pull<'a> {
         self.router.bytes() < BATCH_BYTES
     }
 
-    /// Starts storing the accumulated run, unless a run is being stored or a chunk, which may belong to this run, is being staged.
+    /// Starts storing the accumulated run, unless a run is being stored or a chunk, which may
+    /// belong to this run, is being staged.
     fn store_next(&mut self) {
         if !(self.storing.is_busy() || self.staging.is_busy())
             && self.window.may_store()
@@ -156,7 +165,10 @@ impl<'a> Pull<'a> {
     }
 
     /// Sends the report of a run that is now durable at its tablets.
-    async fn on_stored(&mut self, stored: Result<RoutedRun, SessionError>) -> Result<(), SessionError> {
+    async fn on_stored(
+        &mut self,
+        stored: Result<RoutedRun, SessionError>,
+    ) -> Result<(), SessionError> {
         let was_stalled = self.storing.end();
         let mut run = stored?;
         self.window.stored();
@@ -175,17 +187,25 @@ impl<'a> Pull<'a> {
         Ok(())
     }
 
-    /// Acknowledges a report that is now durable in the transaction log, so that the source may discard its records.
+    /// Acknowledges a report that is now durable in the transaction log, so that the source may
+    /// discard its records.
     fn on_reported(&mut self, reported: Reported) -> Result<(), SessionError> {
-        self.reserved
-            .release(self.window.reported(reported.checkpoint).map_err(|cause| SessionError::Retry(cause.into()))?);
+        self.reserved.release(
+            self.window
+                .reported(reported.checkpoint)
+                .map_err(|cause| SessionError::Retry(cause.into()))?,
+        );
         self.stream.acknowledge(reported.acknowledge);
         self.note_positions();
         Ok(())
     }
 
-    /// Adds a source event to the accumulating run, or queues it for staging before anything else is pulled. Returns a notice that must go to the leader.
-    fn on_event(&mut self, event: Result<StreamEvent, SourceError>) -> Result<Option<Notice>, SessionError> {
+    /// Adds a source event to the accumulating run, or queues it for staging before anything else
+    /// is pulled. Returns a notice that must go to the leader.
+    fn on_event(
+        &mut self,
+        event: Result<StreamEvent, SourceError>,
+    ) -> Result<Option<Notice>, SessionError> {
         let event = event?;
         let responded_at = self.puller.clock.now();
         self.puller.context.update_progress(|progress| {
@@ -212,7 +232,10 @@ impl<'a> Pull<'a> {
                 let bytes = chunk.bytes;
                 self.reserved.acquire(bytes);
                 self.pacing.record_bytes(bytes);
-                Some(ToStage::Chunk(self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?, bytes))
+                Some(ToStage::Chunk(
+                    self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?,
+                    bytes,
+                ))
             }
             StreamEvent::Dropped(dropped) => Some(ToStage::Dropped(self.router.dropped(dropped))),
             StreamEvent::Notice(notice) => return Ok(Some(notice)),
@@ -223,7 +246,9 @@ impl<'a> Pull<'a> {
     async fn notify(&mut self, notice: Notice) -> Result<(), SessionError> {
         let stream = &self.puller.context.name;
         match &notice {
-            Notice::Children(_, new) => info!(stream, tablets = new.names.join(", "), "the service names new tablets"),
+            Notice::Children(_, new) => {
+                info!(stream, tablets = new.names.join(", "), "the service names new tablets")
+            }
             Notice::RowsChanged => info!(stream, "the service asks for a new copy"),
             _ => {}
         }
@@ -234,7 +259,9 @@ impl<'a> Pull<'a> {
         Ok(self.report_state(StreamState::Running).await?)
     }
 
-    /// Reports everything that is stored of a CDC service's stream to the transaction log. An operator who fixes the service may change records that were not reported, and the replica tablets would skip those that they have already stored.
+    /// Reports everything that is stored of a CDC service's stream to the transaction log. An
+    /// operator who fixes the service may change records that were not reported, and the replica
+    /// tablets would skip those that they have already stored.
     async fn report_stored(&mut self) -> Result<(), SessionError> {
         while self.opened.commit_order == CommitOrder::CommonClock {
             tokio::select! {
@@ -247,8 +274,12 @@ impl<'a> Pull<'a> {
         Ok(())
     }
 
-    /// Reports the stream's state to the leader. The future does not borrow `self`, because the stream is not `Sync`.
-    fn report_state(&self, state: StreamState) -> impl Future<Output = Result<(), LeaderError>> + use<'a> {
+    /// Reports the stream's state to the leader. The future does not borrow `self`, because the
+    /// stream is not `Sync`.
+    fn report_state(
+        &self,
+        state: StreamState,
+    ) -> impl Future<Output = Result<(), LeaderError>> + use<'a> {
         let (puller, opened) = (self.puller, self.opened);
         async move { puller.report_state(opened.stream, opened.puller, state).await }
     }
@@ -264,7 +295,8 @@ impl<'a> Pull<'a> {
     fn note_positions(&self) {
         let [received, durable, checkpointed] = self.window.positions();
         self.puller.context.update_progress(|progress| {
-            (progress.received, progress.durable, progress.checkpointed) = (received, durable, checkpointed);
+            (progress.received, progress.durable, progress.checkpointed) =
+                (received, durable, checkpointed);
         });
     }
 

@@ -13,9 +13,15 @@ impl Streams {
         Self(Arc::new(RwLock::new(configured.iter().cloned().map(Some).collect())))
     }
 
-    /// Returns the streams with their indexes, the configured ones first and in configuration order.
+    /// Returns the streams with their indexes, the configured ones first and in configuration
+    /// order.
     pub(crate) fn indexed(&self) -> Vec<(usize, Arc<StreamContext>)> {
-        self.0.read().iter().enumerate().filter_map(|(index, context)| Some((index, context.clone()?))).collect()
+        self.0
+            .read()
+            .iter()
+            .enumerate()
+            .filter_map(|(index, context)| Some((index, context.clone()?)))
+            .collect()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Arc<StreamContext>> + use<> {

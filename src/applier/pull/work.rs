@@ -1,4 +1,5 @@
-//! A pull's work in flight at the replica tablets: the run being stored, the chunks being staged, and the memory that they reserve.
+//! A pull's work in flight at the replica tablets: the run being stored, the chunks being staged,
+//! and the memory that they reserve.
 
 use super::pacing::after_ms;
 use super::puller::Puller;
@@ -102,7 +103,8 @@ impl<'a> Staging<'a> {
         !self.is_busy() && !self.is_full()
     }
 
-    /// Starts the next operation if possible. A chunk with a row to fill in needs all earlier writes to be stored.
+    /// Starts the next operation if possible. A chunk with a row to fill in needs all earlier
+    /// writes to be stored.
     pub(crate) fn begin_next(&mut self, tablets: &'a [Tablet], all_stored: bool) {
         if !self.is_busy()
             && let Some(next) = self.next.take_if(|next| all_stored || !next.needs_fill())
@@ -119,7 +121,8 @@ impl<'a> Staging<'a> {
     }
 }
 
-/// The bytes that a stream has reserved from the shared budget. They are released on drop, however the stream ends.
+/// The bytes that a stream has reserved from the shared budget. They are released on drop, however
+/// the stream ends.
 pub(crate) struct ReservedBytes<'a> {
     puller: &'a Puller,
     bytes: usize,
@@ -150,14 +153,21 @@ impl Drop for ReservedBytes<'_> {
     }
 }
 
-/// Stores a run's parts at their tablets concurrently. A part that gets no response or is out of order ends the session. The next session starts from the tablets' watermarks, and the source resends what is missing.
-pub(crate) fn store<'a>(tablets: &'a [Tablet], mut run: RoutedRun) -> BoxFuture<'a, Result<RoutedRun, SessionError>> {
+/// Stores a run's parts at their tablets concurrently. A part that gets no response or is out of
+/// order ends the session. The next session starts from the tablets' watermarks, and the source
+/// resends what is missing.
+pub(crate) fn store<'a>(
+    tablets: &'a [Tablet],
+    mut run: RoutedRun,
+) -> BoxFuture<'a, Result<RoutedRun, SessionError>> {
     Box::pin(async move {
         let parts = std::mem::take(&mut run.parts).into_iter().map(|(id, batch)| async move {
             let tablet = find(tablets, id)?;
             let watermark = batch.upto;
             match tablet.leader.write_provisional(batch).await {
-                Err(_) if planted(Bug::FailedWriteCounts) => Ok(Stored { watermark, conflicts: Vec::new() }),
+                Err(_) if planted(Bug::FailedWriteCounts) => {
+                    Ok(Stored { watermark, conflicts: Vec::new() })
+                }
                 stored => stored.map_err(|error| tablet.session_error(&error)),
             }
         });
@@ -173,7 +183,9 @@ fn stage(tablets: &[Tablet], mut chunk: RoutedChunk) -> BoxFuture<'_, Result<(),
     Box::pin(async move {
         if let Some((id, request)) = chunk.fill.take() {
             let tablet = find(tablets, id)?;
-            chunk.set_filled_row(tablet.leader.fill(request).await.map_err(|error| tablet.session_error(&error))?);
+            chunk.set_filled_row(
+                tablet.leader.fill(request).await.map_err(|error| tablet.session_error(&error))?,
+            );
         }
         let parts = chunk.parts.into_iter().map(|(id, chunk)| async move {
             let tablet = find(tablets, id)?;
@@ -199,5 +211,7 @@ fn drop_staged(
 
 fn find(tablets: &[Tablet], id: ReplicaTabletId) -> Result<&Tablet, SessionError> {
     let found = tablets.iter().find(|tablet| tablet.id == id);
-    found.ok_or_else(|| SessionError::Retry(format!("the map does not name replica tablet {id}").into()))
+    found.ok_or_else(|| {
+        SessionError::Retry(format!("the map does not name replica tablet {id}").into())
+    })
 }

@@ -6,7 +6,9 @@ use crate::applier::host::{Clock, Host};
 use crate::applier::leader::{LeaderCommand, LeaderHandle};
 use crate::coordinator::{CommitOrder, Coordinator, Decided, Work};
 use crate::flow::Backoff;
-use crate::limits::{ANNOUNCE_AGAIN_MS, RETRY_FIRST_MS, RETRY_LAST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
+use crate::limits::{
+    ANNOUNCE_AGAIN_MS, RETRY_FIRST_MS, RETRY_LAST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS,
+};
 use crate::metrics::COMMIT_TO_VISIBLE;
 use crate::planted::{Bug, planted};
 use crate::problem::{Problem, Server};
@@ -19,7 +21,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// Sends every decision to one replica tablet in log order, one batch at a time, while the next batch accumulates.
+/// Sends every decision to one replica tablet in log order, one batch at a time, while the next
+/// batch accumulates.
 pub(crate) struct Executor {
     tablet: Tablet,
     queue: Arc<ApplyQueue>,
@@ -35,15 +38,18 @@ pub(crate) struct Executor {
     pending: VecDeque<Decided>,
     /// The log position up to which the tablet has received decisions.
     received: LogPosition,
-    /// The end of the log when this owner took over, until the tablet first responds. The tablet cannot have received more.
+    /// The end of the log when this owner took over, until the tablet first responds. The tablet
+    /// cannot have received more.
     inherited: Option<LogPosition>,
-    /// The position that the tablet has durably applied, initially according to the log. It must never report less (rule "map in the log").
+    /// The position that the tablet has durably applied, initially according to the log. It must
+    /// never report less (rule "map in the log").
     applied: LogPosition,
     /// A batch up to this position was refused, and the entry that caused it is not known yet.
     search_through: LogPosition,
     /// The entry whose decisions the tablet refused.
     refused: Option<LogPosition>,
-    /// Table parts that lack rows until a copy arrives, each with the log position up to which that is allowed.
+    /// Table parts that lack rows until a copy arrives, each with the log position up to which that
+    /// is allowed.
     awaited: Vec<(TableId, SourceTabletId, LogPosition)>,
 }
 
@@ -78,14 +84,20 @@ impl Executor {
 
     /// Runs until the queue is closed and the tablet has applied all of it durably.
     pub(crate) async fn run(mut self, seed: u64) -> Result<(), ExitReason> {
-        let mut backoff =
-            Backoff::new(Duration::from_millis(RETRY_FIRST_MS), Duration::from_millis(RETRY_LAST_MS), seed);
+        let mut backoff = Backoff::new(
+            Duration::from_millis(RETRY_FIRST_MS),
+            Duration::from_millis(RETRY_LAST_MS),
+            seed,
+        );
         loop {
             let (cause, wait) = match self.session(&mut backoff).await {
                 Ok(()) => return Ok(()),
                 Err(SessionError::Exit(exit)) => return Err(exit),
-                // Errors that need an operator are retried too, so that the tablet resumes by itself once they are fixed.
-                Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => ((cause, false), backoff.next_wait()),
+                // Errors that need an operator are retried too, so that the tablet resumes by
+                // itself once they are fixed.
+                Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => {
+                    ((cause, false), backoff.next_wait())
+                }
                 Err(SessionError::Stop(cause)) => ((cause, true), backoff.next_wait()),
                 // The leader determines which streams a refused decision blocks.
                 Err(SessionError::Blocked(cause) | SessionError::LacksRow(_, cause)) => {
@@ -149,7 +161,11 @@ impl Executor {
     }
 
     /// Sends the next batch. Returns whether the tablet's durably applied position advanced.
-    async fn apply(&mut self, queued: &QueuedDecisions, backoff: &mut Backoff) -> Result<bool, SessionError> {
+    async fn apply(
+        &mut self,
+        queued: &QueuedDecisions,
+        backoff: &mut Backoff,
+    ) -> Result<bool, SessionError> {
         let batch_limit = if self.received < self.search_through { 0 } else { self.batch_limit };
         let mut batch = ApplyBatch {
             one_writer: self.one_writer,
@@ -165,7 +181,8 @@ impl Executor {
                 backoff.reset();
                 self.record_latency(applied.received);
                 self.received = applied.received;
-                let durable = if planted(Bug::DroppedWhenHeard) { applied.received } else { applied.applied };
+                let durable =
+                    if planted(Bug::DroppedWhenHeard) { applied.received } else { applied.applied };
                 let advanced = self.on_applied(durable).await?;
                 if self.refused.take_if(|refused| *refused <= applied.received).is_some() {
                     self.leader.applied(self.tablet.id, applied).await;
@@ -189,7 +206,9 @@ impl Executor {
                 self.await_copy(stream, table, &key).await?;
             }
             Err(TabletError::RefusedWrite(write)) => {
-                let refused = self.refuse(write.position, Some(write.transaction), write.problem.clone()).await;
+                let refused = self
+                    .refuse(write.position, Some(write.transaction), write.problem.clone())
+                    .await;
                 self.queue.refuse(*write);
                 return Err(refused);
             }
@@ -203,7 +222,8 @@ impl Executor {
         Ok(false)
     }
 
-    /// With a common clock, copies are not started automatically. Returns why the tablet must wait, unless an operator has requested a copy.
+    /// With a common clock, copies are not started automatically. Returns why the tablet must wait,
+    /// unless an operator has requested a copy.
     async fn manual_copy_cause(
         &self,
         stream: SourceTabletId,
@@ -214,24 +234,35 @@ impl Executor {
         let response = self.leader.query(move |coordinator, _| {
             let (state, name) = (coordinator.state(), coordinator.state().stream_name(stream));
             let table = state.tables.get(table).map_or("?", |table| &table.name);
-            (state.commit_order == CommitOrder::CommonClock && !state.generation.is_joining()).then(|| {
-                format!(
-                    "stream {name} leaves out unchanged columns of row {key} of {table}, which the replica does not have; let \
-                     the service send such rows whole, then copy the source again: `untorn recopy --server {name}`"
-                )
-            })
+            (state.commit_order == CommitOrder::CommonClock && !state.generation.is_joining()).then(
+                || {
+                    format!(
+                        "stream {name} leaves out unchanged columns of row {key} of {table}, which \
+                     the replica does not have; let the service send such rows whole, then copy \
+                     the source again: `untorn recopy --server {name}`"
+                    )
+                },
+            )
         });
         response.await.map_err(|error| SessionError::Retry(error.to_string().into()))
     }
 
-    /// Handles a changed row that the tablet lacks: its table is copied again, and may lack rows until then.
-    async fn await_copy(&mut self, stream: SourceTabletId, table: TableId, key: &str) -> Result<(), SessionError> {
-        let response = self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
+    /// Handles a changed row that the tablet lacks: its table is copied again, and may lack rows
+    /// until then.
+    async fn await_copy(
+        &mut self,
+        stream: SourceTabletId,
+        table: TableId,
+        key: &str,
+    ) -> Result<(), SessionError> {
+        let response =
+            self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
         let until = response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         if self.awaited.contains(&(table, stream, until)) {
             return Err(SessionError::Stop(
                 format!(
-                    "replica tablet {}: the row {key} of table {table} is not here, and its copy does not bring it",
+                    "replica tablet {}: the row {key} of table {table} is not here, and its copy \
+                     does not bring it",
                     self.tablet.name
                 )
                 .into(),
@@ -254,18 +285,21 @@ impl Executor {
         self.pending.partition_point(|decided| decided.position <= position)
     }
 
-    /// Returns the table parts that may lack rows for the decisions that the tablet has not received yet.
+    /// Returns the table parts that may lack rows for the decisions that the tablet has not
+    /// received yet.
     fn incomplete_parts(&mut self) -> Vec<(TableId, SourceTabletId)> {
         let received = self.received;
         self.awaited.retain(|(.., until)| *until > received);
         self.awaited.iter().map(|(table, stream, _)| (*table, *stream)).collect()
     }
 
-    /// Records the commit-to-visible latency of the decisions up to this position, once per transaction: at its first replica tablet.
+    /// Records the commit-to-visible latency of the decisions up to this position, once per
+    /// transaction: at its first replica tablet.
     fn record_latency(&self, through: LogPosition) {
         let now = self.clock.now();
         let visible = histogram!(COMMIT_TO_VISIBLE);
-        let (from, to) = (self.pending_through(self.received), self.pending_through(through.max(self.received)));
+        let (from, to) =
+            (self.pending_through(self.received), self.pending_through(through.max(self.received)));
         for Decided { work, .. } in self.pending.range(from..to) {
             if let Work::Commit { time, tablets, .. } = work
                 && tablets.first() == Some(&self.tablet.id)
@@ -283,22 +317,29 @@ impl Executor {
             let state = coordinator.state();
             (state.stored_at(tablet), state.position)
         });
-        let (stored, end) = query.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
+        let (stored, end) =
+            query.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         let announced = self.tablet.leader.announce(&self.log_id, self.tablet.id, self.owner).await;
         let announced = announced.map_err(|error| self.session_error(&error))?;
         let end = self.inherited.unwrap_or(end);
         if announced.received > end {
             // The tablet would mistake new decisions for ones that it already has.
             return Err(SessionError::Stop(format!(
-                "replica tablet {} has heard the log up to {}, and the log ends at {end}: it is an older copy; bring the newest \
-                 one back, or set up the replica again from a new copy",
+                "replica tablet {} has heard the log up to {}, and the log ends at {end}: it is \
+                 an older copy; bring the newest one back, or set up the replica again from a \
+                 new copy",
                 self.tablet.name, announced.received
             ).into()));
         }
         self.inherited = None;
         for (name, stream, logged) in stored {
-            // The tablet would mistake a decision about lost writes for one that it has already applied.
-            let watermark = announced.watermarks.iter().find(|mark| mark.stream == stream).map_or(OpId::ZERO, |mark| mark.stored);
+            // The tablet would mistake a decision about lost writes for one that it has already
+            // applied.
+            let watermark = announced
+                .watermarks
+                .iter()
+                .find(|mark| mark.stream == stream)
+                .map_or(OpId::ZERO, |mark| mark.stored);
             self.tablet.check_watermark(&name, watermark, logged)?;
         }
         self.on_applied(announced.applied).await?;
@@ -309,7 +350,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Drops the pending decisions up to a position that the tablet has durably applied. Returns whether that position advanced.
+    /// Drops the pending decisions up to a position that the tablet has durably applied. Returns
+    /// whether that position advanced.
     async fn on_applied(&mut self, applied: LogPosition) -> Result<bool, SessionError> {
         self.check_not_lost(applied)?;
         self.pending.drain(..self.pending_through(applied));
@@ -325,20 +367,27 @@ impl Executor {
         if position >= self.applied {
             return Ok(());
         }
-        Err(self
-            .tablet
-            .data_loss_error(format!("it holds the log up to {position} only, but had durably applied it up to {}", self.applied)))
+        Err(self.tablet.data_loss_error(format!(
+            "it holds the log up to {position} only, but had durably applied it up to {}",
+            self.applied
+        )))
     }
 
     /// Reports that the tablet refuses an entry's decisions, or one of its transactions.
-    async fn refuse(&mut self, at: LogPosition, transaction: Option<TransactionId>, cause: Problem) -> SessionError {
+    async fn refuse(
+        &mut self,
+        at: LogPosition,
+        transaction: Option<TransactionId>,
+        cause: Problem,
+    ) -> SessionError {
         let cause = cause.at(&Server::tablet(&self.tablet.name));
         self.refused = Some(at);
         self.leader.refused(self.tablet.id, at, transaction, cause.clone()).await;
         SessionError::Blocked(cause)
     }
 
-    /// Converts a tablet error for this owner. If the tablet has seen a higher epoch, the applier must exit.
+    /// Converts a tablet error for this owner. If the tablet has seen a higher epoch, the applier
+    /// must exit.
     fn session_error(&self, error: &TabletError) -> SessionError {
         match error {
             TabletError::Fenced { epoch: held } => SessionError::Exit(ExitReason::Fenced(format!(
@@ -350,7 +399,8 @@ impl Executor {
     }
 }
 
-/// Builds the batch that follows `received`. It ends at an entry boundary, and has about `batch_limit` decisions or one entry's, so that the call stays short.
+/// Builds the batch that follows `received`. It ends at an entry boundary, and has about
+/// `batch_limit` decisions or one entry's, so that the call stays short.
 fn batch(
     owner: Epoch,
     pending: &VecDeque<Decided>,
@@ -365,11 +415,20 @@ fn batch(
         to = pending.partition_point(|decided| decided.position <= through);
     }
     if to < pending.len() {
-        // The safe point depends on decisions that this batch omits, so the tablet's own WAL would promise too much.
+        // The safe point depends on decisions that this batch omits, so the tablet's own WAL would
+        // promise too much.
         safe = None;
     }
     let work = pending.range(from..to).cloned().collect();
-    ApplyBatch { owner, follows: received, through, safe, one_writer: false, awaited: Vec::new(), work }
+    ApplyBatch {
+        owner,
+        follows: received,
+        through,
+        safe,
+        one_writer: false,
+        awaited: Vec::new(),
+        work,
+    }
 }
 
 #[cfg(test)]
@@ -382,10 +441,15 @@ mod tests {
     #[test]
     fn a_truncated_batch_carries_no_safe_time() {
         let last = APPLY_BATCH_DECISIONS as u64 + 10;
-        let decided = |at| Decided { position: LogPosition(at), work: Work::Discard { branches: Vec::new() } };
+        let decided = |at| Decided {
+            position: LogPosition(at),
+            work: Work::Discard { branches: Vec::new() },
+        };
         let pending: VecDeque<_> = (1..=last).map(decided).collect();
-        let safe = Some(ReadPoint { position: LogPosition(last), time: HybridTime::from_micros(100) });
-        let queued = QueuedDecisions { through: LogPosition(last), safe, ..QueuedDecisions::default() };
+        let safe =
+            Some(ReadPoint { position: LogPosition(last), time: HybridTime::from_micros(100) });
+        let queued =
+            QueuedDecisions { through: LogPosition(last), safe, ..QueuedDecisions::default() };
         let first = batch(Epoch(1), &pending, LogPosition(0), &queued, APPLY_BATCH_DECISIONS);
         assert_eq!((first.work.len() as u64, first.safe), (first.through.0, None));
         assert!(first.through < queued.through);

@@ -1,4 +1,6 @@
-//! The replica tablets as the applier's tasks see them: the list of tablets (`tablet`), and for each one an [`ApplyQueue`] of decisions that the leader fills and an [`Executor`] that drains it.
+//! The replica tablets as the applier's tasks see them: the list of tablets (`tablet`), and for
+//! each one an [`ApplyQueue`] of decisions that the leader fills and an [`Executor`] that drains
+//! it.
 
 mod executor;
 mod queue;

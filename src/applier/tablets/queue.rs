@@ -13,9 +13,11 @@ use tokio::sync::{Notify, watch};
 pub(crate) struct ApplyQueue {
     state: Mutex<QueuedDecisions>,
     changed: Notify,
-    /// Set by the executor while the tablet does not accept decisions. `status` and `explain` display it.
+    /// Set by the executor while the tablet does not accept decisions. `status` and `explain`
+    /// display it.
     failure: watch::Sender<Option<ApplyFailure>>,
-    /// A write that the tablet refused, stored between the failed call and the executor's next `set_failure`.
+    /// A write that the tablet refused, stored between the failed call and the executor's next
+    /// `set_failure`.
     refused: Mutex<Option<RefusedWrite>>,
     retry: Notify,
     /// The number of queued decisions that the tablet has not received.
@@ -27,7 +29,8 @@ pub(crate) struct ApplyQueue {
 pub struct ApplyFailure {
     pub tablet: String,
     pub cause: Problem,
-    /// Whether the tablet accepts nothing at all until an operator fixes it. If it only refuses a decision, the leader knows which streams stop.
+    /// Whether the tablet accepts nothing at all until an operator fixes it. If it only refuses a
+    /// decision, the leader knows which streams stop.
     pub stopped: bool,
     /// The refused write, if that is the cause.
     pub refused: Option<RefusedWrite>,
@@ -48,7 +51,12 @@ pub(crate) struct QueuedDecisions {
 
 impl ApplyQueue {
     /// Enqueues decisions, which must be all those up to `through`.
-    pub(crate) fn hand_over(&self, work: &mut Vec<Decided>, through: LogPosition, safe: Option<ReadPoint>) {
+    pub(crate) fn hand_over(
+        &self,
+        work: &mut Vec<Decided>,
+        through: LogPosition,
+        safe: Option<ReadPoint>,
+    ) {
         let mut state = self.state.lock();
         if work.is_empty() && state.through == through {
             return;
@@ -96,10 +104,16 @@ impl ApplyQueue {
         self.changed.notified().await;
     }
 
-    /// Sets or clears the reason why the tablet does not accept decisions. Returns whether it changed.
+    /// Sets or clears the reason why the tablet does not accept decisions. Returns whether it
+    /// changed.
     pub(crate) fn set_failure(&self, tablet: &str, problem: Option<(Problem, bool)>) -> bool {
         let refused = self.refused.lock().take();
-        let failure = problem.map(|(cause, stopped)| ApplyFailure { tablet: tablet.to_owned(), cause, stopped, refused });
+        let failure = problem.map(|(cause, stopped)| ApplyFailure {
+            tablet: tablet.to_owned(),
+            cause,
+            stopped,
+            refused,
+        });
         self.failure.send_if_modified(|current| {
             let changed = *current != failure;
             *current = failure;

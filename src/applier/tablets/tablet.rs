@@ -36,7 +36,8 @@ pub(crate) struct Tablet {
 }
 
 impl Tablets {
-    /// Takes the tablets in the map's order. `in_process` is whether they run in this process, which must exit if a tablet's storage fails.
+    /// Takes the tablets in the map's order. `in_process` is whether they run in this process,
+    /// which must exit if a tablet's storage fails.
     #[must_use]
     pub fn new(tablets: impl IntoIterator<Item = NamedTablet>, in_process: bool) -> Self {
         Self { named: tablets.into_iter().collect(), in_process }
@@ -51,7 +52,8 @@ impl Tablets {
         &self.named
     }
 
-    /// Returns the map that the configuration specifies: the names, and the first keys if it is partitioned by range.
+    /// Returns the map that the configuration specifies: the names, and the first keys if it is
+    /// partitioned by range.
     pub(crate) fn partitioning(&self) -> Vec<(String, Option<Vec<u8>>)> {
         self.named.iter().map(|tablet| (tablet.name.clone(), tablet.from_key.clone())).collect()
     }
@@ -64,13 +66,19 @@ impl Tablets {
         let tablets = map.tablets.iter().map(|mapped| {
             let named = self.named.iter().find(|named| named.name == mapped.name).ok_or_else(|| {
                 format!(
-                    "the log's map names replica tablet {:?}, which is not in the configuration; add it to \
-                     [[replica.tablets]]",
+                    "the log's map names replica tablet {:?}, which is not in the configuration; \
+                     add it to [[replica.tablets]]",
                     mapped.name
                 )
             })?;
             let (name, leader) = (mapped.name.clone(), Arc::clone(&named.leader));
-            Ok(Tablet { id: mapped.id, name, leader, in_process: self.in_process, streams: Arc::default() })
+            Ok(Tablet {
+                id: mapped.id,
+                name,
+                leader,
+                in_process: self.in_process,
+                streams: Arc::default(),
+            })
         });
         tablets.collect()
     }
@@ -82,20 +90,27 @@ impl Tablet {
         Self { streams: Arc::clone(streams), ..self }
     }
 
-    /// Checks that the tablet has everything of a stream that the log says it stored (rule "map in the log").
-    pub(crate) fn check_watermark(&self, stream: &str, watermark: OpId, logged: OpId) -> Result<(), SessionError> {
+    /// Checks that the tablet has everything of a stream that the log says it stored
+    /// (rule "map in the log").
+    pub(crate) fn check_watermark(
+        &self,
+        stream: &str,
+        watermark: OpId,
+        logged: OpId,
+    ) -> Result<(), SessionError> {
         if watermark >= logged {
             return Ok(());
         }
         Err(self.data_loss_error(format!(
-            "it holds stream {stream} up to {watermark} only, but the log says that it stored it up to {logged}"
+            "it holds stream {stream} up to {watermark} only, but the log says that it stored it \
+             up to {logged}"
         )))
     }
 
     /// Returns the error for a tablet that has lost acknowledged writes.
     pub(crate) fn data_loss_error(&self, evidence: String) -> SessionError {
-        let problem =
-            Server::tablet(&self.name).problem(Kind::ReplicaLost, format!("{evidence}: it lost acknowledged writes"));
+        let problem = Server::tablet(&self.name)
+            .problem(Kind::ReplicaLost, format!("{evidence}: it lost acknowledged writes"));
         SessionError::Stop(problem.with_remedy("bring its folder back"))
     }
 
@@ -105,8 +120,9 @@ impl Tablet {
             let named = self.streams.iter().find(|(_, stream)| stream == first);
             let first = named.map_or_else(|| first.to_string(), |(name, _)| name.clone());
             return SessionError::Stop(format!(
-                "key {key} of {table} was written here and on {first}, and nothing says in which order: delete one of the \
-                 two rows on {first}, after which this stream goes on; or leave the table out on one of the two servers"
+                "key {key} of {table} was written here and on {first}, and nothing says in which \
+                 order: delete one of the two rows on {first}, after which this stream goes on; \
+                 or leave the table out on one of the two servers"
             ).into());
         }
         SessionError::from_tablet_error(&self.name, self.in_process, error)

@@ -1,4 +1,5 @@
-//! The baseline: the store alone, configured as for tablets, with one atomic batch per transaction and one sync for all waiting commits.
+//! The baseline: the store alone, configured as for tablets, with one atomic batch per transaction
+//! and one sync for all waiting commits.
 
 use super::{Contender, ROWS_PER_TRANSACTION, VALUE};
 use crate::tablet::embedded::{keyspace_options, memtable_bytes, open_database};
@@ -25,23 +26,32 @@ impl BareStore {
         let database = open_database(dir).map_err(io::Error::other)?;
         let options = |index: u16| keyspace_options(index.into(), memtable_bytes(tablets.into()));
         let space = |index: u16| database.keyspace(&format!("tablet-{index}"), || options(index));
-        let keyspaces = (0..tablets).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
+        let keyspaces =
+            (0..tablets).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
         (0..rows)
             .try_for_each(|key| keyspace_of(&keyspaces, key).insert(key.to_be_bytes(), VALUE))
             .map_err(io::Error::other)?;
         let ((commits, waiting), written) = (mpsc::channel(), keyspaces.clone());
         // On failure the reply channels are dropped, which notifies the waiting clients.
-        std::thread::Builder::new().name("bare".into()).spawn(move || write(&database, &written, &waiting).ok())?;
+        std::thread::Builder::new()
+            .name("bare".into())
+            .spawn(move || write(&database, &written, &waiting).ok())?;
         Ok(Self { keyspaces, commits })
     }
 }
 
-fn write(database: &Database, keyspaces: &[Keyspace], waiting: &mpsc::Receiver<Commit>) -> fjall::Result<()> {
+fn write(
+    database: &Database,
+    keyspaces: &[Keyspace],
+    waiting: &mpsc::Receiver<Commit>,
+) -> fjall::Result<()> {
     while let Ok(first) = waiting.recv() {
         let mut replies = Vec::new();
         for (keys, reply) in std::iter::once(first).chain(waiting.try_iter()) {
             let mut batch = database.batch();
-            keys.into_iter().for_each(|key| batch.insert(keyspace_of(keyspaces, key), key.to_be_bytes(), VALUE));
+            keys.into_iter().for_each(|key| {
+                batch.insert(keyspace_of(keyspaces, key), key.to_be_bytes(), VALUE)
+            });
             batch.commit()?;
             replies.push(reply);
         }
@@ -55,7 +65,9 @@ fn write(database: &Database, keyspaces: &[Keyspace], waiting: &mpsc::Receiver<C
 impl Contender for BareStore {
     async fn transact(&self, keys: [u64; ROWS_PER_TRANSACTION]) -> io::Result<bool> {
         for key in keys {
-            let row = keyspace_of(&self.keyspaces, key).get(key.to_be_bytes()).map_err(io::Error::other)?;
+            let row = keyspace_of(&self.keyspaces, key)
+                .get(key.to_be_bytes())
+                .map_err(io::Error::other)?;
             row.ok_or_else(|| io::Error::other(format!("the store has no row {key}")))?;
         }
         let (reply, durable) = oneshot::channel();

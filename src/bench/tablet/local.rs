@@ -47,7 +47,8 @@ impl LocalTableBench {
         spawn: impl Fn(Worker) -> io::Result<()>,
     ) -> io::Result<Self> {
         let (source, source_tablets) = ((Ipv4Addr::LOCALHOST, 0).into(), Vec::new());
-        let plan = Plan { data_dir: dir.to_owned(), source, source_tablets, replica_tablets, gate: true };
+        let plan =
+            Plan { data_dir: dir.to_owned(), source, source_tablets, replica_tablets, gate: true };
         let pipeline = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
         let tables = pipeline.inspector().local_tables()?;
         let column = |name: &str, type_name: &str| LocalColumn {
@@ -57,7 +58,10 @@ impl LocalTableBench {
             ..LocalColumn::default()
         };
         let create = async |name| {
-            tables.create_table(name, vec![column("id", "int8"), column("value", "text")]).await.map(AnyTable::Local)
+            tables
+                .create_table(name, vec![column("id", "int8"), column("value", "text")])
+                .await
+                .map(AnyTable::Local)
         };
         let (table, side_table) = (create("rows").await?, create("beside").await?);
         Ok(Self { pipeline, tables, table, side_table })
@@ -72,7 +76,8 @@ impl LocalTableBench {
         Ok(memory_bytes(std::process::id()).saturating_sub(before) / OPEN_TRANSACTIONS)
     }
 
-    /// Writes all rows in one transaction. Returns the seconds until they are readable, and the latency of the slowest concurrent small transaction.
+    /// Writes all rows in one transaction. Returns the seconds until they are readable, and the
+    /// latency of the slowest concurrent small transaction.
     pub(super) async fn fill(&self, rows: u64) -> io::Result<(f64, Duration)> {
         let (started_at, mut slowest) = (Instant::now(), Duration::ZERO);
         let (tables, table) = (self.tables.clone(), self.table.clone());
@@ -80,7 +85,10 @@ impl LocalTableBench {
             let transaction = tables.begin(ScanAt::Safe)?;
             for first in (0..rows).step_by(FILL_BATCH_ROWS as usize) {
                 transaction
-                    .write(&table, &(first..rows.min(first + FILL_BATCH_ROWS)).map(put).collect::<Vec<_>>())
+                    .write(
+                        &table,
+                        &(first..rows.min(first + FILL_BATCH_ROWS)).map(put).collect::<Vec<_>>(),
+                    )
                     .await?;
                 tokio::task::yield_now().await;
             }
@@ -98,7 +106,10 @@ impl LocalTableBench {
 
     async fn read_and_write(&self, table: &AnyTable, keys: &[u64]) -> Result<(), LocalError> {
         let transaction = self.tables.begin(ScanAt::Safe)?;
-        let row_keys = keys.iter().map(|key| table.key(&[key.to_string().into()])).collect::<Result<Vec<_>, _>>()?;
+        let row_keys = keys
+            .iter()
+            .map(|key| table.key(&[key.to_string().into()]))
+            .collect::<Result<Vec<_>, _>>()?;
         transaction.get_all(table, &row_keys).await?;
         transaction.write(table, &keys.iter().copied().map(put).collect::<Vec<_>>()).await?;
         transaction.commit().await.map(drop)
@@ -122,11 +133,14 @@ impl Contender for LocalTableBench {
     }
 
     async fn scan(self: Arc<Self>) -> io::Result<u64> {
-        let (mut scan, mut rows) = (self.tables.begin(ScanAt::Safe)?.scan(&self.table, KeyRange::default(), None)?, 0);
+        let (mut scan, mut rows) =
+            (self.tables.begin(ScanAt::Safe)?.scan(&self.table, KeyRange::default(), None)?, 0);
         while let Some(page) = scan.next().await? {
             rows += page
                 .iter()
-                .filter(|row| row.cells().nth(1).flatten().is_some_and(|value| value.len() == VALUE.len()))
+                .filter(|row| {
+                    row.cells().nth(1).flatten().is_some_and(|value| value.len() == VALUE.len())
+                })
                 .count() as u64;
         }
         Ok(rows)

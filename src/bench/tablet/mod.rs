@@ -1,4 +1,6 @@
-//! Compares transactions on a local table with using the store directly. On both sides the same number of clients read and write the same keys, and each waits until its commit is durable. Both sides are called in-process.
+//! Compares transactions on a local table with using the store directly. On both sides the same
+//! number of clients read and write the same keys, and each waits until its commit is durable. Both
+//! sides are called in-process.
 
 mod bare;
 mod keys;
@@ -10,7 +12,7 @@ use crate::admin::Format;
 use crate::tablet::engine::Worker;
 use bare::BareStore;
 use clap::Args;
-use keys::{KeySampler, KeyDistribution};
+use keys::{KeyDistribution, KeySampler};
 use local::LocalTableBench;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -63,7 +65,8 @@ struct TabletPoint {
     times_store_iteration: f64,
     /// The ratio for the first scan, which starts with a cold page cache.
     first_times_store_iteration: f64,
-    /// The duration of the transaction that wrote all rows. The next field is that of the slowest concurrent small transaction.
+    /// The duration of the transaction that wrote all rows. The next field is that of the slowest
+    /// concurrent small transaction.
     load_seconds: f64,
     slowest_beside_load_ms: f64,
     open_transaction_bytes: u64,
@@ -94,11 +97,18 @@ impl Load {
 
     fn p50_ms(mut self) -> f64 {
         self.latencies.sort_unstable();
-        self.latencies.get(self.latencies.len() / 2).map_or(0.0, |median| median.as_secs_f64() * 1e3)
+        self.latencies
+            .get(self.latencies.len() / 2)
+            .map_or(0.0, |median| median.as_secs_f64() * 1e3)
     }
 }
 
-async fn load(side: &Arc<impl Contender>, keys: KeySampler, clients: u64, duration: Duration) -> io::Result<Load> {
+async fn load(
+    side: &Arc<impl Contender>,
+    keys: KeySampler,
+    clients: u64,
+    duration: Duration,
+) -> io::Result<Load> {
     let (started_at, mut tasks) = (Instant::now(), JoinSet::new());
     for client in 0..clients {
         let side = Arc::clone(side);
@@ -140,9 +150,14 @@ async fn scan_rates(side: &Arc<impl Contender>, rows: u64) -> io::Result<[f64; 2
 }
 
 /// Measures scans, then a single client, then all clients.
-async fn measure(side: &Arc<impl Contender>, args: &TabletArgs, keys: KeySampler) -> io::Result<([f64; 2], f64, Load)> {
+async fn measure(
+    side: &Arc<impl Contender>,
+    args: &TabletArgs,
+    keys: KeySampler,
+) -> io::Result<([f64; 2], f64, Load)> {
     let duration = Duration::from_secs(args.seconds);
-    let (scanned, alone) = (scan_rates(side, args.rows).await?, load(side, keys, 1, duration / 3).await?);
+    let (scanned, alone) =
+        (scan_rates(side, args.rows).await?, load(side, keys, 1, duration / 3).await?);
     Ok((scanned, alone.p50_ms(), load(side, keys, args.clients, duration).await?))
 }
 
@@ -160,22 +175,26 @@ pub async fn tablet(
     if args.output.format == Format::Text {
         writeln!(
             out,
-            "tablets  keys       txn/s  × store  conflicts  p50 ms  × write  scan rows/s  × store  first  load s  beside ms  B open"
+            "tablets  keys       txn/s  × store  conflicts  p50 ms  × write  scan rows/s  × \
+             store  first  load s  beside ms  B open"
         )?;
     }
     let mut open_bytes = None;
-    for (tablets, keys) in
-        args.tablets.iter().flat_map(|tablets| [KeyDistribution::Uniform, KeyDistribution::Zipf].map(|keys| (*tablets, keys)))
-    {
-        let (sampler, point) = (KeySampler::new(keys, args.rows), dir.0.join(format!("{tablets}-{keys:?}")));
+    for (tablets, keys) in args.tablets.iter().flat_map(|tablets| {
+        [KeyDistribution::Uniform, KeyDistribution::Zipf].map(|keys| (*tablets, keys))
+    }) {
+        let (sampler, point) =
+            (KeySampler::new(keys, args.rows), dir.0.join(format!("{tablets}-{keys:?}")));
         let local = Arc::new(LocalTableBench::start(&point.join("untorn"), tablets, &spawn).await?);
         // Measured only once, because reused memory does not increase the process size.
-        let open_transaction_bytes = *open_bytes.get_or_insert(local.open_transaction_bytes().await?);
+        let open_transaction_bytes =
+            *open_bytes.get_or_insert(local.open_transaction_bytes().await?);
         let (load_seconds, slowest) = local.fill(args.rows).await?;
         let ([first, scanned], p50, all) = measure(&local, args, sampler).await?;
         local.stop().await;
         let bare = Arc::new(BareStore::with_rows(&point.join("bare"), tablets, args.rows)?);
-        let ([store_first, store_scanned], store_p50, store) = measure(&bare, args, sampler).await?;
+        let ([store_first, store_scanned], store_p50, store) =
+            measure(&bare, args, sampler).await?;
         let measured = TabletPoint {
             tablets,
             keys,
@@ -203,7 +222,8 @@ fn print(point: &TabletPoint, format: Format, out: &mut impl Write) -> io::Resul
         Format::Json => writeln!(out, "{}", serde_json::to_string(point)?)?,
         Format::Text => writeln!(
             out,
-            "{:>7}  {:<7} {:>8.0} {:>8.2} {:>9.0}% {:>7.2} {:>8.2} {:>12.0} {:>8.2} {:>6.2} {:>7.2} {:>10.0} {:>7}",
+            "{:>7}  {:<7} {:>8.0} {:>8.2} {:>9.0}% {:>7.2} {:>8.2} {:>12.0} {:>8.2} {:>6.2} \
+             {:>7.2} {:>10.0} {:>7}",
             point.tablets,
             format!("{:?}", point.keys).to_lowercase(),
             point.transactions_per_second,

@@ -1,4 +1,5 @@
-//! A TCP proxy that can be cut. While it is cut, nothing is delivered and nothing is closed, as with packet loss.
+//! A TCP proxy that can be cut. While it is cut, nothing is delivered and nothing is closed, as
+//! with packet loss.
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::io;

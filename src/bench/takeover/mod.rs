@@ -1,4 +1,7 @@
-//! Measures takeover time. The leader is killed, frozen, or disconnected from the transaction log while transfers run. Each source server then commits a row, and the time is measured until both are visible on the standby. The baseline is the same without a fault. The balances are read and summed on both daemons throughout.
+//! Measures takeover time. The leader is killed, frozen, or disconnected from the transaction log
+//! while transfers run. Each source server then commits a row, and the time is measured until both
+//! are visible on the standby. The baseline is the same without a fault. The balances are read and
+//! summed on both daemons throughout.
 
 mod link;
 mod pair;
@@ -35,16 +38,19 @@ pub struct TakeoverArgs {
     /// Number of times to freeze the leader
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub freezes: usize,
-    /// Number of times to disconnect the leader from the transaction log, whose server must be on this machine and must not be Kafka
+    /// Number of times to disconnect the leader from the transaction log, whose server must be on
+    /// this machine and must not be Kafka
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub cuts: usize,
-    /// Milliseconds that each of the four clients pauses between transfers while faults are injected
+    /// Milliseconds that each of the four clients pauses between transfers while faults are
+    /// injected
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub rest_ms: u64,
     /// Seconds of full load without faults at the end, during which takeovers are counted
     #[arg(long, value_name = "N", default_value_t = 60)]
     pub steady_seconds: u64,
-    /// A file with only a `[log]` section, which names an unused log [default: a temporary PostgreSQL server]
+    /// A file with only a `[log]` section, which names an unused log [default: a temporary
+    /// PostgreSQL server]
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
     /// Directory that contains initdb and postgres
@@ -96,7 +102,8 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         return Err(io::Error::other("the way to this log cannot be cut; add --cuts 0"));
     }
     let mut bench = TakeoverBench::start(&pair, &sources, &dir.0).await?;
-    let (pause, transferred, reads) = (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
+    let (pause, transferred, reads) =
+        (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
     let after_pause = async || {
         if !pause.get().is_zero() {
             sleep(pause.get()).await;
@@ -109,14 +116,16 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         spurious = Box::pin(bench.run(args, &pause)) => spurious,
     }?;
     for (fault, seconds) in &mut bench.seconds {
-        let ([p50, p99, max], times) = ([0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction)), seconds.len());
+        let ([p50, p99, max], times) =
+            ([0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction)), seconds.len());
         let line = serde_json::json!({"fault": fault, "times": times, "p50_seconds": p50, "p99_seconds": p99, "max_seconds": max});
         let fault = line["fault"].as_str().unwrap_or_default();
         match args.output.format {
             Format::Json => writeln!(out, "{line}")?,
             Format::Text => writeln!(
                 out,
-                "{fault:<8} {times:>4} times: visible after {p50:.2} s (p50), {p99:.2} s (p99), {max:.2} s at most"
+                "{fault:<8} {times:>4} times: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
+                 {max:.2} s at most"
             )?,
         }
     }
@@ -128,7 +137,11 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
             serde_json::json!({"transfers": transferred, "whole_reads": reads, "steady_takeovers": spurious})
         ),
         Format::Text => {
-            writeln!(out, "{transferred} transfers, {reads} reads, none torn; {spurious} takeovers in {steady} s of full load")
+            writeln!(
+                out,
+                "{transferred} transfers, {reads} reads, none torn; {spurious} takeovers in \
+                 {steady} s of full load"
+            )
         }
     }
 }
@@ -151,18 +164,23 @@ impl<'a> TakeoverBench<'a> {
         let sources = try_join_all(servers.iter().map(|server| server.connect("postgres"))).await?;
         for (index, source) in sources.iter().enumerate() {
             source
-                .run(&format!("CREATE TABLE probe (id int PRIMARY KEY, n int); INSERT INTO probe VALUES ({index}, 0)"))
+                .run(&format!(
+                    "CREATE TABLE probe (id int PRIMARY KEY, n int); INSERT INTO probe VALUES \
+                     ({index}, 0)"
+                ))
                 .await?;
         }
         let daemons = [Daemon::start(NAMES[0], dir)?, Daemon::start(NAMES[1], dir)?];
         Ok(Self { pair, dir, daemons, sources, probes: 0, seconds: BTreeMap::new() })
     }
 
-    /// Injects the faults in random order, then runs the steady load. Returns the number of takeovers under that load.
+    /// Injects the faults in random order, then runs the steady load. Returns the number of
+    /// takeovers under that load.
     async fn run(&mut self, args: &TakeoverArgs, pause: &Cell<Duration>) -> io::Result<u64> {
         use LeaderFault::{CutOff, Frozen, Killed};
         let (mut faults, mut random) = (
-            [vec![Killed; args.kills], vec![Frozen; args.freezes], vec![CutOff; args.cuts]].concat(),
+            [vec![Killed; args.kills], vec![Frozen; args.freezes], vec![CutOff; args.cuts]]
+                .concat(),
             SmallRng::seed_from_u64(1),
         );
         faults.shuffle(&mut random);
@@ -180,7 +198,8 @@ impl<'a> TakeoverBench<'a> {
     }
 
     async fn inject(&mut self, fault: LeaderFault) -> io::Result<()> {
-        let leader = self.until("a leader and a standby", async || self.pair.leader().await).await?;
+        let leader =
+            self.until("a leader and a standby", async || self.pair.leader().await).await?;
         let started_at = Instant::now();
         match fault {
             LeaderFault::None => {}
@@ -188,11 +207,14 @@ impl<'a> TakeoverBench<'a> {
             LeaderFault::Frozen => self.daemons[leader].signal("STOP")?,
             LeaderFault::CutOff => _ = self.pair.links[leader].is_cut.send_replace(true),
         }
-        self.probes += try_join_all(self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1")))
-            .await?
-            .len() as i64;
+        self.probes += try_join_all(
+            self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1")),
+        )
+        .await?
+        .len() as i64;
         let visible = async || {
-            let reader = if fault == LeaderFault::None { self.pair.leader().await? } else { 1 - leader };
+            let reader =
+                if fault == LeaderFault::None { self.pair.leader().await? } else { 1 - leader };
             self.pair.sum(reader, "public.probe").await.filter(|sum| *sum == self.probes)
         };
         self.until("a new commit", visible).await?;
@@ -215,7 +237,10 @@ impl<'a> TakeoverBench<'a> {
             sleep(3 * POLL_INTERVAL).await;
         }
         let log = std::fs::read_to_string(self.dir.join("untorn.log"))?;
-        let last = Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(20))).join("\n");
-        Err(io::Error::other(format!("{awaited} did not show in {TIMEOUT:?}; the daemons said:\n{last}")))
+        let last =
+            Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(20))).join("\n");
+        Err(io::Error::other(format!(
+            "{awaited} did not show in {TIMEOUT:?}; the daemons said:\n{last}"
+        )))
     }
 }

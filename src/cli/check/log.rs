@@ -1,4 +1,5 @@
-//! Reads the state of a data directory's transaction log. Opening a log takes it over, so a copy is read instead.
+//! Reads the state of a data directory's transaction log. Opening a log takes it over, so a copy is
+//! read instead.
 
 use crate::applier::recover;
 use crate::cli::components::{log_engine, settings};
@@ -44,23 +45,31 @@ impl Drop for LogCopyDir {
 }
 
 /// Replays the transaction log. Returns an empty state if there is no log yet.
-pub(super) async fn read(config: &DaemonConfig, log: &EngineConfig) -> Result<Coordinator, LogReadError> {
+pub(super) async fn read(
+    config: &DaemonConfig,
+    log: &EngineConfig,
+) -> Result<Coordinator, LogReadError> {
     let unreadable = |error: &dyn std::fmt::Display| LogReadError::Unreadable(error.to_string());
     let (location, exists) = match log {
         EngineConfig::Memory | EngineConfig::Shared(_) => (Path::new(""), false),
-        EngineConfig::Sled { dir } => (dir.as_path(), fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some())),
+        EngineConfig::Sled { dir } => {
+            (dir.as_path(), fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()))
+        }
         EngineConfig::Sqlite { file } => (file.as_path(), file.exists()),
     };
     if !exists {
         return Coordinator::restore(settings(config), None).map_err(|error| unreadable(&error));
     }
-    let copy_failed = |error: io::Error| LogReadError::CopyFailed(format!("the log in {} was not read: {error}", location.display()));
+    let copy_failed = |error: io::Error| {
+        LogReadError::CopyFailed(format!("the log in {} was not read: {error}", location.display()))
+    };
     let scratch = LogCopyDir::new().map_err(copy_failed)?;
     let copy = scratch.0.join(location.file_name().unwrap_or_default());
     match log {
         EngineConfig::Sqlite { file } => {
             for suffix in ["", "-wal", "-shm", ".witness"] {
-                let with_suffix = |path: &Path| PathBuf::from(format!("{}{suffix}", path.display()));
+                let with_suffix =
+                    |path: &Path| PathBuf::from(format!("{}{suffix}", path.display()));
                 if with_suffix(file).exists() {
                     copy_file(&with_suffix(file), &with_suffix(&copy))?;
                 }
@@ -75,13 +84,19 @@ pub(super) async fn read(config: &DaemonConfig, log: &EngineConfig) -> Result<Co
     let mut engine = log_engine(&copied).map_err(|error| unreadable(&error))?;
     let recovered = recover(engine.as_mut(), "untorn check", settings(config), None).await;
     // Errors should name the original log, not the copy.
-    let with_original_path = |text: String| text.replace(&copy.display().to_string(), &location.display().to_string());
-    recovered.map(|recovered| recovered.coordinator).map_err(|error| LogReadError::Unreadable(with_original_path(error.to_string())))
+    let with_original_path =
+        |text: String| text.replace(&copy.display().to_string(), &location.display().to_string());
+    recovered
+        .map(|recovered| recovered.coordinator)
+        .map_err(|error| LogReadError::Unreadable(with_original_path(error.to_string())))
 }
 
 fn copy_dir(from: &Path, to: &Path) -> Result<(), LogReadError> {
-    let unreadable = |error: io::Error| LogReadError::Unreadable(format!("{} cannot be read: {error}", from.display()));
-    fs::create_dir(to).map_err(|error| LogReadError::CopyFailed(format!("{}: {error}", to.display())))?;
+    let unreadable = |error: io::Error| {
+        LogReadError::Unreadable(format!("{} cannot be read: {error}", from.display()))
+    };
+    fs::create_dir(to)
+        .map_err(|error| LogReadError::CopyFailed(format!("{}: {error}", to.display())))?;
     for entry in fs::read_dir(from).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
         let (path, copy) = (entry.path(), to.join(entry.file_name()));
@@ -91,8 +106,11 @@ fn copy_dir(from: &Path, to: &Path) -> Result<(), LogReadError> {
 }
 
 fn copy_file(from: &Path, to: &Path) -> Result<(), LogReadError> {
-    let mut file =
-        File::open(from).map_err(|error| LogReadError::Unreadable(format!("{} cannot be read: {error}", from.display())))?;
+    let mut file = File::open(from).map_err(|error| {
+        LogReadError::Unreadable(format!("{} cannot be read: {error}", from.display()))
+    })?;
     let copied = File::create(to).and_then(|mut copy| io::copy(&mut file, &mut copy));
-    copied.map(drop).map_err(|error| LogReadError::CopyFailed(format!("{} was not read: {error}", from.display())))
+    copied.map(drop).map_err(|error| {
+        LogReadError::CopyFailed(format!("{} was not read: {error}", from.display()))
+    })
 }

@@ -2,7 +2,7 @@
 
 use crate::cli::data_dir::DataDirOwner;
 use crate::cli::run;
-use crate::config::{Configuration, ConsoleConfig, ConfigErrors, LeaderConfig};
+use crate::config::{ConfigErrors, Configuration, ConsoleConfig, LeaderConfig};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use tokio::net::TcpSocket;
@@ -11,7 +11,10 @@ use tokio::net::TcpSocket;
 fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {
     match config {
         Configuration::Daemon(config) => {
-            let mut all = vec![("admin.listen", config.admin.address), ("metrics.listen", config.metrics.address)];
+            let mut all = vec![
+                ("admin.listen", config.admin.address),
+                ("metrics.listen", config.metrics.address),
+            ];
             if let LeaderConfig::InProcess { listen: Some(listen), .. } = &config.leader {
                 all.push(("leader.listen", listen.address));
             }
@@ -25,14 +28,24 @@ fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {
     }
 }
 
-/// Tries to bind every address, without listening on it. `owner` is the process that has locked the data directory; an address that it listens on is not an error. Returns whether it listens on one of them, and so runs with this configuration.
-pub(super) fn check(config: &Configuration, owner: Option<&DataDirOwner>, errors: &mut ConfigErrors) -> bool {
+/// Tries to bind every address, without listening on it. `owner` is the process that has locked the
+/// data directory; an address that it listens on is not an error. Returns whether it listens on one
+/// of them, and so runs with this configuration.
+pub(super) fn check(
+    config: &Configuration,
+    owner: Option<&DataDirOwner>,
+    errors: &mut ConfigErrors,
+) -> bool {
     let all = listeners(config);
     let mut is_running = false;
     for (i, &(key, listen)) in all.iter().enumerate() {
         let is_same = |(_, other): &&(&str, SocketAddr)| *other == listen && other.port() != 0;
         if let Some((other, _)) = all[..i].iter().find(is_same) {
-            errors.push(key, format!("{listen} is {other}'s address, too"), "give each a port of its own");
+            errors.push(
+                key,
+                format!("{listen} is {other}'s address, too"),
+                "give each a port of its own",
+            );
             continue;
         }
         match bind(listen) {
@@ -43,13 +56,16 @@ pub(super) fn check(config: &Configuration, owner: Option<&DataDirOwner>, errors
             {
                 is_running = true;
             }
-            Err(error) => errors.push(key, run::cannot_listen(listen, &error), run::PORT_IN_USE_REMEDY),
+            Err(error) => {
+                errors.push(key, run::cannot_listen(listen, &error), run::PORT_IN_USE_REMEDY)
+            }
         }
     }
     is_running
 }
 
-/// Binds with the same options as a listener, but does not listen, so that two checks can run concurrently.
+/// Binds with the same options as a listener, but does not listen, so that two checks can run
+/// concurrently.
 fn bind(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

@@ -1,22 +1,33 @@
-//! Checks what `run` would encounter with a transaction log that is stored on a server. The log is only read, not taken over.
+//! Checks what `run` would encounter with a transaction log that is stored on a server. The log is
+//! only read, not taken over.
 
 use crate::access::Keyring;
 use crate::cli::components::{settings, tablets};
-use crate::config::{DaemonConfig, ConfigErrors, ReplicaConfig};
+use crate::config::{ConfigErrors, DaemonConfig, ReplicaConfig};
 use crate::coordinator::Coordinator;
 use crate::limits::LOG_LOST_AFTER;
 use crate::standby::{FollowError, Follower, Mismatch, running_daemons};
 use crate::txn_log::EngineConfig;
 
-/// Returns the state of the transaction log. `is_running` is whether this configuration's daemon is running.
-pub(super) async fn read(config: &DaemonConfig, log: &EngineConfig, is_running: bool) -> Result<Option<Coordinator>, ConfigErrors> {
+/// Returns the state of the transaction log. `is_running` is whether this configuration's daemon is
+/// running.
+pub(super) async fn read(
+    config: &DaemonConfig,
+    log: &EngineConfig,
+    is_running: bool,
+) -> Result<Option<Coordinator>, ConfigErrors> {
     let mut follower = Follower::new(log.clone(), settings(config));
     match Box::pin(compare(config, log, is_running, &mut follower)).await {
-        Ok(()) => {
-            Ok(follower.replayed.map(|fold| fold.coordinator).or_else(|| Coordinator::restore(settings(config), None).ok()))
+        Ok(()) => Ok(follower
+            .replayed
+            .map(|fold| fold.coordinator)
+            .or_else(|| Coordinator::restore(settings(config), None).ok())),
+        Err(FollowError::Mismatch(Mismatch { what, remedy })) => {
+            Err(ConfigErrors::one("log", what, remedy))
         }
-        Err(FollowError::Mismatch(Mismatch { what, remedy })) => Err(ConfigErrors::one("log", what, remedy)),
-        Err(FollowError::Unreadable(error)) => Err(ConfigErrors::one("log", error.to_string(), "see docs/transaction-log.md")),
+        Err(FollowError::Unreadable(error)) => {
+            Err(ConfigErrors::one("log", error.to_string(), "see docs/transaction-log.md"))
+        }
     }
 }
 
@@ -27,14 +38,17 @@ async fn compare(
     follower: &mut Follower,
 ) -> Result<(), FollowError> {
     follower.catch_up().await?;
-    let live_daemons = running_daemons(log).await.map_err(|error| FollowError::Unreadable(error.into()))?;
+    let live_daemons =
+        running_daemons(log).await.map_err(|error| FollowError::Unreadable(error.into()))?;
     if matches!(config.replica, ReplicaConfig::Grpc(_)) {
         // Errors in the tablets' addresses are reported by `--connect`.
-        let Ok(tablets) = tablets(config, &mut Keyring::default(), &|_| Ok(())) else { return Ok(()) };
+        let Ok(tablets) = tablets(config, &mut Keyring::default(), &|_| Ok(())) else {
+            return Ok(());
+        };
         return follower.compare(&tablets, LOG_LOST_AFTER).await.map(drop);
     }
-    let lacks_replica =
-        follower.replayed.as_ref().is_some_and(|fold| fold.has_replica()) && !config.data_dir.join("tablets").exists();
+    let lacks_replica = follower.replayed.as_ref().is_some_and(|fold| fold.has_replica())
+        && !config.data_dir.join("tablets").exists();
     match live_daemons.first().filter(|_| !is_running) {
         Some(first) => Err(Mismatch::second_daemon(&first.name).into()),
         None if lacks_replica => Err(Mismatch::second_daemon("the first").into()),

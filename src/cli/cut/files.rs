@@ -38,11 +38,14 @@ recovery_target_action = promote
     )
 }
 
-/// Returns the script that commits or rolls back a restored server's prepared transactions. Anywhere else it would tear transactions, so it checks where it runs. Its DO block contains only numbers, because a name could terminate the dollar quoting.
+/// Returns the script that commits or rolls back a restored server's prepared transactions.
+/// Anywhere else it would tear transactions, so it checks where it runs. Its DO block contains only
+/// numbers, because a name could terminate the dollar quoting.
 pub(super) fn script(time: &str, server: &ServerCut) -> String {
     let ServerCut { name, database, database_oid, system_identifier, timeline, .. } = server;
     let position = lsn(server.position);
-    let gids = Vec::from_iter(server.commit.iter().map(|gid| format!("\n    {}", literal(gid)))).join(",");
+    let gids =
+        Vec::from_iter(server.commit.iter().map(|gid| format!("\n    {}", literal(gid)))).join(",");
     format!(
         r"-- Ends the prepared transactions of {name:?} at the cut of {time}.
 -- Run it with psql as a superuser in database {database:?}, after recovery and before applications connect.

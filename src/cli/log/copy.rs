@@ -1,8 +1,9 @@
-//! `untorn log copy`. The old transaction log is sealed (closed with a final entry that names the new location) before the new one exists, so the two never accept appends at the same time.
+//! `untorn log copy`. The old transaction log is sealed (closed with a final entry that names the
+//! new location) before the new one exists, so the two never accept appends at the same time.
 
 use super::ConfiguredLog;
 use crate::access::audit;
-use crate::applier::{ReplayedLog, MovedEntry, Succession, recover};
+use crate::applier::{MovedEntry, ReplayedLog, Succession, recover};
 use crate::cli::CommandError;
 use crate::txn_log::{self, Snapshot};
 use clap::Args;
@@ -18,22 +19,29 @@ pub struct CopyLogArgs {
     from: PathBuf,
     /// The configuration file that specifies the new, empty location
     to: PathBuf,
-    /// Copy a log that is already marked as moved to another location. Use this only if no daemon has ever run on that location
+    /// Copy a log that is already marked as moved to another location. Use this only if no daemon
+    /// has ever run on that location
     #[arg(long)]
     force: bool,
 }
 
 pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(), CommandError> {
-    let (mut from, mut to) = (ConfiguredLog::of(&args.from)?, ConfiguredLog::destination(&args.to)?);
+    let (mut from, mut to) =
+        (ConfiguredLog::of(&args.from)?, ConfiguredLog::destination(&args.to)?);
     let (mut replay, destination) = (from.verified().await?, to.location.to_string());
     match (to.engine.inspect().await.map_err(CommandError::of)?, &replay.moved) {
         (Some(existing), Some(seal))
-            if existing.log_id == replay.opened.log_id && existing.epoch >= seal.epoch && from.location != to.location =>
+            if existing.log_id == replay.opened.log_id
+                && existing.epoch >= seal.epoch
+                && from.location != to.location =>
         {
             return Ok(writeln!(out, "the log has moved to {destination} already")?);
         }
         (Some(existing), _) => {
-            return Err(CommandError::Failed(format!("{destination} holds log {}; name an empty place", existing.log_id)));
+            return Err(CommandError::Failed(format!(
+                "{destination} holds log {}; name an empty place",
+                existing.log_id
+            )));
         }
         (None, Some(seal)) if seal.to != destination && !args.force => {
             return Err(CommandError::Failed(format!(
@@ -53,30 +61,47 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
     audit(None, "log copy", &format!("{} to {destination}", from.location), &restored);
     restored.map_err(|error| {
         CommandError::Failed(format!(
-            "{error}; the old log is sealed, so run the command again, or with --force for another place"
+            "{error}; the old log is sealed, so run the command again, or with --force for \
+             another place"
         ))
     })?;
     to.verified().await?;
-    writeln!(out, "log {id} has moved to {destination} at entry {}, and goes on above epoch {}", position.0, epoch.0)?;
+    writeln!(
+        out,
+        "log {id} has moved to {destination} at entry {}, and goes on above epoch {}",
+        position.0, epoch.0
+    )?;
     Ok(writeln!(out, "start every daemon with the [log] of {}", args.to.display())?)
 }
 
-/// Tests write access to the destination, so that missing privileges are detected while the old log still works.
+/// Tests write access to the destination, so that missing privileges are detected while the old log
+/// still works.
 async fn try_writing(to: &ConfiguredLog) -> Result<(), txn_log::LogError> {
     let Some(mut heartbeats) = txn_log::watch(&to.location)? else { return Ok(()) };
     heartbeats.put_heartbeat(OWNER, "{}".into()).await?;
     heartbeats.remove_heartbeat(OWNER).await
 }
 
-/// Takes the log over, which fences its leader, and appends the final entry that names the new location.
-async fn seal(log: &mut ConfiguredLog, replay: ReplayedLog, to: &str) -> Result<ReplayedLog, CommandError> {
-    let retry_error = |error: &dyn std::fmt::Display| CommandError::Failed(format!("{error}; run the command again"));
-    let succession = Box::new(Succession { after: Some(replay.opened.epoch), replayed: Some(replay) });
+/// Takes the log over, which fences its leader, and appends the final entry that names the new
+/// location.
+async fn seal(
+    log: &mut ConfiguredLog,
+    replay: ReplayedLog,
+    to: &str,
+) -> Result<ReplayedLog, CommandError> {
+    let retry_error = |error: &dyn std::fmt::Display| {
+        CommandError::Failed(format!("{error}; run the command again"))
+    };
+    let succession =
+        Box::new(Succession { after: Some(replay.opened.epoch), replayed: Some(replay) });
     let replay = recover(log.engine.as_mut(), OWNER, log.settings.clone(), Some(succession))
         .await
         .map_err(|error| retry_error(&error))?;
     let seal = MovedEntry { to: to.to_owned(), epoch: replay.opened.epoch };
     let entry = seal.encode().map_err(CommandError::of)?.into();
-    log.engine.append(replay.position().next(), seal.epoch, entry).await.map_err(|error| retry_error(&error))?;
+    log.engine
+        .append(replay.position().next(), seal.epoch, entry)
+        .await
+        .map_err(|error| retry_error(&error))?;
     Ok(replay)
 }

@@ -1,4 +1,5 @@
-//! The replicating part of a daemon: a single applier or, on a shared transaction log, a candidate that runs one while it is the leader.
+//! The replicating part of a daemon: a single applier or, on a shared transaction log, a candidate
+//! that runs one while it is the leader.
 
 use crate::access::Keyring;
 use crate::admin::Inspect;
@@ -23,25 +24,33 @@ pub(super) enum Replicator {
 }
 
 impl Replicator {
-    /// Opens the tablets immediately. The returned future reads the transaction log, which may take a long time.
+    /// Opens the tablets immediately. The returned future reads the transaction log, which may take
+    /// a long time.
     pub(super) fn start(
         config: &DaemonConfig,
         keys: &mut Keyring,
         spawn: &impl Fn(Worker) -> io::Result<()>,
     ) -> Result<LocalBoxFuture<'static, Result<Self, StartError>>, CommandError> {
         Ok(match &config.leader {
-            LeaderConfig::InProcess { log, .. } if log.is_shared() => Candidate::start(candidacy(config, log, keys, spawn)?)
+            LeaderConfig::InProcess { log, .. } if log.is_shared() => {
+                Candidate::start(candidacy(config, log, keys, spawn)?)
+                    .map_ok(Box::new)
+                    .map_ok(Self::SharedLog)
+                    .boxed_local()
+            }
+            _ => Applier::start(components(config, keys, spawn)?)
                 .map_ok(Box::new)
-                .map_ok(Self::SharedLog)
+                .map_ok(Self::Standalone)
                 .boxed_local(),
-            _ => Applier::start(components(config, keys, spawn)?).map_ok(Box::new).map_ok(Self::Standalone).boxed_local(),
         })
     }
 
     /// Returns the admin interface. `uses_lsn` is whether stream positions are PostgreSQL LSNs.
     pub(super) fn inspect(&self, uses_lsn: bool) -> Arc<dyn Inspect> {
         match self {
-            Self::Standalone(applier) => Arc::new(InspectedApplier::new(applier.inspector(), uses_lsn)),
+            Self::Standalone(applier) => {
+                Arc::new(InspectedApplier::new(applier.inspector(), uses_lsn))
+            }
             Self::SharedLog(candidate) => Arc::new(ElectedDaemon::new(candidate.view(), uses_lsn)),
         }
     }

@@ -17,28 +17,51 @@ impl ConfigBuilder<'_> {
         section.table?;
         if !cfg!(feature = "console") {
             let message = "this untorn was built without the feature `console`";
-            self.errors.push("console", message, "build it with --features sql, use the image, or remove the section");
+            self.errors.push(
+                "console",
+                message,
+                "build it with --features sql, use the image, or remove the section",
+            );
             return None;
         }
         let users_file = self.users_file(&section);
         let tls = self.console_tls(&section, users_file.is_some());
         let grants = self.console_grants(&section, tls.is_some() || users_file.is_some());
-        let [listen, http] = ["listen", "http"].map(|name| self.console_address(&section, name, tls.is_some()));
+        let [listen, http] =
+            ["listen", "http"].map(|name| self.console_address(&section, name, tls.is_some()));
         let query_memory = self.size(&section, "query_memory", CONSOLE_QUERY_MEMORY);
         if query_memory < CONSOLE_QUERY_MEMORY_MIN {
             let message = format!("is below {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
-            self.errors.push(&section.key("query_memory"), message, "give more: a query's pages of rows must fit");
+            self.errors.push(
+                &section.key("query_memory"),
+                message,
+                "give more: a query's pages of rows must fit",
+            );
         }
         let mut keys = Vec::new();
         root.table.into_iter().flatten().for_each(|(name, value)| flatten(name, value, &mut keys));
-        listen.or(http).map(|_| ConsoleConfig { listen, http, tls, users_file, grants, query_memory, keys })
+        listen.or(http).map(|_| ConsoleConfig {
+            listen,
+            http,
+            tls,
+            users_file,
+            grants,
+            query_memory,
+            keys,
+        })
     }
 
-    fn console_address(&mut self, section: &Section<'_>, name: &str, has_tls: bool) -> Option<SocketAddr> {
+    fn console_address(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        has_tls: bool,
+    ) -> Option<SocketAddr> {
         let (key, text) = (section.key(name), section.text(name)?);
         let address = self.address(&key, text)?;
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
-            let remedy = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set console.insecure = true";
+            let remedy = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set \
+                 console.insecure = true";
             self.errors.push(&key, LOOPBACK_ONLY, remedy);
         }
         Some(address)
@@ -47,7 +70,8 @@ impl ConfigBuilder<'_> {
     fn users_file(&mut self, section: &Section<'_>) -> Option<PathBuf> {
         let file = PathBuf::from(section.text("users_file")?);
         if let Err(message) = read_users(&file) {
-            let remedy = "write a line \"name\" \"SCRAM-SHA-256$…\" for each user, as PostgreSQL's pg_shadow has them";
+            let remedy = "write a line \"name\" \"SCRAM-SHA-256$…\" for each user, as PostgreSQL's \
+                 pg_shadow has them";
             self.errors.push(&section.key("users_file"), message, remedy);
         }
         Some(file)
@@ -59,7 +83,11 @@ impl ConfigBuilder<'_> {
         let client_ca = if has_passwords {
             tls.text("client_ca").unwrap_or_default().into()
         } else {
-            self.file(&tls, "client_ca", "name the authority of the callers' certificates, or set console.users_file")
+            self.file(
+                &tls,
+                "client_ca",
+                "name the authority of the callers' certificates, or set console.users_file",
+            )
         };
         let files = ServerFiles {
             section: tls.path.clone(),
@@ -75,7 +103,8 @@ impl ConfigBuilder<'_> {
     fn console_grants(&mut self, section: &Section<'_>, has_identities: bool) -> Vec<Grant> {
         let (key, access) = (section.key("access"), section.tables("access"));
         if !has_identities && !access.is_empty() {
-            let message = "needs [console.tls] or console.users_file: without them nobody has a name";
+            let message =
+                "needs [console.tls] or console.users_file: without them nobody has a name";
             self.errors.push(&key, message, "add one, or remove the entries");
         } else if has_identities && access.is_empty() && !self.errors.has(&key) {
             self.errors.push(
@@ -92,13 +121,19 @@ impl ConfigBuilder<'_> {
 /// Appends this key and all keys under it, in dotted form with their values.
 fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
     match value {
-        Value::Table(table) => table.iter().for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, keys)),
+        Value::Table(table) => {
+            table.iter().for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, keys))
+        }
         Value::Array(entries) if entries.iter().any(Value::is_table) => {
-            entries.iter().enumerate().for_each(|(i, entry)| flatten(&format!("{key}[{i}]"), entry, keys));
+            entries
+                .iter()
+                .enumerate()
+                .for_each(|(i, entry)| flatten(&format!("{key}[{i}]"), entry, keys));
         }
-        Value::Array(names) => {
-            keys.push((key.into(), names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")))
-        }
+        Value::Array(names) => keys.push((
+            key.into(),
+            names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "),
+        )),
         Value::String(url) if key.ends_with("url") || key.ends_with("endpoint") => {
             keys.push((key.into(), without_secrets(url)))
         }
@@ -109,11 +144,15 @@ fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
     }
 }
 
-/// In a URL with a user or parameters, a password could be anywhere, so only the parts known to be safe are returned.
+/// In a URL with a user or parameters, a password could be anywhere, so only the parts known to be
+/// safe are returned.
 fn without_secrets(url: &str) -> String {
     if !url.contains(['@', '?', '=']) {
         return url.into();
     }
     let parts = value::postgres_url(url, &Vars::new());
-    parts.map_or_else(|_| "(hidden)".into(), |parts| format!("postgres://{}/{}", parts.hosts.join(","), parts.database))
+    parts.map_or_else(
+        |_| "(hidden)".into(),
+        |parts| format!("postgres://{}/{}", parts.hosts.join(","), parts.database),
+    )
 }

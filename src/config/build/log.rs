@@ -5,8 +5,8 @@ use crate::access::{Secret, ThirdPartyTls};
 use crate::config::value::{self, PostgresParts};
 use crate::config::{LeaderConfig, SourceConfig};
 use crate::txn_log::{
-    Credentials, EngineConfig, EtcdConfig, KafkaConfig, ObjectStoreConfig, PostgresLogConfig, SaslMechanism,
-    SharedConfig,
+    Credentials, EngineConfig, EtcdConfig, KafkaConfig, ObjectStoreConfig, PostgresLogConfig,
+    SaslMechanism, SharedConfig,
 };
 use std::path::{Path, PathBuf};
 
@@ -33,7 +33,9 @@ const KEYS_OF_KINDS: [(&[&str], &[&str]); 6] = [
 
 impl ConfigBuilder<'_> {
     pub(super) fn log(&mut self, section: &Section<'_>, data_dir: &Path) -> EngineConfig {
-        let path = |default_name: &str| section.text("path").map_or_else(|| data_dir.join(default_name), PathBuf::from);
+        let path = |default_name: &str| {
+            section.text("path").map_or_else(|| data_dir.join(default_name), PathBuf::from)
+        };
         let shared = |config| EngineConfig::Shared(Box::new(config));
         match self.log_kind(section) {
             Some("sled") => EngineConfig::Sled { dir: path("log") },
@@ -46,14 +48,26 @@ impl ConfigBuilder<'_> {
         }
     }
 
-    /// Rejects a transaction log in a source's database. There, every append would be a change to report, and every report would cause another append.
+    /// Rejects a transaction log in a source's database. There, every append would be a change to
+    /// report, and every report would cause another append.
     pub(super) fn check_log_not_in_source(&mut self, leader: &LeaderConfig, source: &SourceConfig) {
         let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader else { return };
-        let (SharedConfig::Postgres(log), SourceConfig::Postgres(source)) = (&**log, source) else { return };
+        let (SharedConfig::Postgres(log), SourceConfig::Postgres(source)) = (&**log, source) else {
+            return;
+        };
         for server in &source.tablets {
-            if value::postgres_url(server.url.expose(), self.vars).is_ok_and(|parts| database(&parts) == log.database) {
-                let message = format!("is the database of source {:?}, whose stream would carry the log", server.name);
-                self.errors.push("log.url", message, "name another database, best at another server");
+            if value::postgres_url(server.url.expose(), self.vars)
+                .is_ok_and(|parts| database(&parts) == log.database)
+            {
+                let message = format!(
+                    "is the database of source {:?}, whose stream would carry the log",
+                    server.name
+                );
+                self.errors.push(
+                    "log.url",
+                    message,
+                    "name another database, best at another server",
+                );
             }
         }
     }
@@ -66,7 +80,8 @@ impl ConfigBuilder<'_> {
             return None;
         };
         if !is_built {
-            let remedy = "build untorn with all its engines (cargo build --release --features full), or write \"sled\"";
+            let remedy = "build untorn with all its engines (cargo build --release --features full), or \
+                 write \"sled\"";
             self.errors.push(&key, format!("{kind:?} is not in this build"), remedy);
         }
         for (keys, kinds) in KEYS_OF_KINDS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
@@ -80,13 +95,24 @@ impl ConfigBuilder<'_> {
         let password_file = self.password_file(section);
         let parts = self.postgres_url(section, &url, password_file.is_some());
         let database = parts.as_ref().map(database).unwrap_or_default();
-        PostgresLogConfig { url: Secret::new(url), database, password_file, schema: self.log_name(section) }
+        PostgresLogConfig {
+            url: Secret::new(url),
+            database,
+            password_file,
+            schema: self.log_name(section),
+        }
     }
 
     fn etcd(&mut self, section: &Section<'_>) -> EtcdConfig {
         let (members, tls) = self.log_servers(section, ["http://", "https://"]);
         let compact = section.get("compact").is_none() || section.flag("compact");
-        EtcdConfig { members, tls, compact, prefix: self.log_name(section), credentials: self.credentials(section) }
+        EtcdConfig {
+            members,
+            tls,
+            compact,
+            prefix: self.log_name(section),
+            credentials: self.credentials(section),
+        }
     }
 
     fn kafka(&mut self, section: &Section<'_>) -> KafkaConfig {
@@ -105,16 +131,26 @@ impl ConfigBuilder<'_> {
     }
 
     fn object_store(&mut self, section: &Section<'_>) -> ObjectStoreConfig {
-        const FORM: &str = "write s3://bucket/folder, gs://bucket/folder, az://container/folder or file:///folder";
+        const FORM: &str =
+            "write s3://bucket/folder, gs://bucket/folder, az://container/folder or file:///folder";
         let url = self.required(section, "url", FORM);
-        let location = ["s3://", "gs://", "az://", "file:///"].iter().find_map(|scheme| url.strip_prefix(scheme));
-        if !url.is_empty() && location.is_none_or(|place| place.is_empty() || place.contains(['@', '?'])) {
+        let location = ["s3://", "gs://", "az://", "file:///"]
+            .iter()
+            .find_map(|scheme| url.strip_prefix(scheme));
+        if !url.is_empty()
+            && location.is_none_or(|place| place.is_empty() || place.contains(['@', '?']))
+        {
             self.errors.push(&section.key("url"), "is not a folder in an object store", FORM);
         } else if !url.starts_with("s3://") {
-            self.reject_keys(section, &["endpoint", "region", "user", "password_file"], "log.url = \"s3://…\"");
+            self.reject_keys(
+                section,
+                &["endpoint", "region", "user", "password_file"],
+                "log.url = \"s3://…\"",
+            );
         }
         let endpoint = self.s3_endpoint(section);
-        let is_plain = url.starts_with("file:") || endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+        let is_plain = url.starts_with("file:")
+            || endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
         ObjectStoreConfig {
             url: format!("{}/{}", url.trim_end_matches('/'), self.log_name(section)),
             endpoint,
@@ -128,13 +164,19 @@ impl ConfigBuilder<'_> {
         let url = section.text("endpoint")?.trim_end_matches('/');
         // The scheme's default port may be omitted.
         match value::http_host(url).or_else(|_| value::http_host(&format!("{url}:443"))) {
-            Ok(host) if url.starts_with("http://") => self.check_plaintext_host(section, "endpoint", &host, "https://"),
+            Ok(host) if url.starts_with("http://") => {
+                self.check_plaintext_host(section, "endpoint", &host, "https://")
+            }
             Ok(_) => {}
-            Err(message) => self.errors.push(&section.key("endpoint"), message, "write https://host:port"),
+            Err(message) => {
+                self.errors.push(&section.key("endpoint"), message, "write https://host:port")
+            }
         }
-        // Without a key, the client would get one from Amazon's metadata service, which another server would not accept.
+        // Without a key, the client would get one from Amazon's metadata service, which another
+        // server would not accept.
         if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
-            let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and \
+                 AWS_SECRET_ACCESS_KEY";
             self.errors.push(&section.key("endpoint"), "needs an access key", remedy);
         }
         Some(url.to_owned())
@@ -146,23 +188,35 @@ impl ConfigBuilder<'_> {
         section: &Section<'_>,
         [plain, secure]: [&str; 2],
     ) -> (Vec<String>, Option<ThirdPartyTls>) {
-        let form = format!("write {plain}host:port or {secure}host:port, with commas between several");
+        let form =
+            format!("write {plain}host:port or {secure}host:port, with commas between several");
         let (key, url) = (section.key("url"), self.required(section, "url", &form));
         let scheme = if url.starts_with(secure) { secure } else { plain };
-        let server = |text: &str| text.trim().trim_start_matches(scheme).trim_end_matches('/').to_owned();
+        let server =
+            |text: &str| text.trim().trim_start_matches(scheme).trim_end_matches('/').to_owned();
         let servers: Vec<String> = url.split(',').map(server).collect();
         for server in &servers {
             match value::http_host(&format!("http://{server}")) {
                 _ if self.errors.has(&key) => {}
-                Ok(host) if scheme == plain => self.check_plaintext_host(section, "url", &host, secure),
+                Ok(host) if scheme == plain => {
+                    self.check_plaintext_host(section, "url", &host, secure)
+                }
                 Ok(_) => {}
-                Err(_) => self.errors.push(&key, "is not a list of hosts with their ports", form.as_str()),
+                Err(_) => {
+                    self.errors.push(&key, "is not a list of hosts with their ports", form.as_str())
+                }
             }
         }
         (servers, self.log_tls(section, scheme == secure))
     }
 
-    fn check_plaintext_host(&mut self, section: &Section<'_>, name: &str, host: &str, secure: &str) {
+    fn check_plaintext_host(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        host: &str,
+        secure: &str,
+    ) {
         if !value::is_loopback(host) && !section.flag("insecure") {
             let remedy = format!("write {secure}, or set {} = true", section.key("insecure"));
             self.errors.push(&section.key(name), "is reached beyond loopback without TLS", remedy);
@@ -176,7 +230,10 @@ impl ConfigBuilder<'_> {
         }
         let tls = section.section("tls");
         let identity = tls.get("cert").or(tls.get("key")).map(|_| {
-            (self.file(&tls, "cert", "name the certificate to show"), self.file(&tls, "key", "name its private key"))
+            (
+                self.file(&tls, "cert", "name the certificate to show"),
+                self.file(&tls, "key", "name its private key"),
+            )
         });
         let files = ThirdPartyTls { ca: tls.text("ca").map(PathBuf::from), identity };
         self.report_tls_error(&tls, files.load().map(drop));
@@ -193,7 +250,11 @@ impl ConfigBuilder<'_> {
     fn log_name(&mut self, section: &Section<'_>) -> String {
         let name = section.text("name").unwrap_or("untorn_log");
         if name.trim_matches('.').is_empty() {
-            self.errors.push(&section.key("name"), "names nothing", "write a name like \"untorn_log\"");
+            self.errors.push(
+                &section.key("name"),
+                "names nothing",
+                "write a name like \"untorn_log\"",
+            );
         }
         self.check_name(name, &section.key("name"), &mut Default::default());
         name.to_owned()

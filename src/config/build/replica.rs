@@ -8,7 +8,8 @@ use toml::Value;
 
 impl ConfigBuilder<'_> {
     pub(super) fn replica(&mut self, section: &Section<'_>) -> ReplicaConfig {
-        let default_name = if section.text("kind") == Some("postgres") { "servers" } else { "tablets" };
+        let default_name =
+            if section.text("kind") == Some("postgres") { "servers" } else { "tablets" };
         let (entries, tablets) = self.entries(section, default_name);
         let key = section.key("kind");
         if section.text("kind") != Some("postgres") {
@@ -31,7 +32,9 @@ impl ConfigBuilder<'_> {
                 self.reject_keys(section, &["tablet_count"], "replica.kind = \"embedded\"");
                 ReplicaConfig::Grpc(self.grpc_tablets(&entries, &tablets))
             }
-            Some("postgres") => ReplicaConfig::Postgres(self.postgres_replica(section, entries, &tablets)),
+            Some("postgres") => {
+                ReplicaConfig::Postgres(self.postgres_replica(section, entries, &tablets))
+            }
             Some(other) => {
                 let message = format!("{other:?} is not a kind of replica");
                 self.errors.push(&key, message, "write \"embedded\", \"grpc\" or \"postgres\"");
@@ -42,7 +45,8 @@ impl ConfigBuilder<'_> {
 
     fn tablet_count(&mut self, section: &Section<'_>) -> u32 {
         let count = section.get("tablet_count").and_then(Value::as_integer).unwrap_or(3);
-        let valid = u32::try_from(count).ok().filter(|count| (1..=limits::TABLETS_MAX).contains(count));
+        let valid =
+            u32::try_from(count).ok().filter(|count| (1..=limits::TABLETS_MAX).contains(count));
         valid.unwrap_or_else(|| {
             let message = format!("{count} is not between 1 and {}", limits::TABLETS_MAX);
             self.errors.push(&section.key("tablet_count"), message, "give a number in that range");
@@ -66,11 +70,17 @@ impl ConfigBuilder<'_> {
             let key = tablet.key("from_key");
             if by_range && i > 0 && !self.errors.has(&key) {
                 match from_key {
-                    None => {
-                        self.errors.push(&key, "is missing, and other tablets have one", "give it to all but the first")
-                    }
+                    None => self.errors.push(
+                        &key,
+                        "is missing, and other tablets have one",
+                        "give it to all but the first",
+                    ),
                     Some(from) if previous.is_some_and(|below| below >= from) => {
-                        self.errors.push(&key, "does not rise", "order the tablets by their lowest key");
+                        self.errors.push(
+                            &key,
+                            "does not rise",
+                            "order the tablets by their lowest key",
+                        );
                     }
                     Some(_) => {}
                 }

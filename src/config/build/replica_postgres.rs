@@ -1,4 +1,5 @@
-//! `replica.kind = "postgres"`: the replica servers, and the handling of missing tables and columns.
+//! `replica.kind = "postgres"`: the replica servers, and the handling of missing tables and
+//! columns.
 
 use super::{ConfigBuilder, Section};
 use crate::config::{PostgresReplicaConfig, PostgresServerConfig, Secret};
@@ -22,13 +23,21 @@ impl ConfigBuilder<'_> {
         }
         let mut names = BTreeMap::new();
         let shards = section.tables("sharded");
-        let sharing: BTreeSet<String> = shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
+        let sharing: BTreeSet<String> =
+            shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
         let mut config = PostgresReplicaConfig {
             servers: Vec::new(),
             key: key.clone(),
             sharded: Vec::new(),
-            synchronous_commit: section.get("synchronous_commit").and_then(Value::as_bool).unwrap_or(true),
-            create_tables: self.one_of(section, "missing_tables", &[("stop", false), ("create", true)]),
+            synchronous_commit: section
+                .get("synchronous_commit")
+                .and_then(Value::as_bool)
+                .unwrap_or(true),
+            create_tables: self.one_of(
+                section,
+                "missing_tables",
+                &[("stop", false), ("create", true)],
+            ),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
         };
         let mut listed: BTreeMap<String, String> = BTreeMap::new();
@@ -47,13 +56,20 @@ impl ConfigBuilder<'_> {
             match &tables {
                 ServerTables::Named(tables) if tables.is_empty() && !sharing.contains(&name) => {
                     let message = "is empty, and no [[replica.sharded]] names this server";
-                    self.errors.push(&key, message, "remove it: the server has every table that no other names then");
+                    self.errors.push(
+                        &key,
+                        message,
+                        "remove it: the server has every table that no other names then",
+                    );
                 }
-                ServerTables::Named(tables) => self.place_tables(tables, &key, &tablet.path, &mut listed),
+                ServerTables::Named(tables) => {
+                    self.place_tables(tables, &key, &tablet.path, &mut listed)
+                }
                 ServerTables::Rest if self.errors.has(&key) => {}
                 ServerTables::Rest => {
                     if let Some(other) = listed.insert(String::new(), tablet.path.clone()) {
-                        let message = format!("is missing, and {other} has every other table already");
+                        let message =
+                            format!("is missing, and {other} has every other table already");
                         let remedy = if sharing.contains(&name) {
                             "name its tables, or write [] if it has only its part of sharded ones"
                         } else {
@@ -63,7 +79,12 @@ impl ConfigBuilder<'_> {
                     }
                 }
             }
-            config.servers.push(PostgresServerConfig { name, url: Secret::new(url), password_file, tables });
+            config.servers.push(PostgresServerConfig {
+                name,
+                url: Secret::new(url),
+                password_file,
+                tables,
+            });
         }
         for entry in shards {
             let sharded = self.sharded(&entry, &config.servers, &mut listed);
@@ -73,11 +94,19 @@ impl ConfigBuilder<'_> {
     }
 
     /// Records where tables are placed, and checks that each is listed only once.
-    fn place_tables(&mut self, tables: &[String], key: &str, at: &str, listed: &mut BTreeMap<String, String>) {
+    fn place_tables(
+        &mut self,
+        tables: &[String],
+        key: &str,
+        at: &str,
+        listed: &mut BTreeMap<String, String>,
+    ) {
         for table in tables {
-            let is_table = |(schema, name): (Cow<'_, str>, &str)| !schema.is_empty() && !name.is_empty();
+            let is_table =
+                |(schema, name): (Cow<'_, str>, &str)| !schema.is_empty() && !name.is_empty();
             if !split_table_name(table).is_some_and(is_table) {
-                let remedy = "write schema.table, or schema.*; quote a schema name that contains a dot: \"my.app\".table";
+                let remedy = "write schema.table, or schema.*; quote a schema name that contains a dot: \
+                     \"my.app\".table";
                 self.errors.push(key, format!("{table:?} is not a table name"), remedy);
             } else if let Some(other) = listed.insert(table.clone(), at.to_owned()) {
                 let message = format!("names {table:?}, as {other} does");
@@ -93,9 +122,17 @@ impl ConfigBuilder<'_> {
         servers: &[PostgresServerConfig],
         listed: &mut BTreeMap<String, String>,
     ) -> Sharded {
-        let tables = self.required_names(entry, "tables", "name the tables that are sharded: [\"public.accounts\"]");
+        let tables = self.required_names(
+            entry,
+            "tables",
+            "name the tables that are sharded: [\"public.accounts\"]",
+        );
         self.place_tables(&tables, &entry.key("tables"), &entry.path, listed);
-        let names = self.required_names(entry, "servers", "name the servers that share them, as [[replica.servers]] does");
+        let names = self.required_names(
+            entry,
+            "servers",
+            "name the servers that share them, as [[replica.servers]] does",
+        );
         let key = entry.key("servers");
         let mut indexes = Vec::new();
         for name in &names {
@@ -108,29 +145,40 @@ impl ConfigBuilder<'_> {
                     );
                 }
                 Some(index) if indexes.contains(&index) => {
-                    self.errors.push(&key, format!("{name:?} is named twice"), "name each server once");
+                    self.errors.push(
+                        &key,
+                        format!("{name:?} is named twice"),
+                        "name each server once",
+                    );
                 }
                 Some(index) => indexes.push(index),
             }
         }
         if names.len() == 1 {
-            let remedy = format!("name another one, or write the tables in tables of {:?}", names[0]);
+            let remedy =
+                format!("name another one, or write the tables in tables of {:?}", names[0]);
             self.errors.push(&key, "names one server, and rows are spread over several", remedy);
         }
         let from_keys = entry.names("from_keys").unwrap_or_default();
         let key = entry.key("from_keys");
-        if entry.get("from_keys").is_some() && from_keys.len() + 1 != names.len() && !names.is_empty() {
+        if entry.get("from_keys").is_some()
+            && from_keys.len() + 1 != names.len()
+            && !names.is_empty()
+        {
             let message = format!("has {} values for {} servers", from_keys.len(), names.len());
-            let remedy = "give the lowest value of each server but the first, which has everything below; or leave it out, for \
-                        a hash";
+            let remedy = "give the lowest value of each server but the first, which has everything below; \
+                 or leave it out, for a hash";
             self.errors.push(&key, message, remedy);
         }
-        // Accept numeric or text order. Which one applies depends on the column type, so this is checked again once the table is known.
-        let as_integers: Option<Vec<i64>> = from_keys.iter().map(|from| from.parse().ok()).collect();
-        let is_ascending =
-            from_keys.is_sorted_by(|a, b| a < b) || as_integers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
+        // Accept numeric or text order. Which one applies depends on the column type, so this is
+        // checked again once the table is known.
+        let as_integers: Option<Vec<i64>> =
+            from_keys.iter().map(|from| from.parse().ok()).collect();
+        let is_ascending = from_keys.is_sorted_by(|a, b| a < b)
+            || as_integers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
         if !is_ascending {
-            let remedy = "order the servers by their lowest values; texts compare byte by byte, as under COLLATE \"C\"";
+            let remedy = "order the servers by their lowest values; texts compare byte by byte, as under \
+                 COLLATE \"C\"";
             self.errors.push(&key, "does not rise", remedy);
         }
         Sharded { tables, servers: indexes, from_keys }

@@ -35,10 +35,14 @@ impl<'a> Section<'a> {
     }
 
     pub(super) fn tables(&self, name: &str) -> Vec<Self> {
-        let entries = self.get(name).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+        let entries =
+            self.get(name).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
         // Entries that are not tables were already reported. The others keep their indexes.
         let section = |(i, entry): (usize, &'a Value)| {
-            Some(Section { table: Some(entry.as_table()?), path: format!("{}[{i}]", self.key(name)) })
+            Some(Section {
+                table: Some(entry.as_table()?),
+                path: format!("{}[{i}]", self.key(name)),
+            })
         };
         entries.iter().enumerate().filter_map(section).collect()
     }

@@ -15,7 +15,8 @@ use toml::Value;
 impl ConfigBuilder<'_> {
     pub(super) fn source(&mut self, section: &Section<'_>) -> SourceConfig {
         let kind = section.text("kind");
-        let (entries, tablets) = self.entries(section, if kind == Some("cdc") { "tablets" } else { "servers" });
+        let (entries, tablets) =
+            self.entries(section, if kind == Some("cdc") { "tablets" } else { "servers" });
         let key = section.key("kind");
         match kind {
             None if tablets.is_empty() => return SourceConfig::None,
@@ -23,15 +24,31 @@ impl ConfigBuilder<'_> {
             None => self.errors.push(&key, "is missing", "write \"postgres\" or \"cdc\""),
             Some("postgres" | "cdc") => {}
             Some(other) => {
-                self.errors.push(&key, format!("{other:?} is not a kind of source"), "write \"postgres\" or \"cdc\"");
+                self.errors.push(
+                    &key,
+                    format!("{other:?} is not a kind of source"),
+                    "write \"postgres\" or \"cdc\"",
+                );
             }
         }
         if kind == Some("cdc") {
-            let foreign = ["gid_pattern", "clock_skew", "include", "exclude", "rename", "copy_rate", "copy_parallel"];
+            let foreign = [
+                "gid_pattern",
+                "clock_skew",
+                "include",
+                "exclude",
+                "rename",
+                "copy_rate",
+                "copy_parallel",
+            ];
             self.reject_keys(section, &foreign, "source.kind = \"postgres\"");
         }
         if tablets.len() > limits::STREAMS_MAX {
-            let message = format!("has {} entries, {} at most are served", tablets.len(), limits::STREAMS_MAX);
+            let message = format!(
+                "has {} entries, {} at most are served",
+                tablets.len(),
+                limits::STREAMS_MAX
+            );
             self.errors.push(&entries, message, "divide them among several daemons");
         }
         let mut names = BTreeMap::new();
@@ -40,7 +57,9 @@ impl ConfigBuilder<'_> {
             self.check_name(&name, &tablet.key("name"), &mut names);
         }
         match kind {
-            Some("cdc") => SourceConfig::Cdc(tablets.iter().map(|tablet| self.cdc_tablet(tablet)).collect()),
+            Some("cdc") => {
+                SourceConfig::Cdc(tablets.iter().map(|tablet| self.cdc_tablet(tablet)).collect())
+            }
             Some("postgres") => SourceConfig::Postgres(PostgresSourceConfig {
                 gid_pattern: self.gid_pattern(section),
                 clock_skew: self.duration(section, "clock_skew", Duration::from_millis(500)),
@@ -55,13 +74,21 @@ impl ConfigBuilder<'_> {
     }
 
     fn copy_parallel(&mut self, section: &Section<'_>) -> usize {
-        let requested = section.get("copy_parallel").and_then(Value::as_integer).unwrap_or(limits::COPY_PARALLEL as i64);
+        let requested = section
+            .get("copy_parallel")
+            .and_then(Value::as_integer)
+            .unwrap_or(limits::COPY_PARALLEL as i64);
         usize::try_from(requested)
             .ok()
             .filter(|parallel| (1..=limits::COPY_PARALLEL_MAX).contains(parallel))
             .unwrap_or_else(|| {
-                let message = format!("is {requested}, and 1 to {} are possible", limits::COPY_PARALLEL_MAX);
-                self.errors.push(&section.key("copy_parallel"), message, "give a number in that range");
+                let message =
+                    format!("is {requested}, and 1 to {} are possible", limits::COPY_PARALLEL_MAX);
+                self.errors.push(
+                    &section.key("copy_parallel"),
+                    message,
+                    "give a number in that range",
+                );
                 limits::COPY_PARALLEL
             })
     }
@@ -71,37 +98,71 @@ impl ConfigBuilder<'_> {
         self.reject_keys(tablet, &foreign, "source.kind = \"postgres\"");
         let name = tablet.text("name").unwrap_or_default().to_owned();
         let (urls, tls) = self.http_urls(tablet);
-        CdcTabletConfig { urls, tls, tablet: tablet.text("tablet").unwrap_or(&name).to_owned(), name }
+        CdcTabletConfig {
+            urls,
+            tls,
+            tablet: tablet.text("tablet").unwrap_or(&name).to_owned(),
+            name,
+        }
     }
 
-    fn postgres_tablets(&mut self, source: &Section<'_>, tablets: &[Section<'_>]) -> Vec<PostgresTabletConfig> {
+    fn postgres_tablets(
+        &mut self,
+        source: &Section<'_>,
+        tablets: &[Section<'_>],
+    ) -> Vec<PostgresTabletConfig> {
         let mut slots = BTreeMap::new();
         let shared = self.rules(source, &TableRules::default());
         let mut read = |tablet: &Section<'_>| {
             self.reject_keys(tablet, &["tablet", "tls"], "source.kind = \"cdc\"");
-            let slot = self.required(tablet, "slot", "name the replication slot; it is created when missing");
-            if !slot.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_')) || slot.len() > 63 {
+            let slot = self.required(
+                tablet,
+                "slot",
+                "name the replication slot; it is created when missing",
+            );
+            if !slot.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+                || slot.len() > 63
+            {
                 let message = format!("{slot:?} is not a valid slot name");
                 self.errors.push(&tablet.key("slot"), message, "use at most 63 of a-z, 0-9 and _");
             }
-            let publication =
-                self.required(tablet, "publication", "name the publication, made with CREATE PUBLICATION");
+            let publication = self.required(
+                tablet,
+                "publication",
+                "name the publication, made with CREATE PUBLICATION",
+            );
             let password_file = self.password_file(tablet);
             let url = self.required(tablet, "url", "write postgres://user@host:5432/database");
             if let Some(parts) = self.postgres_url(tablet, &url, password_file.is_some())
                 && let Some(other) = slots.insert((parts.hosts, slot.clone()), tablet.path.clone())
             {
                 let message = format!("is the slot of {other} too, and one slot feeds one stream");
-                self.errors.push(&tablet.key("slot"), message, "give each stream a slot of its own");
+                self.errors.push(
+                    &tablet.key("slot"),
+                    message,
+                    "give each stream a slot of its own",
+                );
             }
             let name = tablet.text("name").unwrap_or_default().to_owned();
             let tables = Arc::new(self.rules(tablet, &shared));
-            PostgresTabletConfig { name, url: Secret::new(url), password_file, publication, slot, tables }
+            PostgresTabletConfig {
+                name,
+                url: Secret::new(url),
+                password_file,
+                publication,
+                slot,
+                tables,
+            }
         };
         tablets.iter().map(&mut read).collect()
     }
 
-    pub(super) fn postgres_url(&mut self, tablet: &Section<'_>, url: &str, password: bool) -> Option<PostgresParts> {
+    pub(super) fn postgres_url(
+        &mut self,
+        tablet: &Section<'_>,
+        url: &str,
+        password: bool,
+    ) -> Option<PostgresParts> {
         let key = tablet.key("url");
         if url.is_empty() {
             return None;
@@ -109,7 +170,11 @@ impl ConfigBuilder<'_> {
         let parts = match value::postgres_url(url, self.vars) {
             Ok(parts) => parts,
             Err(message) => {
-                self.errors.push(&key, message, "write postgres://user@host:5432/database?sslmode=verify-full");
+                self.errors.push(
+                    &key,
+                    message,
+                    "write postgres://user@host:5432/database?sslmode=verify-full",
+                );
                 return None;
             }
         };
@@ -117,7 +182,8 @@ impl ConfigBuilder<'_> {
             let insecure = tablet.key("insecure");
             if !parts.verified {
                 let message = "is reached beyond loopback without TLS that verifies the server";
-                let remedy = format!("write ?sslmode=verify-full in the URL, or set {insecure} = true");
+                let remedy =
+                    format!("write ?sslmode=verify-full in the URL, or set {insecure} = true");
                 self.errors.push(&key, message, remedy);
             }
             if !parts.credentials && !password {
@@ -148,7 +214,8 @@ impl ConfigBuilder<'_> {
         Some(PathBuf::from(file))
     }
 
-    /// Returns a section's table rules. Each kind of rule that it does not set is taken from `shared`.
+    /// Returns a section's table rules. Each kind of rule that it does not set is taken from
+    /// `shared`.
     fn rules(&mut self, section: &Section<'_>, shared: &TableRules) -> TableRules {
         const REMEDY: &str = "write it as \"public.accounts\", or \"public.*\"";
         const RENAME_REMEDY: &str = "write it as \"shop.* -> public.*\"";
@@ -173,7 +240,11 @@ impl ConfigBuilder<'_> {
             match parse(text) {
                 Ok(rule) => rules.push(rule),
                 Err(message) => {
-                    self.errors.push(&format!("{}[{i}]", section.key(name)), format!("{text:?} {message}"), remedy);
+                    self.errors.push(
+                        &format!("{}[{i}]", section.key(name)),
+                        format!("{text:?} {message}"),
+                        remedy,
+                    );
                 }
             }
         }
@@ -186,13 +257,22 @@ impl ConfigBuilder<'_> {
             let key = section.key("gid_pattern");
             match regex::Regex::new(pattern) {
                 Ok(regex) if regex.capture_names().any(|name| name == Some("txn")) => {}
-                Ok(_) => self.errors.push(&key, "has no group named txn", "write it as '^(?<txn>.+)$'"),
+                Ok(_) => {
+                    self.errors.push(&key, "has no group named txn", "write it as '^(?<txn>.+)$'")
+                }
                 Err(error) => {
-                    // The last line of the regex error is the message; the lines above it only point at the position.
+                    // The last line of the regex error is the message; the lines above it only
+                    // point at the position.
                     let error = error.to_string();
-                    let message =
-                        format!("is not a regular expression: {}", error.lines().last().unwrap_or_default().trim());
-                    self.errors.push(&key, message, "correct it, or write \"citus\", \"pgdog\" or \"xa\"");
+                    let message = format!(
+                        "is not a regular expression: {}",
+                        error.lines().last().unwrap_or_default().trim()
+                    );
+                    self.errors.push(
+                        &key,
+                        message,
+                        "correct it, or write \"citus\", \"pgdog\" or \"xa\"",
+                    );
                 }
             }
         }

@@ -14,7 +14,8 @@ impl ConfigBuilder<'_> {
         let (tls, access) = (section.section("tls"), section.tables("access"));
         if tls.table.is_none() {
             if !access.is_empty() {
-                let message = format!("needs [{}]: without certificates nobody has a name", tls.path);
+                let message =
+                    format!("needs [{}]: without certificates nobody has a name", tls.path);
                 self.errors.push(&section.key("access"), message, "add it, or remove the entries");
             }
             return None;
@@ -24,7 +25,11 @@ impl ConfigBuilder<'_> {
             section: tls.path.clone(),
             cert: self.file(&tls, "cert", "name the listener's certificate"),
             key: self.file(&tls, "key", "name the certificate's private key"),
-            client_ca: self.file(&tls, "client_ca", "name the authority of the callers' certificates"),
+            client_ca: self.file(
+                &tls,
+                "client_ca",
+                "name the authority of the callers' certificates",
+            ),
             has_passwords: false,
         };
         self.report_tls_error(&tls, files.check());
@@ -38,33 +43,62 @@ impl ConfigBuilder<'_> {
         Some(ListenTls { files, grants })
     }
 
-    pub(super) fn grant(&mut self, entry: &Section<'_>, seen: &mut BTreeMap<String, String>) -> Option<Grant> {
-        let identity = self.required(entry, "identity", "write a name in a certificate, like \"grafana.example\"");
+    pub(super) fn grant(
+        &mut self,
+        entry: &Section<'_>,
+        seen: &mut BTreeMap<String, String>,
+    ) -> Option<Grant> {
+        let identity = self.required(
+            entry,
+            "identity",
+            "write a name in a certificate, like \"grafana.example\"",
+        );
         let role = self.required(entry, "role", ROLES);
-        if let Some(other) = seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty()) {
+        if let Some(other) =
+            seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty())
+        {
             let message = format!("{identity:?} is listed in {other} too");
-            self.errors.push(&entry.key("identity"), message, "name each once, with its highest role");
+            self.errors.push(
+                &entry.key("identity"),
+                message,
+                "name each once, with its highest role",
+            );
         }
-        let found = [Role::Viewer, Role::Operator, Role::Admin].into_iter().find(|known| known.as_str() == role);
+        let found = [Role::Viewer, Role::Operator, Role::Admin]
+            .into_iter()
+            .find(|known| known.as_str() == role);
         if found.is_none() && !role.is_empty() {
             self.errors.push(&entry.key("role"), format!("{role:?} is not a role"), ROLES);
         }
         found.map(|role| Grant { identity, role })
     }
 
-    /// Reads the `tls` of a section or entry that connects to a server. `https` is whether its URL uses that scheme.
-    pub(super) fn connect_tls(&mut self, section: &Section<'_>, https: bool) -> Option<ClientFiles> {
+    /// Reads the `tls` of a section or entry that connects to a server. `https` is whether its URL
+    /// uses that scheme.
+    pub(super) fn connect_tls(
+        &mut self,
+        section: &Section<'_>,
+        https: bool,
+    ) -> Option<ClientFiles> {
         let tls = section.section("tls");
         if tls.table.is_none() {
             if https {
                 let remedy = format!("add {} with ca, cert and key", tls.path);
-                self.errors.push(&section.key("url"), "asks for TLS, and no certificates are named", remedy);
+                self.errors.push(
+                    &section.key("url"),
+                    "asks for TLS, and no certificates are named",
+                    remedy,
+                );
             }
             return None;
         }
         if !https {
             let remedy = format!("write https://host:port in {}, or remove it", section.key("url"));
-            self.errors.push(&tls.path, "is not used: the URL does not begin with https://", remedy);
+            self.errors.push(
+                &tls.path,
+                "is not used: the URL does not begin with https://",
+                remedy,
+            );
         }
         self.reject_keys(&tls, &["client_ca"], &section.key("listen"));
         let files = ClientFiles {
@@ -82,7 +116,8 @@ impl ConfigBuilder<'_> {
         self.required(section, name, remedy).into()
     }
 
-    /// Reports a problem with the TLS files, unless it is about a file that is not configured at all.
+    /// Reports a problem with the TLS files, unless it is about a file that is not configured at
+    /// all.
     pub(super) fn report_tls_error(&mut self, tls: &Section<'_>, checked: Result<(), KeyError>) {
         if let Err(error) = checked
             && !error.file.as_os_str().is_empty()

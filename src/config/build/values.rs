@@ -1,4 +1,5 @@
-//! Reads single keys: strings, choices, sizes, addresses. An invalid value is recorded as an error and replaced by a placeholder, so that validation can continue.
+//! Reads single keys: strings, choices, sizes, addresses. An invalid value is recorded as an error
+//! and replaced by a placeholder, so that validation can continue.
 
 use super::{ConfigBuilder, Section};
 use crate::access::ClientFiles;
@@ -11,8 +12,13 @@ use std::time::Duration;
 pub(super) const LOOPBACK_ONLY: &str = "is reached beyond loopback without TLS and credentials";
 
 impl ConfigBuilder<'_> {
-    /// Returns the key that the file uses for an array with two names ([`crate::config::keys::ARRAY_ALIASES`]), and its entries.
-    pub(super) fn entries<'s>(&mut self, section: &Section<'s>, default_name: &'static str) -> (String, Vec<Section<'s>>) {
+    /// Returns the key that the file uses for an array with two names
+    /// ([`crate::config::keys::ARRAY_ALIASES`]), and its entries.
+    pub(super) fn entries<'s>(
+        &mut self,
+        section: &Section<'s>,
+        default_name: &'static str,
+    ) -> (String, Vec<Section<'s>>) {
         let name = match (section.get("servers"), section.get("tablets")) {
             (None, None) => default_name,
             (None, Some(_)) => "tablets",
@@ -27,7 +33,8 @@ impl ConfigBuilder<'_> {
         (section.key(name), section.tables(name))
     }
 
-    /// Returns a required string. If it is missing or empty, records an error and returns an empty string.
+    /// Returns a required string. If it is missing or empty, records an error and returns an empty
+    /// string.
     pub(super) fn required(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> String {
         let key = section.key(name);
         match section.text(name) {
@@ -39,12 +46,20 @@ impl ConfigBuilder<'_> {
         String::new()
     }
 
-    /// Checks that a name is short, plain and unique, because names label metrics and precede the colon in `tablet:xid`.
-    pub(super) fn check_name(&mut self, name: &str, key: &str, seen: &mut BTreeMap<String, String>) {
+    /// Checks that a name is short, plain and unique, because names label metrics and precede the
+    /// colon in `tablet:xid`.
+    pub(super) fn check_name(
+        &mut self,
+        name: &str,
+        key: &str,
+        seen: &mut BTreeMap<String, String>,
+    ) {
         if name.is_empty() {
             return;
         }
-        if !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b)) || name.len() > 63 {
+        if !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b))
+            || name.len() > 63
+        {
             self.errors.push(
                 key,
                 format!("{name:?} is not a valid name"),
@@ -52,23 +67,38 @@ impl ConfigBuilder<'_> {
             );
         }
         if let Some(other) = seen.insert(name.to_owned(), key.to_owned()) {
-            self.errors.push(key, format!("{name:?} is the name of {other} too"), "give each its own name");
+            self.errors.push(
+                key,
+                format!("{name:?} is the name of {other} too"),
+                "give each its own name",
+            );
         }
     }
 
-    /// Reports each of these keys that is set, because they are valid only with the setting `needs`.
+    /// Reports each of these keys that is set, because they are valid only with the setting
+    /// `needs`.
     pub(super) fn reject_keys(&mut self, section: &Section<'_>, names: &[&str], needs: &str) {
         for name in names.iter().filter(|name| section.get(name).is_some()) {
-            self.errors.push(&section.key(name), format!("needs {needs}"), "set that, or remove the key");
+            self.errors.push(
+                &section.key(name),
+                format!("needs {needs}"),
+                "set that, or remove the key",
+            );
         }
     }
 
     /// Returns the value for the configured word. The first choice is the default.
-    pub(super) fn one_of<T: Copy>(&mut self, section: &Section<'_>, name: &str, choices: &[(&str, T)]) -> T {
+    pub(super) fn one_of<T: Copy>(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        choices: &[(&str, T)],
+    ) -> T {
         let text = section.text(name).unwrap_or(choices[0].0);
         choices.iter().find(|(word, _)| *word == text).map_or_else(
             || {
-                let words: Vec<String> = choices.iter().map(|(word, _)| format!("{word:?}")).collect();
+                let words: Vec<String> =
+                    choices.iter().map(|(word, _)| format!("{word:?}")).collect();
                 self.errors.push(
                     &section.key(name),
                     format!("{text:?} is unknown"),
@@ -84,28 +114,45 @@ impl ConfigBuilder<'_> {
         let Some(text) = section.text(name) else { return default };
         value::size(text).unwrap_or_else(|| {
             let message = format!("{text:?} is not a size");
-            self.errors.push(&section.key(name), message, "write a number with B, KiB, MiB, GiB or TiB: \"512MiB\"");
+            self.errors.push(
+                &section.key(name),
+                message,
+                "write a number with B, KiB, MiB, GiB or TiB: \"512MiB\"",
+            );
             default
         })
     }
 
-    pub(super) fn duration(&mut self, section: &Section<'_>, name: &str, default: Duration) -> Duration {
+    pub(super) fn duration(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        default: Duration,
+    ) -> Duration {
         let Some(text) = section.text(name) else { return default };
         value::duration(text).unwrap_or_else(|| {
             let message = format!("{text:?} is not a duration");
-            self.errors.push(&section.key(name), message, "write a number with ms, s, m, h or d: \"500ms\"");
+            self.errors.push(
+                &section.key(name),
+                message,
+                "write a number with ms, s, m, h or d: \"500ms\"",
+            );
             default
         })
     }
 
-    /// Reads the section's `listen` address and its TLS settings. The address is required if there is no default.
+    /// Reads the section's `listen` address and its TLS settings. The address is required if there
+    /// is no default.
     pub(super) fn listen(&mut self, section: &Section<'_>, default: Option<&str>) -> Listen {
         let tls = self.listen_tls(section);
         let address = self.listen_address(section, default);
         let has_tls = section.section("tls").table.is_some();
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
-            let (tls, access, insecure) = (section.key("tls"), section.key("access"), section.key("insecure"));
-            let remedy = format!("listen on 127.0.0.1, add [{tls}] and [[{access}]], or set {insecure} = true");
+            let (tls, access, insecure) =
+                (section.key("tls"), section.key("access"), section.key("insecure"));
+            let remedy = format!(
+                "listen on 127.0.0.1, add [{tls}] and [[{access}]], or set {insecure} = true"
+            );
             self.errors.push(&section.key("listen"), LOOPBACK_ONLY, remedy);
         }
         Listen { address, tls }
@@ -128,14 +175,19 @@ impl ConfigBuilder<'_> {
     pub(super) fn address(&mut self, key: &str, text: &str) -> Option<SocketAddr> {
         value::listen(text).or_else(|| {
             let message = format!("{text:?} is not an address to listen on");
-            self.errors.push(key, message, "write an IP address and a port: \"127.0.0.1:7200\", \"[::1]:7200\"");
+            self.errors.push(
+                key,
+                message,
+                "write an IP address and a port: \"127.0.0.1:7200\", \"[::1]:7200\"",
+            );
             None
         })
     }
 
     /// Reads the section's `url` of a gRPC server, and its TLS settings.
     pub(super) fn http_url(&mut self, section: &Section<'_>) -> (String, Option<ClientFiles>) {
-        let url = self.required(section, "url", "write http://host:port, or https://host:port and tls");
+        let url =
+            self.required(section, "url", "write http://host:port, or https://host:port and tls");
         let tls = self.connect_tls(section, url.is_empty() || url.starts_with("https://"));
         if !url.is_empty() {
             self.check_http_host(section, &url);
@@ -143,17 +195,29 @@ impl ConfigBuilder<'_> {
         (url, tls)
     }
 
-    /// Like [`Self::http_url`], but accepts several comma-separated addresses. Only the first needs a scheme.
-    pub(super) fn http_urls(&mut self, section: &Section<'_>) -> (Vec<String>, Option<ClientFiles>) {
+    /// Like [`Self::http_url`], but accepts several comma-separated addresses. Only the first needs
+    /// a scheme.
+    pub(super) fn http_urls(
+        &mut self,
+        section: &Section<'_>,
+    ) -> (Vec<String>, Option<ClientFiles>) {
         let text = section.text("url").unwrap_or_default();
-        let Some((scheme, _)) = text.trim_start().split_once("://").filter(|_| text.contains(',')) else {
+        let Some((scheme, _)) = text.trim_start().split_once("://").filter(|_| text.contains(','))
+        else {
             let (url, tls) = self.http_url(section);
             return (vec![url], tls);
         };
-        let with_scheme = |url: &str| if url.contains("://") { url.to_owned() } else { format!("{scheme}://{url}") };
-        let urls: Vec<_> = text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(with_scheme).collect();
+        let with_scheme = |url: &str| {
+            if url.contains("://") { url.to_owned() } else { format!("{scheme}://{url}") }
+        };
+        let urls: Vec<_> =
+            text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(with_scheme).collect();
         if urls.iter().any(|url| !url.starts_with(&format!("{scheme}://"))) {
-            self.errors.push(&section.key("url"), "has addresses with and without TLS", "write all with one scheme");
+            self.errors.push(
+                &section.key("url"),
+                "has addresses with and without TLS",
+                "write all with one scheme",
+            );
         }
         for url in &urls {
             if !self.errors.has(&section.key("url")) {
@@ -167,10 +231,16 @@ impl ConfigBuilder<'_> {
         let key = section.key("url");
         let tls = url.starts_with("https://");
         match value::http_host(url) {
-            Err(message) => self.errors.push(&key, message, "write http://host:port, or https://host:port and tls"),
+            Err(message) => self.errors.push(
+                &key,
+                message,
+                "write http://host:port, or https://host:port and tls",
+            ),
             Ok(host) if !tls && !value::is_loopback(&host) && !section.flag("insecure") => {
                 let (tls, insecure) = (section.key("tls"), section.key("insecure"));
-                let remedy = format!("write https:// and {tls} with ca, cert and key, or set {insecure} = true");
+                let remedy = format!(
+                    "write https:// and {tls} with ca, cert and key, or set {insecure} = true"
+                );
                 self.errors.push(&key, LOOPBACK_ONLY, remedy);
             }
             Ok(_) => {}

@@ -23,10 +23,15 @@ pub struct Imported {
 ///
 /// # Errors
 /// Fails if a file cannot be read, or if shards are missing or duplicated.
-pub fn import(path: &Path, users: Option<&Path>, database: Option<&str>) -> Result<Imported, ConfigErrors> {
+pub fn import(
+    path: &Path,
+    users: Option<&Path>,
+    database: Option<&str>,
+) -> Result<Imported, ConfigErrors> {
     let pgdog: PgDog = files::read(path, "--from")?;
     let sibling = Some(path.with_file_name("users.toml")).filter(|beside| beside.exists());
-    let users: Option<Users> = users.or(sibling.as_deref()).map(|path| files::read(path, "--users")).transpose()?;
+    let users: Option<Users> =
+        users.or(sibling.as_deref()).map(|path| files::read(path, "--users")).transpose()?;
     let file = path.display().to_string();
     let database = shards::database(&pgdog, database, &file)?;
     let shards = shards::shards(&pgdog, database, &file)?;
@@ -69,14 +74,20 @@ const REPLICA: &str = r#"
 "#;
 
 /// A shard's `[[source.servers]]`.
-fn server(database: &str, Shard { number, url, is_local }: &Shard, placement: &ShardPlacement<'_>) -> String {
+fn server(
+    database: &str,
+    Shard { number, url, is_local }: &Shard,
+    placement: &ShardPlacement<'_>,
+) -> String {
     // Slot names are unique per server, and a server may host shards of several databases.
-    let sanitize = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };
+    let sanitize = |letter: char| {
+        if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' }
+    };
     let slot: String = database.chars().map(sanitize).take(40).collect();
     let optional = if *is_local { "# " } else { "" };
     let mut text = format!(
-        "\n[[source.servers]]\nname = \"shard-{number}\"\nurl = {}\n{optional}password_file = \"replicator.password\"\n\
-         publication = \"untorn\"\nslot = \"untorn_{slot}_{number}\"\n",
+        "\n[[source.servers]]\nname = \"shard-{number}\"\nurl = {}\n{optional}password_file = \
+         \"replicator.password\"\npublication = \"untorn\"\nslot = \"untorn_{slot}_{number}\"\n",
         string(url)
     );
     let (include, exclude) = placement.rules(*number);

@@ -13,20 +13,39 @@ pub struct Shard {
 }
 
 /// Returns the requested database, or else the only sharded one, or else the only one.
-pub fn database<'a>(pgdog: &'a PgDog, requested: Option<&str>, file: &str) -> Result<&'a str, ConfigErrors> {
+pub fn database<'a>(
+    pgdog: &'a PgDog,
+    requested: Option<&str>,
+    file: &str,
+) -> Result<&'a str, ConfigErrors> {
     let names = |from_shard| -> BTreeSet<&str> {
-        pgdog.databases.iter().filter(|entry| entry.shard >= from_shard).map(|entry| entry.name.as_str()).collect()
+        pgdog
+            .databases
+            .iter()
+            .filter(|entry| entry.shard >= from_shard)
+            .map(|entry| entry.name.as_str())
+            .collect()
     };
     let (all, sharded) = (names(0), names(1));
     if all.is_empty() {
-        return Err(ConfigErrors::one(file, "has no [[databases]]", "name PgDog's pgdog.toml by --from"));
+        return Err(ConfigErrors::one(
+            file,
+            "has no [[databases]]",
+            "name PgDog's pgdog.toml by --from",
+        ));
     }
     let only = |names: &BTreeSet<&'a str>| names.first().copied().filter(|_| names.len() == 1);
     let (found, message) = match requested {
         Some(requested) => (all.get(requested).copied(), format!("has no database {requested:?}")),
         None => (only(&sharded).or(only(&all)), "has several databases".to_owned()),
     };
-    found.ok_or_else(|| ConfigErrors::one(file, message, format!("choose one of {:?} by --database", Vec::from_iter(&all))))
+    found.ok_or_else(|| {
+        ConfigErrors::one(
+            file,
+            message,
+            format!("choose one of {:?} by --database", Vec::from_iter(&all)),
+        )
+    })
 }
 
 /// Returns the shards of a database, in order from 0.
@@ -42,16 +61,24 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
     let (mut shards, mut seen, mut next) = (Vec::new(), BTreeMap::new(), 0);
     for (number, entries) in entries {
         if number > next {
-            report(next, &format!("is missing, and the next one is {number}"), "add it to [[databases]]");
+            report(
+                next,
+                &format!("is missing, and the next one is {number}"),
+                "add it to [[databases]]",
+            );
         }
         next = number.saturating_add(1);
         match writable(entries) {
             Err((message, remedy)) => report(number, &message, remedy),
             Ok(hosts) => {
                 for host in &hosts {
-                    let other = *seen.entry((host.address().to_lowercase(), host.database())).or_insert(number);
+                    let other = *seen
+                        .entry((host.address().to_lowercase(), host.database()))
+                        .or_insert(number);
                     if other != number {
-                        let message = format!("is the same database as shard {other}, so every row would come twice");
+                        let message = format!(
+                            "is the same database as shard {other}, so every row would come twice"
+                        );
                         report(number, &message, "correct its host, port or database_name");
                     }
                 }
@@ -62,25 +89,38 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
     errors.or(shards)
 }
 
-/// Returns the hosts of a shard that may be its primary, or what is wrong with them and how to fix it.
+/// Returns the hosts of a shard that may be its primary, or what is wrong with them and how to fix
+/// it.
 fn writable(mut hosts: Vec<&Database>) -> Result<Vec<&Database>, (String, &'static str)> {
     hosts.retain(|host| host.role() != "replica");
     let Some(first) = hosts.first() else {
-        return Err(("has only replicas".into(), "add its primary to [[databases]]: changes are read there"));
+        return Err((
+            "has only replicas".into(),
+            "add its primary to [[databases]]: changes are read there",
+        ));
     };
     for host in &hosts {
         if !["primary", "auto"].contains(&host.role().as_str()) {
-            return Err((format!("has the role {:?}", host.role()), "write \"primary\", \"replica\" or \"auto\""));
+            return Err((
+                format!("has the role {:?}", host.role()),
+                "write \"primary\", \"replica\" or \"auto\"",
+            ));
         }
         if host.host.is_empty() || host.host.contains(',') {
             return Err((format!("has the host {:?}", host.host), "write one name or address"));
         }
     }
     if hosts.iter().filter(|host| host.role() == "primary").count() > 1 {
-        return Err(("has several primaries".into(), "give each its own shard, or the role \"replica\" or \"auto\""));
+        return Err((
+            "has several primaries".into(),
+            "give each its own shard, or the role \"replica\" or \"auto\"",
+        ));
     }
     if hosts.iter().any(|host| host.database() != first.database()) {
-        return Err(("has hosts with different databases".into(), "give them the same database_name"));
+        return Err((
+            "has hosts with different databases".into(),
+            "give them the same database_name",
+        ));
     }
     Ok(hosts)
 }
@@ -120,6 +160,16 @@ impl Database {
 
 /// Percent-encodes a URL component, except for the characters in `allowed`.
 fn encoded(text: &str, allowed: &str) -> String {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || allowed.as_bytes().contains(&byte);
-    text.bytes().map(|byte| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    let is_allowed = |byte: u8| {
+        byte.is_ascii_alphanumeric()
+            || b"-._~".contains(&byte)
+            || allowed.as_bytes().contains(&byte)
+    };
+    text.bytes()
+        .map(
+            |byte| {
+                if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+            },
+        )
+        .collect()
 }

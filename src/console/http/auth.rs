@@ -33,18 +33,28 @@ fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 }
 
 impl Caller {
-    /// Rejects cross-site requests. A page on another site can make a browser post or open a WebSocket here, using the browser's client certificate. The page cannot hide its origin, but it can point its own host name at this machine (DNS rebinding).
+    /// Rejects cross-site requests. A page on another site can make a browser post or open a
+    /// WebSocket here, using the browser's client certificate. The page cannot hide its origin, but
+    /// it can point its own host name at this machine (DNS rebinding).
     pub fn reject_cross_site(&self, headers: &HeaderMap) -> Result {
         let host = header_text(headers, header::HOST);
         let is_same_origin = |origin: &str| {
-            origin.split_once("://").zip(host).is_some_and(|((_, from), host)| from.eq_ignore_ascii_case(host))
+            origin
+                .split_once("://")
+                .zip(host)
+                .is_some_and(|((_, from), host)| from.eq_ignore_ascii_case(host))
         };
         if !header_text(headers, header::ORIGIN).is_none_or(is_same_origin) {
             return Err(SqlError::new("42501", "pages of other origins may not use the console"));
         }
-        let is_localhost =
-            |host: &str| host.parse::<Authority>().is_ok_and(|host| is_loopback(host.host().trim_matches(['[', ']'])));
-        if self.console.authenticator.is_open() && self.is_loopback && !host.is_none_or(is_localhost) {
+        let is_localhost = |host: &str| {
+            host.parse::<Authority>()
+                .is_ok_and(|host| is_loopback(host.host().trim_matches(['[', ']'])))
+        };
+        if self.console.authenticator.is_open()
+            && self.is_loopback
+            && !host.is_none_or(is_localhost)
+        {
             return Err(SqlError::new(
                 "42501",
                 "a console without passwords or certificates answers only as localhost",
@@ -57,11 +67,21 @@ impl Caller {
     pub async fn log_in(&self, credentials: Option<Credentials>) -> Result<Login> {
         let authenticator = &self.console.authenticator;
         let (peer, user) = match (authenticator.requires_password(&self.peer)?, credentials) {
-            (true, Some((user, password))) => (authenticator.check_password(&self.peer, &user, password).await?, user),
-            (true, None) => return Err(SqlError::new("28P01", "the console needs a user and a password")),
+            (true, Some((user, password))) => {
+                (authenticator.check_password(&self.peer, &user, password).await?, user)
+            }
+            (true, None) => {
+                return Err(SqlError::new("28P01", "the console needs a user and a password"));
+            }
             (false, credentials) => {
-                let certificate_name = self.peer.names.as_deref().and_then(<[String]>::first).cloned();
-                (self.peer.clone(), certificate_name.or(credentials.map(|(user, _)| user)).unwrap_or_else(|| "untorn".into()))
+                let certificate_name =
+                    self.peer.names.as_deref().and_then(<[String]>::first).cloned();
+                (
+                    self.peer.clone(),
+                    certificate_name
+                        .or(credentials.map(|(user, _)| user))
+                        .unwrap_or_else(|| "untorn".into()),
+                )
             }
         };
         Ok(Login { peer, user, database: "untorn".into() })
@@ -86,7 +106,8 @@ pub fn error_response(error: &SqlError) -> Response {
         "54000" => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
     };
-    let challenge =
-        (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"untorn\"")]);
-    (status, challenge, axum::Json(serde_json::json!({ "error": json::error(error) }))).into_response()
+    let challenge = (status == StatusCode::UNAUTHORIZED)
+        .then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"untorn\"")]);
+    (status, challenge, axum::Json(serde_json::json!({ "error": json::error(error) })))
+        .into_response()
 }

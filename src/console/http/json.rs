@@ -14,7 +14,9 @@ pub struct Columns(Vec<JsonForm>);
 impl Columns {
     /// Returns the encoder for these columns, and their description in JSON.
     pub fn new(fields: &[Field]) -> (Self, Value) {
-        let type_name = |field: &Field| Type::from_oid(field.type_oid).map(|ty| ty.name().to_owned()).unwrap_or_default();
+        let type_name = |field: &Field| {
+            Type::from_oid(field.type_oid).map(|ty| ty.name().to_owned()).unwrap_or_default()
+        };
         let described = fields.iter().map(|field| {
             json!({ "name": field.name, "type": type_name(field), "type_oid": field.type_oid, "type_mod": field.type_modifier })
         });

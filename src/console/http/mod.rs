@@ -23,8 +23,11 @@ use tokio::sync::mpsc;
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
     let is_loopback = tcp.local_addr().is_ok_and(|local| local.ip().to_canonical().is_loopback());
     let authenticator = &console.authenticator;
-    let accepted =
-        if authenticator.has_tls() { authenticator.accept_tls(tcp, address, "http/1.1").await } else { Some(authenticator.accept_plain(tcp, address)) };
+    let accepted = if authenticator.has_tls() {
+        authenticator.accept_tls(tcp, address, "http/1.1").await
+    } else {
+        Some(authenticator.accept_plain(tcp, address))
+    };
     let Some((connection, peer)) = accepted else { return };
     let (alive, mut all_finished) = mpsc::channel(1);
     let stopping = console.stopping.clone();
@@ -34,14 +37,19 @@ pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: Socket
         .layer(DefaultBodyLimit::max(CONSOLE_MESSAGE_BYTES_MAX))
         .with_state(Caller { console, peer, is_loopback, _alive: alive });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(CONSOLE_LOGIN_TIMEOUT).max_buf_size(4 * GRPC_HEADER_BYTES_MAX as usize);
-    let mut served =
-        Box::pin(http.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes)).with_upgrades());
+    http.timer(TokioTimer::new())
+        .header_read_timeout(CONSOLE_LOGIN_TIMEOUT)
+        .max_buf_size(4 * GRPC_HEADER_BYTES_MAX as usize);
+    let mut served = Box::pin(
+        http.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes))
+            .with_upgrades(),
+    );
     if stopping.run_until_cancelled(served.as_mut()).await.is_none() {
         served.as_mut().graceful_shutdown();
         let _ = served.as_mut().await;
     }
     drop(served);
-    // A WebSocket, or a commit whose client has disconnected, continues in a separate task, and still counts as this connection.
+    // A WebSocket, or a commit whose client has disconnected, continues in a separate task, and
+    // still counts as this connection.
     all_finished.recv().await;
 }

@@ -5,7 +5,7 @@ use super::json::{self, Columns};
 use super::request::{Request, malformed};
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Client, Protocol, Reply, Session};
-use crate::limits::{CONSOLE_RESPONSE_BYTES_MAX, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT};
+use crate::limits::{CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_RESPONSE_BYTES_MAX, CONSOLE_STALL_TIMEOUT};
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
@@ -28,8 +28,12 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
     let body = timeout(CONSOLE_STALL_TIMEOUT, to_bytes(body, CONSOLE_MESSAGE_BYTES_MAX))
         .await
         .map_err(|_| malformed("its body does not end"))?;
-    let too_long =
-        |_| SqlError::new("54000", format!("a request is cut off, or longer than {CONSOLE_MESSAGE_BYTES_MAX} bytes"));
+    let too_long = |_| {
+        SqlError::new(
+            "54000",
+            format!("a request is cut off, or longer than {CONSOLE_MESSAGE_BYTES_MAX} bytes"),
+        )
+    };
     let request = Request::parse(&body.map_err(too_long)?)?;
     if !request.has_statements() {
         return Err(malformed("there is no query"));
@@ -47,7 +51,9 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
         drop(session);
         let _ = sender.send(format!("{{\"results\":[{}]}}\n", results.finished));
     });
-    response.await.map_err(|_| SqlError::new("XX000", "the request ended without an answer; see the daemon's log"))
+    response.await.map_err(|_| {
+        SqlError::new("XX000", "the request ended without an answer; see the daemon's log")
+    })
 }
 
 #[derive(Default)]
@@ -89,7 +95,11 @@ impl Client for Results {
                 self.columns.write_row(values, &mut self.rows);
             }
             Reply::Complete(tag) => self.finish(&match &self.description {
-                Some(columns) => format!("\"tag\":{},\"desc\":{columns},\"rows\":[{}]", Value::from(tag), self.rows),
+                Some(columns) => format!(
+                    "\"tag\":{},\"desc\":{columns},\"rows\":[{}]",
+                    Value::from(tag),
+                    self.rows
+                ),
                 None => format!("\"ok\":{}", Value::from(tag)),
             }),
             Reply::Notice(severity, notice) => self.notices.push(json::notice(severity, notice)),

@@ -39,7 +39,8 @@ impl Request {
         if request.query.is_some() && request.queries.is_some() {
             return Err(malformed("there are both query and queries"));
         }
-        let texts = request.query.iter().chain(request.queries.iter().flatten().map(|query| &query.query));
+        let texts =
+            request.query.iter().chain(request.queries.iter().flatten().map(|query| &query.query));
         texts.into_iter().try_for_each(|text| utf8(text.as_bytes()).map(drop))?;
         Ok(request)
     }
@@ -56,7 +57,8 @@ impl Request {
         self.options.iter().map(|(name, value)| (name.clone(), text(value))).collect()
     }
 
-    /// Runs the request's statements up to the first error. Without `BEGIN` they form one transaction.
+    /// Runs the request's statements up to the first error. Without `BEGIN` they form one
+    /// transaction.
     pub(super) async fn run(self, session: &mut Session, client: &mut dyn Client) {
         let queries = match (self.query, self.params) {
             (Some(query), None) => return session.query(&query, client).await,

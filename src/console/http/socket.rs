@@ -6,7 +6,8 @@ use super::request::{Request, malformed};
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Cancel, Client, Protocol, Reply, Session};
 use crate::limits::{
-    CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT,
+    CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN_TIMEOUT,
+    CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT,
 };
 use async_trait::async_trait;
 use axum::extract::State;
@@ -21,16 +22,34 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use tokio::time::timeout;
 
-pub async fn upgrade(State(caller): State<Caller>, headers: HeaderMap, upgrade: WebSocketUpgrade) -> Response {
+pub async fn upgrade(
+    State(caller): State<Caller>,
+    headers: HeaderMap,
+    upgrade: WebSocketUpgrade,
+) -> Response {
     if let Err(error) = caller.reject_cross_site(&headers) {
         return auth::error_response(&error);
     }
     let credentials = auth::credentials(&headers);
-    let upgrade = upgrade.max_message_size(CONSOLE_MESSAGE_BYTES_MAX).max_frame_size(CONSOLE_MESSAGE_BYTES_MAX);
+    let upgrade = upgrade
+        .max_message_size(CONSOLE_MESSAGE_BYTES_MAX)
+        .max_frame_size(CONSOLE_MESSAGE_BYTES_MAX);
     upgrade.read_buffer_size(CONSOLE_IDLE_BUFFER_BYTES).on_upgrade(async move |socket| {
         let (sink, stream) = socket.split();
-        let mut output = Output { sink, messages: Vec::new(), bytes: 0, columns: Columns::default(), is_broken: false };
-        if let Err(error) = run_session(&caller, credentials, Input { stream, queued: VecDeque::new() }, &mut output).await
+        let mut output = Output {
+            sink,
+            messages: Vec::new(),
+            bytes: 0,
+            columns: Columns::default(),
+            is_broken: false,
+        };
+        if let Err(error) = run_session(
+            &caller,
+            credentials,
+            Input { stream, queued: VecDeque::new() },
+            &mut output,
+        )
+        .await
         {
             output.push(Reply::Error(&error));
         }
@@ -41,11 +60,23 @@ pub async fn upgrade(State(caller): State<Caller>, headers: HeaderMap, upgrade: 
 }
 
 /// Runs a session on the WebSocket. An error is the reason for closing the socket.
-async fn run_session(caller: &Caller, credentials: Option<Credentials>, mut input: Input, output: &mut Output) -> Result {
-    let first = timeout(CONSOLE_LOGIN_TIMEOUT, input.next()).await.map_err(|_| malformed("no first message has come"))?;
+async fn run_session(
+    caller: &Caller,
+    credentials: Option<Credentials>,
+    mut input: Input,
+    output: &mut Output,
+) -> Result {
+    let first = timeout(CONSOLE_LOGIN_TIMEOUT, input.next())
+        .await
+        .map_err(|_| malformed("no first message has come"))?;
     let Some(first) = first.transpose()? else { return Ok(()) };
-    let credentials = first.user.clone().map(|user| (user, first.password.clone().unwrap_or_default())).or(credentials);
-    let (mut session, warnings) = Session::open(&caller.console, caller.log_in(credentials).await?, &first.settings())?;
+    let credentials = first
+        .user
+        .clone()
+        .map(|user| (user, first.password.clone().unwrap_or_default()))
+        .or(credentials);
+    let (mut session, warnings) =
+        Session::open(&caller.console, caller.log_in(credentials).await?, &first.settings())?;
     warnings.into_iter().next().map_or(Ok(()), Err)?;
     session.report_settings(output);
     let (cancel, mut request) = (session.cancel_handle(), Ok(first));
@@ -75,7 +106,8 @@ async fn run_session(caller: &Caller, credentials: Option<Credentials>, mut inpu
 
 struct Input {
     stream: SplitStream<WebSocket>,
-    /// Requests that arrived while another was running, each with its size in bytes. Anything beyond one buffer's worth stays in the kernel's socket buffer.
+    /// Requests that arrived while another was running, each with its size in bytes. Anything
+    /// beyond one buffer's worth stays in the kernel's socket buffer.
     queued: VecDeque<(usize, Result<Request>)>,
 }
 
@@ -117,7 +149,9 @@ impl Input {
 
     /// Reads ahead while a request runs, to notice a cancel request or a disconnect.
     async fn watch(&mut self, cancel: &Cancel) -> Infallible {
-        while self.queued.iter().map(|queued| queued.0 + size_of_val(queued)).sum::<usize>() < CONSOLE_BUFFER_BYTES {
+        while self.queued.iter().map(|queued| queued.0 + size_of_val(queued)).sum::<usize>()
+            < CONSOLE_BUFFER_BYTES
+        {
             match self.read().await {
                 Some((_, Ok(request))) if request.cancel => cancel.request(),
                 Some(queued) => self.queued.push_back(queued),
@@ -153,7 +187,10 @@ impl Client for Output {
     fn push(&mut self, reply: Reply<'_>) {
         match reply {
             Reply::Starting { has_rows, is_streaming } => {
-                self.put("CommandStarting", json!({ "has_rows": has_rows, "is_streaming": is_streaming }));
+                self.put(
+                    "CommandStarting",
+                    json!({ "has_rows": has_rows, "is_streaming": is_streaming }),
+                );
             }
             Reply::Fields(fields, _) => {
                 let (columns, description) = Columns::new(fields);
@@ -168,7 +205,9 @@ impl Client for Output {
             Reply::Complete(tag) => self.put("CommandComplete", Value::from(tag)),
             Reply::Notice(severity, notice) => self.put("Notice", json::notice(severity, notice)),
             Reply::Error(error) => self.put("Error", json::error(error)),
-            Reply::Setting(name, value) => self.put("ParameterStatus", json!({ "name": name, "value": value })),
+            Reply::Setting(name, value) => {
+                self.put("ParameterStatus", json!({ "name": name, "value": value }))
+            }
             Reply::Ready(status) => self.put("ReadyForQuery", json!(char::from(status))),
             Reply::CopyOut { .. }
             | Reply::CopyIn { .. }
@@ -185,9 +224,17 @@ impl Client for Output {
 
     async fn flush(&mut self) -> Result {
         self.bytes = 0;
-        let mut messages = futures::stream::iter(std::mem::take(&mut self.messages)).map(Message::text).map(Ok);
-        self.is_broken =
-            self.is_broken || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.sink.send_all(&mut messages)).await, Ok(Ok(())));
-        if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
+        let mut messages =
+            futures::stream::iter(std::mem::take(&mut self.messages)).map(Message::text).map(Ok);
+        self.is_broken = self.is_broken
+            || !matches!(
+                timeout(CONSOLE_STALL_TIMEOUT, self.sink.send_all(&mut messages)).await,
+                Ok(Ok(()))
+            );
+        if self.is_broken {
+            Err(SqlError::new("08006", "the client is gone, or takes no answers"))
+        } else {
+            Ok(())
+        }
     }
 }

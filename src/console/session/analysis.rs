@@ -39,13 +39,16 @@ impl Analysis {
         Self { fields: Some(fields.into()), ..self }
     }
 
-    /// Applies the parameter types that the client declared. A type that is neither declared nor inferred defaults to text.
+    /// Applies the parameter types that the client declared. A type that is neither declared nor
+    /// inferred defaults to text.
     fn with_declared_types(mut self, declared: &[u32]) -> Self {
         self.parameters.resize(self.parameters.len().max(declared.len()), 0);
         for (index, inferred) in self.parameters.iter_mut().enumerate() {
             let candidates = declared.get(index).copied().into_iter().chain([*inferred]);
-            *inferred =
-                candidates.into_iter().find(|oid| ![0, Type::UNKNOWN.oid()].contains(oid)).unwrap_or(Type::TEXT.oid());
+            *inferred = candidates
+                .into_iter()
+                .find(|oid| ![0, Type::UNKNOWN.oid()].contains(oid))
+                .unwrap_or(Type::TEXT.oid());
         }
         self
     }
@@ -61,7 +64,8 @@ impl Session {
         Arc::clone(&self.shared) as _
     }
 
-    /// Analyzes a statement. The state machine is consulted first: after a failure or a deferred statement, its error is more informative than a missing table.
+    /// Analyzes a statement. The state machine is consulted first: after a failure or a deferred
+    /// statement, its error is more informative than a missing table.
     pub(super) async fn analyze(
         &mut self,
         statement: Statement,
@@ -72,7 +76,11 @@ impl Session {
         self.look_up(statement, declared).await
     }
 
-    pub(super) fn check_can_prepare(&mut self, statement: &Statement, client: &mut dyn Client) -> Result {
+    pub(super) fn check_can_prepare(
+        &mut self,
+        statement: &Statement,
+        client: &mut dyn Client,
+    ) -> Result {
         if statement.is_transaction_exit() {
             return Ok(());
         }
@@ -80,7 +88,11 @@ impl Session {
         self.apply(Event::Prepare { is_query }, client).map(drop)
     }
 
-    fn look_up<'a>(&'a mut self, statement: Statement, declared: &'a [u32]) -> BoxFuture<'a, Result<Arc<Analysis>>> {
+    fn look_up<'a>(
+        &'a mut self,
+        statement: Statement,
+        declared: &'a [u32],
+    ) -> BoxFuture<'a, Result<Arc<Analysis>>> {
         Box::pin(async move {
             let analysis = match &statement {
                 Statement::Query(query) => {
@@ -93,11 +105,17 @@ impl Session {
                 }
                 Statement::CopyFrom(copy) => {
                     let inner = self.look_up(Statement::Query(copy.columns.clone()), &[]).await?;
-                    Analysis { subject: Subject::Inner(inner), ..Analysis::new(statement, Kind::Write) }
+                    Analysis {
+                        subject: Subject::Inner(inner),
+                        ..Analysis::new(statement, Kind::Write)
+                    }
                 }
                 Statement::Prepare { inner, types, .. } => {
                     let inner = self.look_up((**inner).clone(), &oids(types)?).await?;
-                    Analysis { subject: Subject::Inner(inner), ..Analysis::new(statement, Kind::Handle) }
+                    Analysis {
+                        subject: Subject::Inner(inner),
+                        ..Analysis::new(statement, Kind::Handle)
+                    }
                 }
                 _ => self.analyze_utility(statement)?,
             };
@@ -105,9 +123,14 @@ impl Session {
         })
     }
 
-    pub(super) async fn prepare(&mut self, query: &Query, declared: &[u32]) -> Result<Arc<dyn Prepared>> {
+    pub(super) async fn prepare(
+        &mut self,
+        query: &Query,
+        declared: &[u32],
+    ) -> Result<Arc<dyn Prepared>> {
         let unknown_to_zero = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
-        let (context, declared) = (self.context(), declared.iter().map(unknown_to_zero).collect::<Vec<_>>());
+        let (context, declared) =
+            (self.context(), declared.iter().map(unknown_to_zero).collect::<Vec<_>>());
         let prepared = self.shared.console.engine.prepare(&query.text, &declared, &context);
         self.interrupts.run(prepared).await.map_err(|error| query.adjust_position(error))
     }
@@ -118,23 +141,38 @@ impl Session {
         Ok(match &statement {
             Statement::Unsupported(error) => return Err(error.clone()),
             Statement::Set { .. } | Statement::ResetAll => analysis(Kind::Setting),
-            Statement::Show(None) => analysis(Kind::Setting).with_fields([text("name"), text("setting")]),
+            Statement::Show(None) => {
+                analysis(Kind::Setting).with_fields([text("name"), text("setting")])
+            }
             Statement::Show(Some(name)) => {
-                let (name, _) = self.shared.lock_settings().find(name).ok_or_else(|| settings::unknown(name))?;
+                let (name, _) = self
+                    .shared
+                    .lock_settings()
+                    .find(name)
+                    .ok_or_else(|| settings::unknown(name))?;
                 analysis(Kind::Setting).with_fields([text(&name)])
             }
-            Statement::ShowView(name) => analysis(Kind::Constant).with_fields(self.shared.console.view(name)?.fields()),
-            Statement::ExplainTransaction(_) => analysis(Kind::Constant).with_fields(views::transactions::fields()),
+            Statement::ShowView(name) => {
+                analysis(Kind::Constant).with_fields(self.shared.console.view(name)?.fields())
+            }
+            Statement::ExplainTransaction(_) => {
+                analysis(Kind::Constant).with_fields(views::transactions::fields())
+            }
             Statement::DiscardAll => analysis(Kind::Alone),
             Statement::Command(_) => analysis(Kind::Single),
             Statement::Subscribe(options) => {
                 let table = subscribe::table(&*self.shared, &options.table)?;
                 let fields = subscribe::fields(&table, options);
-                Analysis { subject: Subject::Table(table), ..analysis(Kind::Subscribe) }.with_fields(fields)
+                Analysis { subject: Subject::Table(table), ..analysis(Kind::Subscribe) }
+                    .with_fields(fields)
             }
             Statement::Execute { name, .. } => {
                 let inner = self.statement(name)?;
-                Analysis { fields: inner.fields.clone(), subject: Subject::Inner(inner), ..analysis(Kind::Handle) }
+                Analysis {
+                    fields: inner.fields.clone(),
+                    subject: Subject::Inner(inner),
+                    ..analysis(Kind::Handle)
+                }
             }
             _ => analysis(Kind::Handle),
         })
@@ -143,7 +181,9 @@ impl Session {
     /// Returns the columns that the statement would return if it ran now.
     pub(super) fn fields(&self, analysis: &Analysis) -> Option<Arc<[Field]>> {
         match &analysis.statement {
-            Statement::Fetch(fetch) if !fetch.is_move => self.portals.get(&fetch.cursor)?.analysis.fields.clone(),
+            Statement::Fetch(fetch) if !fetch.is_move => {
+                self.portals.get(&fetch.cursor)?.analysis.fields.clone()
+            }
             _ => analysis.fields.clone(),
         }
     }
@@ -158,7 +198,13 @@ fn analyze_prepared(statement: Statement, prepared: Arc<dyn Prepared>) -> Analys
         Access::Single(_) => Kind::Single,
     };
     let fields = description.fields.map(Into::into);
-    Analysis { statement, kind, parameters: description.parameters, fields, subject: Subject::Prepared(prepared) }
+    Analysis {
+        statement,
+        kind,
+        parameters: description.parameters,
+        fields,
+        subject: Subject::Prepared(prepared),
+    }
 }
 
 /// Analyzes `DECLARE` or `COPY`, which affect the transaction as their inner query does.
@@ -172,7 +218,10 @@ fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysi
 
 fn oids(names: &[String]) -> Result<Vec<u32>> {
     let missing = |name| SqlError::new("42704", format!("type \"{name}\" does not exist"));
-    names.iter().map(|name| types::named(name).map(|ty| ty.oid()).ok_or_else(|| missing(name))).collect()
+    names
+        .iter()
+        .map(|name| types::named(name).map(|ty| ty.oid()).ok_or_else(|| missing(name)))
+        .collect()
 }
 
 /// Converts the arguments of an `EXECUTE` to parameter values.

@@ -30,7 +30,14 @@ pub(super) struct Shared {
 impl Shared {
     pub fn new(console: Arc<Console>, login: Login, pid: i32) -> Self {
         let settings = Settings::new(&login.user, login.peer.role == Some(Role::Admin));
-        Self { console, login, pid, settings: settings.into(), transaction: None.into(), started_at_micros: 0.into() }
+        Self {
+            console,
+            login,
+            pid,
+            settings: settings.into(),
+            transaction: None.into(),
+            started_at_micros: 0.into(),
+        }
     }
 
     pub fn lock_settings(&self) -> MutexGuard<'_, Settings> {
@@ -59,7 +66,13 @@ impl Shared {
     }
 
     /// Changes a setting, unless the transaction already depends on its value.
-    pub fn assign(&self, name: &str, value: Option<&str>, is_local: bool, has_queried: bool) -> Result {
+    pub fn assign(
+        &self,
+        name: &str,
+        value: Option<&str>,
+        is_local: bool,
+        has_queried: bool,
+    ) -> Result {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
         let (name, value) = settings.validate(name, value)?;
@@ -84,7 +97,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Rolls the settings back to a savepoint. The transaction keeps its snapshot, so it also keeps the `read_point` that the snapshot came from.
+    /// Rolls the settings back to a savepoint. The transaction keeps its snapshot, so it also keeps
+    /// the `read_point` that the snapshot came from.
     pub fn roll_back_settings(&self, changes: &Changes) {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
@@ -101,7 +115,10 @@ impl Shared {
             return Ok(());
         }
         let (user, role_name) = (&self.login.user, role.map_or("no role", Role::as_str));
-        let message = format!("permission denied: {user} has {role_name} here, and {action} needs {}", needed.as_str());
+        let message = format!(
+            "permission denied: {user} has {role_name} here, and {action} needs {}",
+            needed.as_str()
+        );
         Err(SqlError::new("42501", message).with_hint("Grant it in [[console.access]]."))
     }
 }
@@ -153,7 +170,12 @@ impl Context for Shared {
         if let Some(current) = &*transaction {
             return Ok(Arc::clone(current));
         }
-        let at = self.settings.lock().get("read_point").parse().map_err(|message: String| SqlError::new("22023", message))?;
+        let at = self
+            .settings
+            .lock()
+            .get("read_point")
+            .parse()
+            .map_err(|message: String| SqlError::new("22023", message))?;
         Ok(Arc::clone(transaction.insert(self.database()?.begin(at)?)))
     }
 }

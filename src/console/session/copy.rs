@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::extended::to_text_format;
-use super::rows::{Sink, SendLimit};
+use super::rows::{SendLimit, Sink};
 use super::{Client, Protocol, Reply, Session};
 use crate::console::database::Values;
 use crate::console::engine::Prepared;
@@ -16,7 +16,8 @@ use crate::postgres::quote;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Rows that are waiting to be written to a table. They are written with `INSERT` statements, so defaults, types and errors behave the same.
+/// Rows that are waiting to be written to a table. They are written with `INSERT` statements, so
+/// defaults, types and errors behave the same.
 struct Batch {
     /// The text of the `INSERT` up to its rows.
     head: String,
@@ -38,13 +39,16 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<String> {
         check_protocol(client)?;
-        let (fields, is_binary) = (inner.fields.as_deref().unwrap_or_default(), *format == CopyFormat::Binary);
+        let (fields, is_binary) =
+            (inner.fields.as_deref().unwrap_or_default(), *format == CopyFormat::Binary);
         let encoder = self.row_encoder(fields, &Formats(vec![is_binary]))?;
         let mut rows = self.open_rows(inner, parameters, client).await?;
         client.push(Reply::CopyOut { columns: fields.len(), is_binary });
         let mut writer = CopyWriter::new(format);
         writer.header(fields).into_iter().for_each(|header| client.push(Reply::CopyData(header)));
-        let sent = rows.send(SendLimit::ALL, Sink::Copy(&encoder, &mut writer), &self.interrupts, client).await?;
+        let sent = rows
+            .send(SendLimit::ALL, Sink::Copy(&encoder, &mut writer), &self.interrupts, client)
+            .await?;
         writer.trailer().into_iter().for_each(|trailer| client.push(Reply::CopyData(trailer)));
         client.push(Reply::CopyDone);
         Ok(format!("COPY {sent}"))
@@ -58,15 +62,34 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<String> {
         check_protocol(client)?;
-        let columns: Vec<_> = inner.fields.iter().flat_map(|fields| fields.iter()).map(|it| quote(&it.name)).collect();
+        let columns: Vec<_> = inner
+            .fields
+            .iter()
+            .flat_map(|fields| fields.iter())
+            .map(|it| quote(&it.name))
+            .collect();
         let (width, is_binary) = (columns.len().max(1), copy.format == CopyFormat::Binary);
-        let head = format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
-        // Insert zero rows first, so that a table that rejects writes fails before the client sends data.
-        let empty_insert =
-            self.prepare(&Query { text: format!("{head} {} LIMIT 0", copy.columns.text), offset: None }, &[]).await?;
+        let head =
+            format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
+        // Insert zero rows first, so that a table that rejects writes fails before the client sends
+        // data.
+        let empty_insert = self
+            .prepare(
+                &Query { text: format!("{head} {} LIMIT 0", copy.columns.text), offset: None },
+                &[],
+            )
+            .await?;
         self.interrupts.run(empty_insert.execute(&[], &self.context())).await?;
         let formats = Formats(vec![is_binary]);
-        let mut batch = Batch { head, width, formats, values: Values::new(), bytes: 0, insert: None, written: 0 };
+        let mut batch = Batch {
+            head,
+            width,
+            formats,
+            values: Values::new(),
+            bytes: 0,
+            insert: None,
+            written: 0,
+        };
         let (mut reader, mut has_ended) = (CopyReader::new(&copy.format, width), false);
         client.push(Reply::CopyIn { columns: width, is_binary });
         while !has_ended {
@@ -76,7 +99,8 @@ impl Session {
             while let Some(row) = reader.row()? {
                 batch.bytes += row.iter().flatten().map(|value| value.len()).sum::<usize>();
                 batch.values.extend(row);
-                if batch.values.len() >= CONSOLE_COPY_BATCH.0 || batch.bytes >= CONSOLE_COPY_BATCH.1 {
+                if batch.values.len() >= CONSOLE_COPY_BATCH.0 || batch.bytes >= CONSOLE_COPY_BATCH.1
+                {
                     self.write_batch(&mut batch).await?;
                 }
             }
@@ -104,16 +128,33 @@ impl Session {
     }
 
     async fn insert(&mut self, batch: &mut Batch, values: &[Option<Bytes>]) -> Result {
-        let insert = match batch.insert.take().filter(|last| last.description().parameters.len() == values.len()) {
+        let insert = match batch
+            .insert
+            .take()
+            .filter(|last| last.description().parameters.len() == values.len())
+        {
             Some(last) => last,
             None => {
-                let parameters: Vec<_> = (1..=values.len()).map(|number| format!("${number}")).collect();
-                let rows: Vec<_> = parameters.chunks(batch.width).map(|row| format!("({})", row.join(", "))).collect();
-                self.prepare(&Query { text: format!("{} VALUES {}", batch.head, rows.join(", ")), offset: None }, &[])
-                    .await?
+                let parameters: Vec<_> =
+                    (1..=values.len()).map(|number| format!("${number}")).collect();
+                let rows: Vec<_> = parameters
+                    .chunks(batch.width)
+                    .map(|row| format!("({})", row.join(", ")))
+                    .collect();
+                self.prepare(
+                    &Query {
+                        text: format!("{} VALUES {}", batch.head, rows.join(", ")),
+                        offset: None,
+                    },
+                    &[],
+                )
+                .await?
             }
         };
-        let texts = to_text_format((values.to_vec(), batch.formats.clone()), &insert.description().parameters)?;
+        let texts = to_text_format(
+            (values.to_vec(), batch.formats.clone()),
+            &insert.description().parameters,
+        )?;
         self.interrupts.run(insert.execute(&texts, &self.context())).await?;
         (batch.insert, batch.written) = (Some(insert), batch.written + values.len() / batch.width);
         Ok(())
@@ -122,7 +163,8 @@ impl Session {
 
 fn check_protocol(client: &dyn Client) -> Result {
     if client.protocol() != Protocol::Postgres {
-        return Err(SqlError::new("0A000", "COPY is unsupported via this API").with_hint("Use SELECT or INSERT."));
+        return Err(SqlError::new("0A000", "COPY is unsupported via this API")
+            .with_hint("Use SELECT or INSERT."));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use super::analysis::Analysis;
 use super::machine::Status;
 use super::portal::{Portal, Progress};
-use super::rows::{Wait, Sink, SendLimit};
+use super::rows::{SendLimit, Sink, Wait};
 use super::{Client, Demand, Reply, Session};
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
@@ -21,8 +21,11 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<String> {
         if self.state.status == Status::Started {
-            return Err(SqlError::new("25P01", "DECLARE CURSOR can only be used in transaction blocks")
-                .with_hint("BEGIN first."));
+            return Err(SqlError::new(
+                "25P01",
+                "DECLARE CURSOR can only be used in transaction blocks",
+            )
+            .with_hint("BEGIN first."));
         }
         let progress = Progress::Open(self.open_rows(inner, parameters, client).await?);
         let cursor = Portal {
@@ -48,24 +51,38 @@ impl Session {
         if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.analysis.fields) {
             self.authorize(&cursor.analysis)?;
             self.apply(self.statement_event(cursor.analysis.kind), client)?;
-            cursor.progress = Progress::Open(self.open_rows(&cursor.analysis, &cursor.parameters, client).await?);
+            cursor.progress =
+                Progress::Open(self.open_rows(&cursor.analysis, &cursor.parameters, client).await?);
         }
-        let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.analysis.fields) else {
-            return Err(SqlError::new("55000", format!("portal \"{}\" has no rows to fetch", fetch.cursor)));
+        let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.analysis.fields)
+        else {
+            return Err(SqlError::new(
+                "55000",
+                format!("portal \"{}\" has no rows to fetch", fetch.cursor),
+            ));
         };
         if fetch.count == 0 && rows.is_on_row && !fetch.is_move {
-            return Err(
-                SqlError::new("55000", "cursor can only scan forward").with_hint("FETCH 0 asks for a row again.")
-            );
+            return Err(SqlError::new("55000", "cursor can only scan forward")
+                .with_hint("FETCH 0 asks for a row again."));
         }
         let encoder = self.row_encoder(fields, formats)?;
         if demand.with_fields && !fetch.is_move {
             client.push(Reply::Fields(fields, formats));
         }
-        let (sink, tag) = if fetch.is_move { (Sink::Discard, "MOVE") } else { (Sink::Rows(&encoder), "FETCH") };
-        let wait = fetch.timeout.map_or(Wait::UntilFirstRow, |timeout| Wait::Until(Instant::now() + timeout));
+        let (sink, tag) =
+            if fetch.is_move { (Sink::Discard, "MOVE") } else { (Sink::Rows(&encoder), "FETCH") };
+        let wait = fetch
+            .timeout
+            .map_or(Wait::UntilFirstRow, |timeout| Wait::Until(Instant::now() + timeout));
         let max_rows = if fetch.is_move { u64::MAX } else { demand.rows };
-        let sent = rows.send(SendLimit { count: max_rows.min(*remaining), wait }, sink, &self.interrupts, client).await?;
+        let sent = rows
+            .send(
+                SendLimit { count: max_rows.min(*remaining), wait },
+                sink,
+                &self.interrupts,
+                client,
+            )
+            .await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
         *remaining = if sent == max_rows { *remaining - sent } else { 0 };
         Ok((sent < max_rows).then(|| format!("{tag} {sent}")))

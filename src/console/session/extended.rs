@@ -1,4 +1,5 @@
-//! Parameterized statements, following the steps of PostgreSQL's extended query protocol. After an error the caller must call [`Session::fail`].
+//! Parameterized statements, following the steps of PostgreSQL's extended query protocol. After an
+//! error the caller must call [`Session::fail`].
 
 use super::machine::Status;
 use super::portal::{Portal, Progress};
@@ -14,18 +15,29 @@ use std::sync::Arc;
 type Fields = Option<Arc<[Field]>>;
 
 impl Session {
-    pub async fn parse(&mut self, name: &str, text: &str, declared: &[u32], client: &mut dyn Client) -> Result {
+    pub async fn parse(
+        &mut self,
+        name: &str,
+        text: &str,
+        declared: &[u32],
+        client: &mut dyn Client,
+    ) -> Result {
         self.statements.remove("");
         let mut statements = statement::parse(text)?;
         if statements.len() > 1 {
-            return Err(SqlError::new("42601", "cannot insert multiple commands into a prepared statement"));
+            return Err(SqlError::new(
+                "42601",
+                "cannot insert multiple commands into a prepared statement",
+            ));
         }
         self.start(true, client)?;
-        let analysis = self.analyze(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
+        let analysis =
+            self.analyze(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
         self.store_statement(name, analysis)
     }
 
-    /// Creates a portal. `parameters` has the values and their formats; `results` has the result formats that the client requests.
+    /// Creates a portal. `parameters` has the values and their formats; `results` has the result
+    /// formats that the client requests.
     pub fn bind(
         &mut self,
         (portal, statement): (&str, &str),
@@ -37,9 +49,14 @@ impl Session {
         self.start(true, client)?;
         self.check_can_prepare(&analysis.statement, client)?;
         let parameters = to_text_format(parameters, &analysis.parameters)?;
-        if let Some(fields) = self.fields(&analysis).filter(|fields| !results.is_valid_for(fields.len())) {
-            let message =
-                format!("bind message has {} result formats but query has {} columns", results.0.len(), fields.len());
+        if let Some(fields) =
+            self.fields(&analysis).filter(|fields| !results.is_valid_for(fields.len()))
+        {
+            let message = format!(
+                "bind message has {} result formats but query has {} columns",
+                results.0.len(),
+                fields.len()
+            );
             return Err(SqlError::new("08P01", message));
         }
         self.store_portal(portal, Portal::new(analysis, parameters, results)?)
@@ -77,7 +94,12 @@ impl Session {
     }
 
     /// Parses, binds and executes a statement in one call, with parameters in text format.
-    pub async fn run_with_parameters(&mut self, text: &str, parameters: Values, client: &mut dyn Client) -> Result {
+    pub async fn run_with_parameters(
+        &mut self,
+        text: &str,
+        parameters: Values,
+        client: &mut dyn Client,
+    ) -> Result {
         self.parse("", text, &[], client).await?;
         self.bind(("", ""), (parameters, Formats::default()), Formats::default(), client)?;
         self.execute("", Demand::ALL, client).await
@@ -92,7 +114,10 @@ impl Session {
     }
 }
 
-pub(super) fn to_text_format((mut values, formats): (Values, Formats), types: &[u32]) -> Result<Values> {
+pub(super) fn to_text_format(
+    (mut values, formats): (Values, Formats),
+    types: &[u32],
+) -> Result<Values> {
     if values.len() != types.len() || !formats.is_valid_for(values.len()) {
         let (given, needed) = (values.len(), types.len());
         let message = format!(
@@ -104,9 +129,15 @@ pub(super) fn to_text_format((mut values, formats): (Values, Formats), types: &[
     let mut bytes = 0;
     for (index, (value, oid)) in values.iter_mut().zip(types).enumerate() {
         let Some(value) = value else { continue };
-        let name_parameter = |error: SqlError| SqlError { message: format!("{error} in parameter ${}", index + 1), ..error };
+        let name_parameter = |error: SqlError| SqlError {
+            message: format!("{error} in parameter ${}", index + 1),
+            ..error
+        };
         if formats.is_binary(index) {
-            *value = binary::supported_type(*oid).and_then(|ty| binary::to_text(&ty, value)).map_err(name_parameter)?.into();
+            *value = binary::supported_type(*oid)
+                .and_then(|ty| binary::to_text(&ty, value))
+                .map_err(name_parameter)?
+                .into();
         } else {
             utf8(value).map_err(name_parameter)?;
         }
@@ -114,7 +145,10 @@ pub(super) fn to_text_format((mut values, formats): (Values, Formats), types: &[
         if bytes > CONSOLE_RETAINED_BYTES_MAX {
             return Err(SqlError::new(
                 "54000",
-                format!("the parameters are more than {} MiB of text", CONSOLE_RETAINED_BYTES_MAX >> 20),
+                format!(
+                    "the parameters are more than {} MiB of text",
+                    CONSOLE_RETAINED_BYTES_MAX >> 20
+                ),
             ));
         }
     }

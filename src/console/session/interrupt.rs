@@ -22,12 +22,14 @@ impl Cancel {
         self.requested.notify_one();
     }
 
-    /// Discards a pending request: one that arrived while nothing was running was meant for an earlier statement.
+    /// Discards a pending request: one that arrived while nothing was running was meant for an
+    /// earlier statement.
     pub fn reset(&self) {
         self.is_requested.store(false, Ordering::SeqCst);
     }
 
-    /// Periodically cancels the statements of a client that has disconnected. What it sent before gets time to finish, and a commit is never interrupted.
+    /// Periodically cancels the statements of a client that has disconnected. What it sent before
+    /// gets time to finish, and a commit is never interrupted.
     pub async fn abandon(&self) -> Infallible {
         loop {
             sleep(CONSOLE_ORPHAN_TIMEOUT).await;
@@ -53,7 +55,8 @@ pub(super) struct Interrupts {
 impl Interrupts {
     /// Runs `work`, and drops it if the statement is interrupted.
     pub async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        // A timer fires only when the runtime polls it, which rows that are always ready could delay.
+        // A timer fires only when the runtime polls it, which rows that are always ready could
+        // delay.
         let timed_out = || SqlError::new("57014", "canceling statement due to statement timeout");
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Err(timed_out());

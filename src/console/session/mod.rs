@@ -1,4 +1,5 @@
-//! One client's session: it feeds events to the pure state [`machine`], and carries out the effects that it returns.
+//! One client's session: it feeds events to the pure state [`machine`], and carries out the effects
+//! that it returns.
 
 mod analysis;
 mod client;
@@ -49,7 +50,8 @@ pub struct Session {
     /// The number of portals that the session has stored so far.
     portals_created: u64,
     savepoints: VecDeque<Savepoint>,
-    /// The modes of a failed transaction, saved for `AND CHAIN` because its settings are rolled back immediately.
+    /// The modes of a failed transaction, saved for `AND CHAIN` because its settings are rolled
+    /// back immediately.
     failed_modes: Vec<Assignment>,
     interrupts: Interrupts,
     /// Whether the client has been told that this process is the leader.
@@ -57,23 +59,32 @@ pub struct Session {
 }
 
 impl Session {
-    /// Opens a session with the `settings` that the client requested. Also returns a warning for each unknown setting.
+    /// Opens a session with the `settings` that the client requested. Also returns a warning for
+    /// each unknown setting.
     ///
     /// # Errors
     /// Fails if there are too many sessions, or a setting has an unsupported value.
-    pub fn open(console: &Arc<Console>, login: Login, settings: &[(String, String)]) -> Result<(Self, Vec<SqlError>)> {
+    pub fn open(
+        console: &Arc<Console>,
+        login: Login,
+        settings: &[(String, String)],
+    ) -> Result<(Self, Vec<SqlError>)> {
         let registration = console.sessions.register()?;
         let shared = Arc::new(Shared::new(Arc::clone(console), login, registration.pid));
         let mut unknown = Vec::new();
         for (name, value) in settings {
             match shared.lock_settings().set_initial(name, value) {
-                // Drivers send settings that some PostgreSQL version knows, and cannot be configured not to.
+                // Drivers send settings that some PostgreSQL version knows, and cannot be
+                // configured not to.
                 Err(error) if error.code == "42704" => unknown.push(error),
                 result => result?,
             }
         }
-        let interrupts =
-            Interrupts { cancel: Arc::clone(&registration.cancel), stopping: console.stopping.child_token(), deadline: None };
+        let interrupts = Interrupts {
+            cancel: Arc::clone(&registration.cancel),
+            stopping: console.stopping.child_token(),
+            deadline: None,
+        };
         let (statements, portals) = (BTreeMap::new(), BTreeMap::new());
         Ok((
             Self {
@@ -93,7 +104,8 @@ impl Session {
         ))
     }
 
-    /// Returns the process ID and secret key with which a client can cancel this session's statement.
+    /// Returns the process ID and secret key with which a client can cancel this session's
+    /// statement.
     #[must_use]
     pub const fn cancel_key(&self) -> (i32, i32) {
         (self.registration.pid, self.registration.secret)
@@ -104,15 +116,18 @@ impl Session {
         Arc::clone(&self.registration.cancel)
     }
 
-    /// Returns a future that completes, with the reason, when a client that stays idle from now on must be disconnected.
+    /// Returns a future that completes, with the reason, when a client that stays idle from now on
+    /// must be disconnected.
     pub fn expiry(&self) -> impl Future<Output = SqlError> + Send + use<> {
         // Some drivers prepare a statement without sending Sync, and then wait for the application.
-        let (setting, code, kind) =
-            if self.state.status_indicator() == b'I' && !self.state.has_queried && !self.shared.has_transaction() {
-                ("idle_session_timeout", "57P05", "idle-session")
-            } else {
-                ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
-            };
+        let (setting, code, kind) = if self.state.status_indicator() == b'I'
+            && !self.state.has_queried
+            && !self.shared.has_transaction()
+        {
+            ("idle_session_timeout", "57P05", "idle-session")
+        } else {
+            ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
+        };
         let (deadline, stopping) = (self.deadline(setting), self.interrupts.stopping.clone());
         async move {
             tokio::select! {
@@ -124,10 +139,13 @@ impl Session {
     }
 
     /// # Errors
-    /// Fails if another process has taken over. The caller then closes the connection, because a pool would keep it although it rejects everything.
+    /// Fails if another process has taken over. The caller then closes the connection, because a
+    /// pool would keep it although it rejects everything.
     pub fn check_still_leader(&self) -> Result {
         match self.was_leader.then(|| self.shared.console.daemon.require_leader()) {
-            Some(Err(elsewhere)) => Err(SqlError::new("57P01", format!("terminating connection: {elsewhere}"))),
+            Some(Err(elsewhere)) => {
+                Err(SqlError::new("57P01", format!("terminating connection: {elsewhere}")))
+            }
             _ => Ok(()),
         }
     }
@@ -171,7 +189,11 @@ impl Session {
     async fn check_syntax(&mut self, statements: &[Statement]) -> Result {
         for statement in statements {
             let Some(query) = statement.query() else { continue };
-            self.shared.console.engine.check_syntax(&query.text).map_err(|error| query.adjust_position(error))?;
+            self.shared
+                .console
+                .engine
+                .check_syntax(&query.text)
+                .map_err(|error| query.adjust_position(error))?;
             tokio::task::consume_budget().await;
         }
         Ok(())
@@ -224,7 +246,8 @@ impl Session {
         }
     }
 
-    /// Advances the state machine, and carries out the part of the effect that does not need to wait.
+    /// Advances the state machine, and carries out the part of the effect that does not need to
+    /// wait.
     fn apply(&mut self, event: Event, client: &mut dyn Client) -> Result<Effect> {
         let step = machine::step(self.state, event);
         if (self.state.status, step.state.status) == (Status::InTransaction, Status::Failed) {

@@ -1,4 +1,5 @@
-//! Portals (statements with bound parameters), and a session's named prepared statements and portals.
+//! Portals (statements with bound parameters), and a session's named prepared statements and
+//! portals.
 
 use super::Session;
 use super::analysis::{self, Analysis, Subject};
@@ -8,7 +9,7 @@ use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::Statement;
 use crate::console::values::Formats;
-use crate::limits::{CONSOLE_RETAINED_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX};
+use crate::limits::{CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX, CONSOLE_RETAINED_BYTES_MAX};
 use std::sync::Arc;
 
 pub(super) struct Portal {
@@ -34,17 +35,29 @@ pub(super) enum Progress {
 impl Portal {
     /// Creates a portal. For an `EXECUTE`, the portal runs the prepared statement that it names.
     pub fn new(analysis: Arc<Analysis>, parameters: Values, formats: Formats) -> Result<Self> {
-        let (Statement::Execute { name, arguments }, Subject::Inner(inner)) = (&analysis.statement, &analysis.subject)
+        let (Statement::Execute { name, arguments }, Subject::Inner(inner)) =
+            (&analysis.statement, &analysis.subject)
         else {
-            return Ok(Self { analysis, parameters, formats, progress: Progress::Bound, sequence: 0 });
+            return Ok(Self {
+                analysis,
+                parameters,
+                formats,
+                progress: Progress::Bound,
+                sequence: 0,
+            });
         };
         if arguments.len() != inner.parameters.len() {
             let (given, needed) = (arguments.len(), inner.parameters.len());
-            let message = format!("prepared statement \"{name}\" takes {needed} parameters, and {given} are given");
+            let message = format!(
+                "prepared statement \"{name}\" takes {needed} parameters, and {given} are given"
+            );
             return Err(SqlError::new("42601", message));
         }
         if matches!(inner.statement, Statement::Execute { .. }) {
-            return Err(SqlError::new("0A000", format!("prepared statement \"{name}\" is an EXECUTE itself")));
+            return Err(SqlError::new(
+                "0A000",
+                format!("prepared statement \"{name}\" is an EXECUTE itself"),
+            ));
         }
         Self::new(Arc::clone(inner), analysis::arguments(arguments), formats)
     }
@@ -64,23 +77,34 @@ impl Portal {
 
 impl Session {
     pub(super) fn statement(&self, name: &str) -> Result<Arc<Analysis>> {
-        let missing = || SqlError::new("26000", format!("prepared statement \"{name}\" does not exist"));
+        let missing =
+            || SqlError::new("26000", format!("prepared statement \"{name}\" does not exist"));
         self.statements.get(name).cloned().ok_or_else(missing)
     }
 
     pub(super) fn store_statement(&mut self, name: &str, analysis: Arc<Analysis>) -> Result {
         if !name.is_empty() {
             if self.statements.contains_key(name) {
-                return Err(SqlError::new("42P05", format!("prepared statement \"{name}\" already exists")));
+                return Err(SqlError::new(
+                    "42P05",
+                    format!("prepared statement \"{name}\" already exists"),
+                ));
             }
-            let sizes = self.statements.iter().map(|(name, analysis)| name.len() + analysis.bytes());
-            check_capacity(sizes, name.len() + analysis.bytes(), CONSOLE_PREPARED_MAX, "prepared statements")?;
+            let sizes =
+                self.statements.iter().map(|(name, analysis)| name.len() + analysis.bytes());
+            check_capacity(
+                sizes,
+                name.len() + analysis.bytes(),
+                CONSOLE_PREPARED_MAX,
+                "prepared statements",
+            )?;
         }
         self.statements.insert(name.into(), analysis);
         Ok(())
     }
 
-    /// Removes and returns a portal. `noun` is the client's term for it in an error: "portal" or "cursor".
+    /// Removes and returns a portal. `noun` is the client's term for it in an error: "portal" or
+    /// "cursor".
     pub(super) fn take_portal(&mut self, name: &str, noun: &str) -> Result<Portal> {
         self.portals.remove(name).ok_or_else(|| match self.state.status {
             Status::Failed => super::machine::Refusal::Aborted.into(),
@@ -102,11 +126,21 @@ impl Session {
     }
 }
 
-/// Checks that the session has capacity for another item of `bytes` bytes. `sizes` has the size of each existing item.
-fn check_capacity(sizes: impl ExactSizeIterator<Item = usize>, bytes: usize, max_count: usize, what: &str) -> Result {
+/// Checks that the session has capacity for another item of `bytes` bytes. `sizes` has the size of
+/// each existing item.
+fn check_capacity(
+    sizes: impl ExactSizeIterator<Item = usize>,
+    bytes: usize,
+    max_count: usize,
+    what: &str,
+) -> Result {
     if sizes.len() < max_count && sizes.sum::<usize>() + bytes <= CONSOLE_RETAINED_BYTES_MAX {
         return Ok(());
     }
-    let message = format!("a session keeps at most {max_count} {what}, of {} MiB together", CONSOLE_RETAINED_BYTES_MAX >> 20);
-    Err(SqlError::new("54000", message).with_hint("Drop those that are no longer used: DEALLOCATE, CLOSE."))
+    let message = format!(
+        "a session keeps at most {max_count} {what}, of {} MiB together",
+        CONSOLE_RETAINED_BYTES_MAX >> 20
+    );
+    Err(SqlError::new("54000", message)
+        .with_hint("Drop those that are no longer used: DEALLOCATE, CLOSE."))
 }

@@ -55,7 +55,11 @@ pub(super) enum Sink<'a, 'b> {
 }
 
 impl Rows {
-    fn new(batches: BoxStream<'static, Result<Batch>>, is_streaming: bool, tag: Option<String>) -> Self {
+    fn new(
+        batches: BoxStream<'static, Result<Batch>>,
+        is_streaming: bool,
+        tag: Option<String>,
+    ) -> Self {
         Self {
             batches: batches.fuse(),
             buffered: Vec::new().into_iter(),
@@ -89,7 +93,9 @@ impl Rows {
         let mut sent = 0;
         while sent < limit.count {
             let Some(mut row) = self.buffered.next() else {
-                let Some(batch) = self.next(limit.wait, sent > 0, interrupts, client).await? else { break };
+                let Some(batch) = self.next(limit.wait, sent > 0, interrupts, client).await? else {
+                    break;
+                };
                 (self.buffered, self.is_consistent) = (batch.rows.into_iter(), batch.is_consistent);
                 continue;
             };
@@ -128,12 +134,15 @@ impl Rows {
             return interrupts.run(self.batches.try_next()).await;
         }
         let deadline = match wait {
-            // A `FETCH` ends only between transactions, and never in the middle of the initial snapshot.
+            // A `FETCH` ends only between transactions, and never in the middle of the initial
+            // snapshot.
             Wait::Until(deadline) if self.is_consistent => Some(deadline),
             Wait::UntilFirstRow if self.is_consistent && has_sent => Some(Instant::now()),
             _ => None,
         };
-        if let Some(batch) = interrupts.run(async { Ok(self.batches.try_next().now_or_never()) }).await? {
+        if let Some(batch) =
+            interrupts.run(async { Ok(self.batches.try_next().now_or_never()) }).await?
+        {
             return batch;
         }
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {

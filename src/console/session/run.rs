@@ -3,10 +3,10 @@
 use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
 use super::portal::{Portal, Progress};
-use super::rows::{Rows, Sink, SendLimit};
+use super::rows::{Rows, SendLimit, Sink};
 use super::{Client, Protocol, Reply, Session, subscribe};
 use crate::console::database::Values;
-use crate::console::engine::{QueryResult, Field, Prepared};
+use crate::console::engine::{Field, Prepared, QueryResult};
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::{Assignment, Statement};
 use crate::console::values::{Formats, RowEncoder};
@@ -18,7 +18,8 @@ use std::sync::Arc;
 pub struct Demand {
     /// The maximum number of rows.
     pub rows: u64,
-    /// Whether to send the column description too, because the client does not request it separately.
+    /// Whether to send the column description too, because the client does not request it
+    /// separately.
     pub with_fields: bool,
 }
 
@@ -27,7 +28,8 @@ impl Demand {
 }
 
 impl Session {
-    /// Runs or resumes a portal. Returns the command tag, or `None` if the portal is suspended after sending the requested number of rows.
+    /// Runs or resumes a portal. Returns the command tag, or `None` if the portal is suspended
+    /// after sending the requested number of rows.
     pub(super) async fn run(
         &mut self,
         portal: &mut Portal,
@@ -37,13 +39,18 @@ impl Session {
         let analysis = Arc::clone(&portal.analysis);
         let fields = self.fields(&analysis);
         if matches!(portal.progress, Progress::Bound) {
-            client.push(Reply::Starting { has_rows: fields.is_some(), is_streaming: analysis.kind == Kind::Subscribe });
+            client.push(Reply::Starting {
+                has_rows: fields.is_some(),
+                is_streaming: analysis.kind == Kind::Subscribe,
+            });
             portal.progress = Progress::Done;
             if let Some(tag) = self.start_portal(portal, client).await? {
                 return Ok(Some(tag));
             }
         }
-        if let (Statement::Fetch(fetch), Progress::Fetching(remaining)) = (&analysis.statement, &mut portal.progress) {
+        if let (Statement::Fetch(fetch), Progress::Fetching(remaining)) =
+            (&analysis.statement, &mut portal.progress)
+        {
             return self.fetch(fetch, remaining, &portal.formats, demand, client).await;
         }
         let Progress::Open(rows) = &mut portal.progress else {
@@ -55,10 +62,14 @@ impl Session {
         }
         let sink = if fields.is_some() { Sink::Rows(&encoder) } else { Sink::Discard };
         let count = if fields.is_some() { demand.rows } else { u64::MAX };
-        let sent = rows.send(SendLimit { count, ..SendLimit::ALL }, sink, &self.interrupts, client).await?;
-        let tag = (sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")));
+        let sent = rows
+            .send(SendLimit { count, ..SendLimit::ALL }, sink, &self.interrupts, client)
+            .await?;
+        let tag =
+            (sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")));
         if fields.is_none() {
-            // Otherwise a second Execute would return a write's command tag without writing anything.
+            // Otherwise a second Execute would return a write's command tag without writing
+            // anything.
             portal.progress = Progress::Done;
         }
         Ok(tag)
@@ -68,15 +79,24 @@ impl Session {
         RowEncoder::new(fields, formats, self.shared.lock_settings().style())
     }
 
-    /// Starts a portal. Returns the command tag if the statement has already finished; otherwise the portal is left open.
-    async fn start_portal(&mut self, portal: &mut Portal, client: &mut dyn Client) -> Result<Option<String>> {
+    /// Starts a portal. Returns the command tag if the statement has already finished; otherwise
+    /// the portal is left open.
+    async fn start_portal(
+        &mut self,
+        portal: &mut Portal,
+        client: &mut dyn Client,
+    ) -> Result<Option<String>> {
         let analysis = Arc::clone(&portal.analysis);
         if let Some(tag) = self.control_transaction(&analysis.statement, client).await? {
             return Ok(Some(tag.into()));
         }
         self.authorize(&analysis)?;
-        if analysis.kind == Kind::Subscribe && client.protocol() == Protocol::Http && analysis.fields.is_some() {
-            return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API").with_hint("Use /ws."));
+        if analysis.kind == Kind::Subscribe
+            && client.protocol() == Protocol::Http
+            && analysis.fields.is_some()
+        {
+            return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API")
+                .with_hint("Use /ws."));
         }
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
@@ -89,7 +109,9 @@ impl Session {
             (Statement::Copy { format, .. }, Subject::Inner(inner)) => {
                 self.copy_to(format, inner, &portal.parameters, client).await?
             }
-            (Statement::CopyFrom(copy), Subject::Inner(inner)) => self.copy_from(copy, inner, client).await?,
+            (Statement::CopyFrom(copy), Subject::Inner(inner)) => {
+                self.copy_from(copy, inner, client).await?
+            }
             (Statement::Fetch(fetch), _) => {
                 portal.progress = Progress::Fetching(fetch.count);
                 return Ok(None);
@@ -97,7 +119,9 @@ impl Session {
             _ => match self.run_session_statement(&analysis, client)? {
                 Some(tag) => tag.into(),
                 None => {
-                    portal.progress = Progress::Open(self.open_rows(&analysis, &portal.parameters, client).await?);
+                    portal.progress = Progress::Open(
+                        self.open_rows(&analysis, &portal.parameters, client).await?,
+                    );
                     return Ok(None);
                 }
             },
@@ -110,11 +134,13 @@ impl Session {
 
     pub(super) fn statement_event(&self, kind: Kind) -> Event {
         let settings = self.shared.lock_settings();
-        let rule = if settings.get("transaction_rule") == "strict" { Rule::Strict } else { Rule::Mixed };
+        let rule =
+            if settings.get("transaction_rule") == "strict" { Rule::Strict } else { Rule::Mixed };
         Event::Statement { kind, rule, is_read_only: settings.get("transaction_read_only") == "on" }
     }
 
-    /// Runs a transaction control statement and returns its command tag. Returns `None` for any other statement.
+    /// Runs a transaction control statement and returns its command tag. Returns `None` for any
+    /// other statement.
     async fn control_transaction(
         &mut self,
         statement: &Statement,
@@ -126,22 +152,38 @@ impl Session {
                 self.assign(modes, true)?;
                 tag
             }
-            Statement::Commit { is_chained } => self.finish(Event::Commit, *is_chained, client).await?,
-            Statement::Rollback { is_chained } => self.finish(Event::Rollback, *is_chained, client).await?,
+            Statement::Commit { is_chained } => {
+                self.finish(Event::Commit, *is_chained, client).await?
+            }
+            Statement::Rollback { is_chained } => {
+                self.finish(Event::Rollback, *is_chained, client).await?
+            }
             Statement::Savepoint(name) => self.savepoint(name, client).map(|()| "SAVEPOINT")?,
             Statement::Release(name) => self.release(name, client).map(|()| "RELEASE")?,
-            Statement::RollbackTo(name) => self.roll_back_to(name, client).await.map(|()| "ROLLBACK")?,
+            Statement::RollbackTo(name) => {
+                self.roll_back_to(name, client).await.map(|()| "ROLLBACK")?
+            }
             _ => return Ok(None),
         }))
     }
 
     /// Runs `COMMIT` or `ROLLBACK`. `AND CHAIN` begins the next transaction with the same modes.
-    async fn finish(&mut self, event: Event, is_chained: bool, client: &mut dyn Client) -> Result<&'static str> {
+    async fn finish(
+        &mut self,
+        event: Event,
+        is_chained: bool,
+        client: &mut dyn Client,
+    ) -> Result<&'static str> {
         let chained = match self.state.status {
             _ if !is_chained => None,
             Status::InTransaction => Some(self.modes()),
             Status::Failed => Some(std::mem::take(&mut self.failed_modes)),
-            _ => return Err(SqlError::new("25P01", "AND CHAIN can only be used in transaction blocks")),
+            _ => {
+                return Err(SqlError::new(
+                    "25P01",
+                    "AND CHAIN can only be used in transaction blocks",
+                ));
+            }
         };
         let tag = match self.apply(event, client)? {
             effect if effect == Effect::RollBack || event == Event::Rollback => "ROLLBACK",
@@ -164,8 +206,9 @@ impl Session {
     }
 
     fn assign(&self, assignments: &[Assignment], is_local: bool) -> Result {
-        let assign =
-            |(name, value): &Assignment| self.shared.assign(name, value.as_deref(), is_local, self.state.has_queried);
+        let assign = |(name, value): &Assignment| {
+            self.shared.assign(name, value.as_deref(), is_local, self.state.has_queried)
+        };
         assignments.iter().try_for_each(assign)
     }
 
@@ -174,13 +217,20 @@ impl Session {
         self.assign(&names.into_iter().map(|name| (name, None)).collect::<Vec<_>>(), false)
     }
 
-    /// Runs a statement that changes only the session, and returns its command tag. Returns `None` for any other statement.
-    fn run_session_statement(&mut self, analysis: &Analysis, client: &mut dyn Client) -> Result<Option<&'static str>> {
+    /// Runs a statement that changes only the session, and returns its command tag. Returns `None`
+    /// for any other statement.
+    fn run_session_statement(
+        &mut self,
+        analysis: &Analysis,
+        client: &mut dyn Client,
+    ) -> Result<Option<&'static str>> {
         let (result, tag) = match (&analysis.statement, &analysis.subject) {
             (Statement::Set { tag, assignments, is_local }, _) => {
                 if *is_local && self.state.status == Status::Started {
-                    let warning =
-                        SqlError::new("25P01", "SET LOCAL and SET TRANSACTION can only be used in transaction blocks");
+                    let warning = SqlError::new(
+                        "25P01",
+                        "SET LOCAL and SET TRANSACTION can only be used in transaction blocks",
+                    );
                     self.notify("WARNING", &warning, client);
                 }
                 (self.assign(assignments, *is_local), *tag)
@@ -201,7 +251,9 @@ impl Session {
                 self.statements.retain(|name, _| name.is_empty());
                 (Ok(()), "DEALLOCATE ALL")
             }
-            (Statement::Close(Some(name)), _) => (self.take_portal(name, "cursor").map(drop), "CLOSE CURSOR"),
+            (Statement::Close(Some(name)), _) => {
+                (self.take_portal(name, "cursor").map(drop), "CLOSE CURSOR")
+            }
             (Statement::Close(None), _) => {
                 self.portals.clear();
                 (Ok(()), "CLOSE CURSOR ALL")
@@ -222,24 +274,36 @@ impl Session {
             (Statement::Query(query), Subject::Prepared(prepared)) => {
                 let context = self.context();
                 let result = prepared.execute(used_parameters(&**prepared, parameters), &context);
-                let QueryResult { rows, tag, notices } =
-                    self.interrupts.run(result).await.map_err(|error| query.adjust_position(error))?;
+                let QueryResult { rows, tag, notices } = self
+                    .interrupts
+                    .run(result)
+                    .await
+                    .map_err(|error| query.adjust_position(error))?;
                 self.send_notices(notices, client);
                 Rows::from_query(rows, tag)
             }
-            (Statement::Subscribe(options), Subject::Table(table)) => {
-                Rows::streaming(self.interrupts.run(subscribe::batches(&*self.shared, table, options)).await?)
+            (Statement::Subscribe(options), Subject::Table(table)) => Rows::streaming(
+                self.interrupts.run(subscribe::batches(&*self.shared, table, options)).await?,
+            ),
+            (Statement::ShowView(name), _) => {
+                Rows::from_vec(self.interrupts.run(console.view(name)?.rows()).await?, "SHOW")
             }
-            (Statement::ShowView(name), _) => Rows::from_vec(self.interrupts.run(console.view(name)?.rows()).await?, "SHOW"),
-            (Statement::ExplainTransaction(id), _) => {
-                Rows::from_vec(self.interrupts.run(views::transactions::explain(&console.daemon, id)).await?, "EXPLAIN")
+            (Statement::ExplainTransaction(id), _) => Rows::from_vec(
+                self.interrupts.run(views::transactions::explain(&console.daemon, id)).await?,
+                "EXPLAIN",
+            ),
+            (Statement::Show(name), _) => {
+                Rows::from_vec(self.show_settings(name.as_deref())?, "SHOW")
             }
-            (Statement::Show(name), _) => Rows::from_vec(self.show_settings(name.as_deref())?, "SHOW"),
             _ => return Err(SqlError::new("XX000", "this statement has no rows")),
         })
     }
 
-    pub(super) fn send_notices(&self, notices: Vec<(&'static str, String)>, client: &mut dyn Client) {
+    pub(super) fn send_notices(
+        &self,
+        notices: Vec<(&'static str, String)>,
+        client: &mut dyn Client,
+    ) {
         for (code, message) in notices {
             self.notify("NOTICE", &SqlError::new(code, message), client);
         }
@@ -260,6 +324,9 @@ impl Session {
 }
 
 /// Returns the parameters that the statement uses. A client may declare more.
-pub(super) fn used_parameters<'a>(prepared: &dyn Prepared, parameters: &'a Values) -> &'a [Option<bytes::Bytes>] {
+pub(super) fn used_parameters<'a>(
+    prepared: &dyn Prepared,
+    parameters: &'a Values,
+) -> &'a [Option<bytes::Bytes>] {
     parameters.get(..prepared.description().parameters.len()).unwrap_or(parameters)
 }

@@ -12,7 +12,8 @@ pub(super) struct Savepoint {
     operation: Operation,
     writes: database::Savepoint,
     settings: Changes,
-    /// The number of portals created so far. Portals that are opened later may expose writes that a rollback undoes.
+    /// The number of portals created so far. Portals that are opened later may expose writes that a
+    /// rollback undoes.
     portals: u64,
 }
 
@@ -26,7 +27,11 @@ impl Session {
         self.savepoints.push_back(Savepoint {
             name: name.into(),
             operation: self.state.operation,
-            writes: self.shared.current_transaction().map(|transaction| transaction.savepoint()).unwrap_or_default(),
+            writes: self
+                .shared
+                .current_transaction()
+                .map(|transaction| transaction.savepoint())
+                .unwrap_or_default(),
             settings: self.shared.lock_settings().changes(),
             portals: self.portals_created,
         });
@@ -58,6 +63,7 @@ impl Session {
 
     fn savepoint_index(&self, name: &str) -> Result<usize> {
         let index = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
-        index.ok_or_else(|| SqlError::new("3B001", format!("savepoint \"{}\" does not exist", name)))
+        index
+            .ok_or_else(|| SqlError::new("3B001", format!("savepoint \"{}\" does not exist", name)))
     }
 }

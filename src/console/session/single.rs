@@ -25,7 +25,8 @@ impl Analysis {
         }
     }
 
-    /// Returns the start of the statement for the audit log: the table's name, without its columns and their defaults.
+    /// Returns the start of the statement for the audit log: the table's name, without its columns
+    /// and their defaults.
     fn audit_summary(&self) -> String {
         let text = self.statement.query().and_then(|query| query.text.split(['(', '\'']).next());
         format!("{:.200}", text.unwrap_or_default().trim())
@@ -49,22 +50,31 @@ impl Session {
             && self.shared.lock_settings().get("transaction_isolation").ends_with("serializable")
         {
             return Err(SqlError::new("0A000", "a serializable transaction can only read")
-                .with_hint("Writes have snapshot isolation: BEGIN ISOLATION LEVEL REPEATABLE READ."));
+                .with_hint(
+                    "Writes have snapshot isolation: BEGIN ISOLATION LEVEL REPEATABLE READ.",
+                ));
         }
         permitted
     }
 
-    /// Defers or runs a [`Kind::Single`] statement, as the state machine has decided. Returns its command tag.
+    /// Defers or runs a [`Kind::Single`] statement, as the state machine has decided. Returns its
+    /// command tag.
     pub(super) async fn run_or_defer(
         &mut self,
         portal: &mut Portal,
         effect: Effect,
         client: &mut dyn Client,
     ) -> Result<&'static str> {
-        let (analysis, parameters) = (Arc::clone(&portal.analysis), std::mem::take(&mut portal.parameters));
+        let (analysis, parameters) =
+            (Arc::clone(&portal.analysis), std::mem::take(&mut portal.parameters));
         let tag = analysis.fixed_tag();
-        let portal =
-            Portal { analysis, parameters, formats: portal.formats.clone(), progress: Progress::Bound, sequence: 0 };
+        let portal = Portal {
+            analysis,
+            parameters,
+            formats: portal.formats.clone(),
+            progress: Progress::Bound,
+            sequence: 0,
+        };
         if effect == Effect::Defer {
             self.deferred = Some(portal);
         } else {
@@ -73,26 +83,39 @@ impl Session {
         Ok(tag)
     }
 
-    /// Runs the deferred statement at `COMMIT`. The session generates the events itself, as if the statement had been sent alone; the transaction's settings commit or roll back with it.
+    /// Runs the deferred statement at `COMMIT`. The session generates the events itself, as if the
+    /// statement had been sent alone; the transaction's settings commit or roll back with it.
     pub(super) async fn run_deferred(&mut self, client: &mut dyn Client) -> Result {
         self.apply(Event::Start { is_alone: true }, client)?;
-        self.apply(Event::Statement { kind: Kind::Single, rule: Rule::Mixed, is_read_only: false }, client)?;
+        self.apply(
+            Event::Statement { kind: Kind::Single, rule: Rule::Mixed, is_read_only: false },
+            client,
+        )?;
         match self.deferred.take() {
             Some(portal) => self.run_and_end(portal, client).await,
             None => self.end(client).await,
         }
     }
 
-    /// Runs the statement and ends the transaction. This cannot be interrupted (rule "known outcome").
+    /// Runs the statement and ends the transaction. This cannot be interrupted
+    /// (rule "known outcome").
     async fn run_and_end(&mut self, portal: Portal, client: &mut dyn Client) -> Result {
         let Portal { analysis, parameters, .. } = portal;
         let (context, peer) = (self.context(), &self.shared.login.peer);
         let notices = match (&analysis.statement, &analysis.subject) {
-            (Statement::Command(command), _) => vec![("00000", command.run(&self.shared.console.daemon, peer).await?)],
+            (Statement::Command(command), _) => {
+                vec![("00000", command.run(&self.shared.console.daemon, peer).await?)]
+            }
             (_, Subject::Prepared(prepared)) => {
                 let execution = async {
-                    let result = prepared.execute(used_parameters(&**prepared, &parameters), &context).await?;
-                    result.rows.try_for_each(|_| std::future::ready(Ok(()))).await.map(|()| result.notices)
+                    let result = prepared
+                        .execute(used_parameters(&**prepared, &parameters), &context)
+                        .await?;
+                    result
+                        .rows
+                        .try_for_each(|_| std::future::ready(Ok(())))
+                        .await
+                        .map(|()| result.notices)
                 };
                 let outcome = execution.await;
                 audit(Some(peer), "statement", &analysis.audit_summary(), &outcome);

@@ -20,7 +20,9 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
         Some(schema) => vec![schema.clone()],
         None => {
             let path = context.setting("search_path").unwrap_or_default();
-            let names = Lexer::new(&path).flatten().filter(|token| matches!(token.class, Class::Word | Class::Quoted));
+            let names = Lexer::new(&path)
+                .flatten()
+                .filter(|token| matches!(token.class, Class::Word | Class::Quoted));
             let names = names.filter_map(|token| token.value());
             names
                 .map(|name| if name == "$user" { context.user() } else { name })
@@ -29,7 +31,8 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
         }
     };
     schemas.iter().find_map(|schema| database.table(schema, &table_name.name)).ok_or_else(|| {
-        let schema = table_name.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
+        let schema =
+            table_name.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
         SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", table_name.name))
             .with_hint("SHOW TABLES lists what there is.")
     })
@@ -37,9 +40,15 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
 
 pub fn fields(table: &Table, options: &Subscribe) -> Vec<Field> {
     let progressed = options.with_progress.then(|| field("_progressed", &Type::BOOL));
-    let head = [Some(field("_hybrid_time", &Type::NUMERIC)), progressed, Some(field("_change", &Type::TEXT))];
-    let columns =
-        table.columns.iter().map(|column| field(&column.name, &types::named(&column.type_name).unwrap_or(Type::TEXT)));
+    let head = [
+        Some(field("_hybrid_time", &Type::NUMERIC)),
+        progressed,
+        Some(field("_change", &Type::TEXT)),
+    ];
+    let columns = table
+        .columns
+        .iter()
+        .map(|column| field(&column.name, &types::named(&column.type_name).unwrap_or(Type::TEXT)));
     head.into_iter().flatten().chain(columns).collect()
 }
 
@@ -87,7 +96,13 @@ impl RowLayout {
 
     fn row(self, time: &Bytes, change: Option<&'static str>, mut values: Values) -> Values {
         values.resize(self.columns, None);
-        let progressed = self.with_progress.then(|| Some(if change.is_some() { "f" } else { "t" }.into()));
-        [Some(time.clone())].into_iter().chain(progressed).chain([change.map(Bytes::from)]).chain(values).collect()
+        let progressed =
+            self.with_progress.then(|| Some(if change.is_some() { "f" } else { "t" }.into()));
+        [Some(time.clone())]
+            .into_iter()
+            .chain(progressed)
+            .chain([change.map(Bytes::from)])
+            .chain(values)
+            .collect()
     }
 }

@@ -28,7 +28,7 @@ enum Accepts {
     Custom(fn(&str) -> Option<String>, &'static str),
 }
 
-use Accepts::{Flag, Nothing, Custom, DefaultOnly, Timeout, Text, OneOf};
+use Accepts::{Custom, DefaultOnly, Flag, Nothing, OneOf, Text, Timeout};
 
 const fn unreported(name: &'static str, default: &'static str, accepts: Accepts) -> Setting {
     Setting { name, default, is_reported: false, accepts }
@@ -39,21 +39,33 @@ const fn reported(name: &'static str, default: &'static str, accepts: Accepts) -
 }
 
 /// Every transaction reads from one snapshot, which satisfies at least the first three levels.
-const LEVELS: Accepts =
-    OneOf(&["read uncommitted", "read committed", "repeatable read", "serializable", "strict serializable"]);
+const LEVELS: Accepts = OneOf(&[
+    "read uncommitted",
+    "read committed",
+    "repeatable read",
+    "serializable",
+    "strict serializable",
+]);
 
 /// The message levels, least severe first.
-pub const MESSAGE_LEVELS: &[&str] =
-    &["debug5", "debug4", "debug3", "debug2", "debug1", "debug", "log", "info", "notice", "warning", "error"];
+pub const MESSAGE_LEVELS: &[&str] = &[
+    "debug5", "debug4", "debug3", "debug2", "debug1", "debug", "log", "info", "notice", "warning",
+    "error",
+];
 
 pub const SETTINGS: &[Setting] = &[
     reported("application_name", "", Text),
     unreported("bytea_output", "hex", DefaultOnly(&[])),
-    // The console creates no functions, and neither hides nor locks rows, so any value of such settings is honored.
+    // The console creates no functions, and neither hides nor locks rows, so any value of such
+    // settings is honored.
     unreported("check_function_bodies", "on", Flag),
     reported("client_encoding", "UTF8", Custom(encoding, "UTF8")),
     unreported("client_min_messages", "notice", OneOf(MESSAGE_LEVELS)),
-    reported("DateStyle", "ISO, MDY", DefaultOnly(&["iso", "mdy", "iso,mdy", "mdy,iso", "us", "iso,us"])),
+    reported(
+        "DateStyle",
+        "ISO, MDY",
+        DefaultOnly(&["iso", "mdy", "iso,mdy", "mdy,iso", "us", "iso,us"]),
+    ),
     unreported("default_transaction_deferrable", "off", Flag),
     unreported("default_transaction_isolation", "repeatable read", LEVELS),
     reported("default_transaction_read_only", "off", Flag),
@@ -73,7 +85,10 @@ pub const SETTINGS: &[Setting] = &[
     unreported(
         "read_point",
         "safe",
-        Custom(read_point, "safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid time"),
+        Custom(
+            read_point,
+            "safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid time",
+        ),
     ),
     unreported("role", "none", DefaultOnly(&[])),
     unreported("row_security", "on", Flag),
@@ -86,7 +101,11 @@ pub const SETTINGS: &[Setting] = &[
     unreported("statement_timeout", "0", Timeout),
     // `off` merely permits an early response, and does not require one.
     unreported("synchronous_commit", "on", Flag),
-    reported("TimeZone", "UTC", Custom(zone, "a name such as 'Europe/Berlin', or hours east of Greenwich")),
+    reported(
+        "TimeZone",
+        "UTC",
+        Custom(zone, "a name such as 'Europe/Berlin', or hours east of Greenwich"),
+    ),
     unreported("transaction_deferrable", "off", Flag),
     unreported("transaction_isolation", "repeatable read", LEVELS),
     unreported("transaction_read_only", "off", Flag),
@@ -106,13 +125,28 @@ impl Setting {
     pub fn parse(&self, text: &str) -> Result<String> {
         let name = self.name;
         let (value, expected) = match self.accepts {
-            Nothing => return Err(SqlError::new("55P02", format!("parameter \"{name}\" cannot be changed"))),
-            Text => return Ok(text.into()),
-            Flag => (read::flag(text).map(|flag| if flag { "on" } else { "off" }.into()), "on or off".into()),
-            Timeout => (read::duration(text).map(read::format_duration), "a time such as '30s', or 0 for none".into()),
-            OneOf(words) => {
-                (words.iter().find(|word| word.eq_ignore_ascii_case(text)).map(|word| (*word).into()), words.join(", "))
+            Nothing => {
+                return Err(SqlError::new(
+                    "55P02",
+                    format!("parameter \"{name}\" cannot be changed"),
+                ));
             }
+            Text => return Ok(text.into()),
+            Flag => (
+                read::flag(text).map(|flag| if flag { "on" } else { "off" }.into()),
+                "on or off".into(),
+            ),
+            Timeout => (
+                read::duration(text).map(read::format_duration),
+                "a time such as '30s', or 0 for none".into(),
+            ),
+            OneOf(words) => (
+                words
+                    .iter()
+                    .find(|word| word.eq_ignore_ascii_case(text))
+                    .map(|word| (*word).into()),
+                words.join(", "),
+            ),
             DefaultOnly(others) => {
                 let is_same = text.eq_ignore_ascii_case(self.default)
                     || others.contains(&&*text.to_ascii_lowercase().replace(' ', ""));
@@ -138,11 +172,16 @@ fn encoding(text: &str) -> Option<String> {
 }
 
 fn float_digits(text: &str) -> Option<String> {
-    text.parse::<i8>().ok().filter(|digits| (-15..=3).contains(digits)).map(|digits| digits.to_string())
+    text.parse::<i8>()
+        .ok()
+        .filter(|digits| (-15..=3).contains(digits))
+        .map(|digits| digits.to_string())
 }
 
 fn read_point(text: &str) -> Option<String> {
-    [text.to_ascii_lowercase(), text.to_owned()].into_iter().find(|text| text.parse::<ScanAt>().is_ok())
+    [text.to_ascii_lowercase(), text.to_owned()]
+        .into_iter()
+        .find(|text| text.parse::<ScanAt>().is_ok())
 }
 
 fn zone(text: &str) -> Option<String> {

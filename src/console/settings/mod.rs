@@ -43,8 +43,14 @@ pub struct Settings {
 impl Settings {
     #[must_use]
     pub fn new(user: &str, is_admin: bool) -> Self {
-        let initial = [("session_authorization", user), ("is_superuser", if is_admin { "on" } else { "off" })];
-        Self { initial: initial.map(|(name, value)| (name.into(), value.into())).into(), ..Self::default() }
+        let initial = [
+            ("session_authorization", user),
+            ("is_superuser", if is_admin { "on" } else { "off" }),
+        ];
+        Self {
+            initial: initial.map(|(name, value)| (name.into(), value.into())).into(),
+            ..Self::default()
+        }
     }
 
     /// Returns a setting's canonical name and its value.
@@ -52,7 +58,9 @@ impl Settings {
     pub fn find(&self, name: &str) -> Option<(String, &str)> {
         match known::find(name) {
             Some(setting) => Some((setting.name.into(), self.get(setting.name))),
-            None => self.stored(&name.to_ascii_lowercase()).map(|value| (name.to_ascii_lowercase(), value)),
+            None => self
+                .stored(&name.to_ascii_lowercase())
+                .map(|value| (name.to_ascii_lowercase(), value)),
         }
     }
 
@@ -72,7 +80,10 @@ impl Settings {
 
     #[must_use]
     pub fn all(&self) -> Vec<(String, String)> {
-        SETTINGS.iter().map(|setting| (setting.name.into(), self.get(setting.name).into())).collect()
+        SETTINGS
+            .iter()
+            .map(|setting| (setting.name.into(), self.get(setting.name).into()))
+            .collect()
     }
 
     /// Returns a timeout setting, or `None` if it is 0.
@@ -84,7 +95,8 @@ impl Settings {
     /// Returns whether the client wants messages of this level.
     #[must_use]
     pub fn wants_level(&self, level: &str) -> bool {
-        let rank = |level: &str| MESSAGE_LEVELS.iter().position(|known| known.eq_ignore_ascii_case(level));
+        let rank =
+            |level: &str| MESSAGE_LEVELS.iter().position(|known| known.eq_ignore_ascii_case(level));
         rank(level) >= rank(self.get("client_min_messages"))
     }
 
@@ -94,15 +106,21 @@ impl Settings {
         Style { zone, extra_float_digits: self.get("extra_float_digits").parse().unwrap_or(1) }
     }
 
-    /// Validates an assignment, and returns the name and value in canonical form. A `value` of `None` requests the default.
+    /// Validates an assignment, and returns the name and value in canonical form. A `value` of
+    /// `None` requests the default.
     ///
     /// # Errors
     /// Fails if the setting does not exist, or the value is not supported.
     pub fn validate(&self, name: &str, value: Option<&str>) -> Result<(String, String)> {
         if name.len() + value.map_or(0, str::len) > CONSOLE_SETTING_BYTES_MAX {
-            return Err(SqlError::new("54000", format!("a setting is longer than {CONSOLE_SETTING_BYTES_MAX} bytes")));
+            return Err(SqlError::new(
+                "54000",
+                format!("a setting is longer than {CONSOLE_SETTING_BYTES_MAX} bytes"),
+            ));
         }
-        let Some(setting) = known::find(name) else { return self.custom(name.to_ascii_lowercase(), value) };
+        let Some(setting) = known::find(name) else {
+            return self.custom(name.to_ascii_lowercase(), value);
+        };
         let value = match value {
             Some(value) => setting.parse(value)?,
             None => self.initial.get(setting.name).map_or(setting.default, String::as_str).into(),
@@ -115,11 +133,16 @@ impl Settings {
         if !name.contains('.') {
             return Err(unknown(&name));
         }
-        let count = self.initial.len() + self.committed.len() + self.uncommitted.len() + self.local.len();
+        let count =
+            self.initial.len() + self.committed.len() + self.uncommitted.len() + self.local.len();
         if count >= CONSOLE_SETTINGS_MAX && self.stored(&name).is_none() {
-            return Err(SqlError::new("54000", format!("a session has at most {CONSOLE_SETTINGS_MAX} settings")));
+            return Err(SqlError::new(
+                "54000",
+                format!("a session has at most {CONSOLE_SETTINGS_MAX} settings"),
+            ));
         }
-        let value = value.or(self.initial.get(&name).map(String::as_str)).unwrap_or_default().into();
+        let value =
+            value.or(self.initial.get(&name).map(String::as_str)).unwrap_or_default().into();
         Ok((name, value))
     }
 
@@ -144,7 +167,8 @@ impl Settings {
     /// The same as for [`Self::validate`].
     pub fn set_initial(&mut self, name: &str, value: &str) -> Result {
         let (name, value) = self.validate(name, Some(value))?;
-        let default = MODES.iter().find(|(mode, _)| *mode == name).map(|(_, default)| (*default).into());
+        let default =
+            MODES.iter().find(|(mode, _)| *mode == name).map(|(_, default)| (*default).into());
         self.initial.insert(default.unwrap_or(name), value);
         Ok(())
     }
@@ -161,9 +185,15 @@ impl Settings {
     /// Returns the names of the settings that `RESET ALL` resets.
     #[must_use]
     pub fn changed(&self) -> Vec<String> {
-        let names = [&self.committed, &self.uncommitted, &self.local].into_iter().flat_map(Layer::keys);
+        let names =
+            [&self.committed, &self.uncommitted, &self.local].into_iter().flat_map(Layer::keys);
         let is_mode = |name: &str| MODES.iter().any(|(mode, _)| *mode == name);
-        names.filter(|name| !is_mode(name) && !known::find(name).is_some_and(known::Setting::is_fixed)).cloned().collect()
+        names
+            .filter(|name| {
+                !is_mode(name) && !known::find(name).is_some_and(known::Setting::is_fixed)
+            })
+            .cloned()
+            .collect()
     }
 
     pub fn commit(&mut self) {
@@ -193,10 +223,15 @@ impl Settings {
         if std::mem::replace(&mut self.is_reported, true) {
             return Vec::new();
         }
-        let values =
-            SETTINGS.iter().filter(|setting| setting.is_reported).map(|setting| (setting.name, self.get(setting.name)));
-        let unreported = values.filter(|(name, value)| self.reported.get(*name).is_none_or(|previous| previous != value));
-        let unreported: Vec<(String, String)> = unreported.map(|(name, value)| (name.into(), value.into())).collect();
+        let values = SETTINGS
+            .iter()
+            .filter(|setting| setting.is_reported)
+            .map(|setting| (setting.name, self.get(setting.name)));
+        let unreported = values.filter(|(name, value)| {
+            self.reported.get(*name).is_none_or(|previous| previous != value)
+        });
+        let unreported: Vec<(String, String)> =
+            unreported.map(|(name, value)| (name.into(), value.into())).collect();
         self.reported.extend(unreported.iter().cloned());
         unreported
     }
@@ -204,7 +239,8 @@ impl Settings {
 
 #[must_use]
 pub fn unknown(name: &str) -> SqlError {
-    SqlError::new("42704", format!("unrecognized configuration parameter \"{name}\"")).with_hint("SHOW ALL lists them.")
+    SqlError::new("42704", format!("unrecognized configuration parameter \"{name}\""))
+        .with_hint("SHOW ALL lists them.")
 }
 
 #[cfg(test)]

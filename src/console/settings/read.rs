@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 /// Milliseconds per unit, largest unit first.
-const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
+const UNITS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
 
 #[must_use]
 pub fn flag(text: &str) -> Option<bool> {
@@ -17,7 +18,8 @@ pub fn flag(text: &str) -> Option<bool> {
 /// Parses a duration such as `1.5s` or `2 min`. A bare number is in milliseconds.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
+    let (number, unit) =
+        text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let unit = match unit.trim() {
         "" => "ms",
         "second" | "seconds" => "s",
@@ -31,6 +33,7 @@ pub fn duration(text: &str) -> Option<Duration> {
 /// Formats a duration as `SHOW` prints it.
 pub(super) fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis() as u64;
-    let unit = UNITS.iter().find(|(_, unit_millis)| millis > 0 && millis.is_multiple_of(*unit_millis));
+    let unit =
+        UNITS.iter().find(|(_, unit_millis)| millis > 0 && millis.is_multiple_of(*unit_millis));
     unit.map_or_else(|| "0".into(), |(name, unit_millis)| format!("{}{name}", millis / unit_millis))
 }

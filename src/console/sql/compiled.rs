@@ -3,7 +3,7 @@
 use super::bind::{Binder, Bound, Change, Output};
 use super::catalog::{self, Origin};
 use super::explain::Explanation;
-use super::expr::{Column, Expr, ColumnIds, Op};
+use super::expr::{Column, ColumnIds, Expr, Op};
 use super::optimize::optimize;
 use super::plan::{Node, Plan, Scan};
 use super::syntax::{Definition, Name, Parsed, Term, parse_statement};
@@ -44,9 +44,17 @@ pub struct PointLookup {
 }
 
 impl SqlEngine {
-    pub(super) async fn compile(&self, text: &str, parameters: &[u32], context: &Arc<dyn Context>) -> Result<Outcome> {
-        let parameters: Vec<_> = parameters.iter().map(|oid| if *oid == 0 { UNKNOWN } else { Type(*oid) }).collect();
-        if let Some(outcome) = try_inline(text, |depth| compile(text, parameters.clone(), &**context, depth)) {
+    pub(super) async fn compile(
+        &self,
+        text: &str,
+        parameters: &[u32],
+        context: &Arc<dyn Context>,
+    ) -> Result<Outcome> {
+        let parameters: Vec<_> =
+            parameters.iter().map(|oid| if *oid == 0 { UNKNOWN } else { Type(*oid) }).collect();
+        if let Some(outcome) =
+            try_inline(text, |depth| compile(text, parameters.clone(), &**context, depth))
+        {
             return outcome;
         }
         let (text, context) = (text.to_owned(), context.clone());
@@ -54,25 +62,46 @@ impl SqlEngine {
     }
 }
 
-fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: usize) -> Result<Outcome> {
+fn compile(
+    text: &str,
+    parameters: Vec<Type>,
+    context: &dyn Context,
+    depth_max: usize,
+) -> Result<Outcome> {
     let mut binder = Binder::new(text, context, parameters, depth_max);
     let (parsed, is_explained) = parse_statement(text, depth_max)?;
     let (mut bound, change, as_of) = match parsed {
         Parsed::Definition(definition) => return Ok(Outcome::Definition(definition)),
         Parsed::Query { query, as_of } => (binder.query(&query)?, None, as_of),
-        Parsed::Write(write) => binder.write(&write).map(|(bound, change)| (bound, Some(change), None))?,
+        Parsed::Write(write) => {
+            binder.write(&write).map(|(bound, change)| (bound, Some(change), None))?
+        }
     };
-    let fields = bound.outputs.iter_mut().map(|output| describe(&mut binder, output)).collect::<Result<Vec<_>>>()?;
+    let fields = bound
+        .outputs
+        .iter_mut()
+        .map(|output| describe(&mut binder, output))
+        .collect::<Result<Vec<_>>>()?;
     let as_of = as_of.map(|term| as_text(&mut binder, &term)).transpose()?;
-    let Bound { plan, outputs } = if change.is_some() { bound } else { binder.compute_outputs(bound) };
+    let Bound { plan, outputs } =
+        if change.is_some() { bound } else { binder.compute_outputs(bound) };
     let outputs: Vec<_> = outputs.into_iter().map(|output| output.expr).collect();
-    let mut needed: ColumnIds = change.iter().filter_map(|change| change.row_key).map(|column| column.id).collect();
-    outputs.iter().chain(change.iter().flat_map(Change::exprs)).for_each(|expr| expr.add_reads(&mut needed));
+    let mut needed: ColumnIds =
+        change.iter().filter_map(|change| change.row_key).map(|column| column.id).collect();
+    outputs
+        .iter()
+        .chain(change.iter().flat_map(Change::exprs))
+        .for_each(|expr| expr.add_reads(&mut needed));
     let plan = optimize(plan, needed);
     let access = match (&change, &as_of) {
         (Some(_), _) => Access::Write,
-        // `AS OF` reads in a separate transaction, so like a constant it does not affect the session's.
-        (None, None) if binder.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_))) => Access::Read,
+        // `AS OF` reads in a separate transaction, so like a constant it does not affect the
+        // session's.
+        (None, None)
+            if binder.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_))) =>
+        {
+            Access::Read
+        }
         _ => Access::Constant,
     };
     let description = Description {
@@ -83,17 +112,26 @@ fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: 
     let point_lookup = as_point_lookup(&plan, &outputs).filter(|_| access == Access::Read);
     let Binder { zone, used, .. } = binder;
     let compiled = Compiled { description, plan, outputs, change, as_of, point_lookup, zone, used };
-    Ok(if is_explained { Outcome::Explained(Explanation::new(&compiled)) } else { Outcome::Planned(Arc::new(compiled)) })
+    Ok(if is_explained {
+        Outcome::Explained(Explanation::new(&compiled))
+    } else {
+        Outcome::Planned(Arc::new(compiled))
+    })
 }
 
 fn as_text(binder: &mut Binder<'_>, term: &Term) -> Result<Expr> {
     binder.term(term).and_then(|expr| binder.convert(expr, TEXT))
 }
 
-/// Describes an output column, and converts it to what the client receives: `regclass` and similar types are output as names.
+/// Describes an output column, and converts it to what the client receives: `regclass` and similar
+/// types are output as names.
 fn describe(binder: &mut Binder<'_>, output: &mut Output) -> Result<Field> {
     let expr = binder.resolve_unknown(output.expr.clone(), TEXT)?;
-    let field = Field { name: output.name.clone(), type_oid: expr.ty.client_oid(), type_modifier: expr.modifier };
+    let field = Field {
+        name: output.name.clone(),
+        type_oid: expr.ty.client_oid(),
+        type_modifier: expr.modifier,
+    };
     output.expr = if expr.ty.is_reference() { binder.convert(expr, TEXT)? } else { expr };
     Ok(field)
 }
@@ -107,12 +145,21 @@ fn as_point_lookup(plan: &Plan, outputs: &[Expr]) -> Option<PointLookup> {
         }
         _ => plan,
     };
-    let Node::Scan(Scan { origin: Origin::Table(table), columns, key: Some(key), .. }) = &plan.node else {
+    let Node::Scan(Scan { origin: Origin::Table(table), columns, key: Some(key), .. }) = &plan.node
+    else {
         return None;
     };
-    let projection = outputs.iter().map(|output| columns.iter().position(|column| output.column() == Some(*column)));
-    let projection = projection.collect::<Option<_>>().filter(|_| key.iter().all(Expr::is_plain))?;
-    Some(PointLookup { table: table.clone(), columns: columns.clone(), key: key.clone(), projection })
+    let projection = outputs
+        .iter()
+        .map(|output| columns.iter().position(|column| output.column() == Some(*column)));
+    let projection =
+        projection.collect::<Option<_>>().filter(|_| key.iter().all(Expr::is_plain))?;
+    Some(PointLookup {
+        table: table.clone(),
+        columns: columns.clone(),
+        key: key.clone(),
+        projection,
+    })
 }
 
 fn is_constant(expr: &Expr, predicate: fn(i64) -> bool) -> bool {
@@ -124,12 +171,16 @@ impl Compiled {
         self.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_)))
     }
 
-    /// Returns whether the plan is still valid: its names and constants still have the same meaning.
+    /// Returns whether the plan is still valid: its names and constants still have the same
+    /// meaning.
     pub fn is_current(&self, context: &dyn Context) -> bool {
         self.zone == Zone::of(context)
             && self.used.iter().all(|(name, old)| match (old, catalog::find(context, name)) {
-                (Origin::Table(old), Ok(Origin::Table(new))) => Arc::ptr_eq(old, &new) || *old == new,
-                (Origin::View(_), Ok(Origin::View(_))) | (Origin::System(_), Ok(Origin::System(_))) => true,
+                (Origin::Table(old), Ok(Origin::Table(new))) => {
+                    Arc::ptr_eq(old, &new) || *old == new
+                }
+                (Origin::View(_), Ok(Origin::View(_)))
+                | (Origin::System(_), Ok(Origin::System(_))) => true,
                 _ => false,
             })
     }

@@ -8,7 +8,7 @@ use super::sequence::Sequences;
 use super::syntax::{ColumnDefinition, Definition, Name};
 use super::types::{INT2, INT4, INT8, modifier};
 use crate::console::database::{SEQUENCES, TableColumn};
-use crate::console::engine::{Access, QueryResult, Context, Description, Prepared};
+use crate::console::engine::{Access, Context, Description, Prepared, QueryResult};
 use crate::console::error::{Result, SqlError};
 use crate::limits::{SQL_COLUMNS_MAX, SQL_DEPTH_MAX};
 use async_trait::async_trait;
@@ -30,7 +30,11 @@ fn tag(definition: &Definition) -> &'static str {
 
 impl PreparedDefinition {
     pub fn new(engine: SqlEngine, definition: Definition) -> Self {
-        let description = Description { access: Access::Single(tag(&definition)), parameters: Vec::new(), fields: None };
+        let description = Description {
+            access: Access::Single(tag(&definition)),
+            parameters: Vec::new(),
+            fields: None,
+        };
         Self { engine, definition, description }
     }
 }
@@ -41,18 +45,30 @@ impl Prepared for PreparedDefinition {
         &self.description
     }
 
-    async fn execute(&self, _: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<QueryResult> {
+    async fn execute(
+        &self,
+        _: &[Option<Bytes>],
+        context: &Arc<dyn Context>,
+    ) -> Result<QueryResult> {
         let notices = match self.definition.clone() {
             Definition::Create { table, columns, key, if_not_exists } => {
                 let (worker_context, name) = (context.clone(), table.last().to_owned());
-                let columns = self.engine.workers.run(move |_| table_columns(&*worker_context, &name, &columns, &key)).await?;
+                let columns = self
+                    .engine
+                    .workers
+                    .run(move |_| table_columns(&*worker_context, &name, &columns, &key))
+                    .await?;
                 create(&**context, &table, columns, if_not_exists).await?
             }
             Definition::Drop { tables, if_exists } => {
                 drop_all(&**context, &self.engine.sequences, &tables, if_exists).await?
             }
         };
-        Ok(QueryResult { rows: futures::stream::empty().boxed(), tag: Some(tag(&self.definition).to_owned()), notices })
+        Ok(QueryResult {
+            rows: futures::stream::empty().boxed(),
+            tag: Some(tag(&self.definition).to_owned()),
+            notices,
+        })
     }
 }
 
@@ -68,30 +84,43 @@ fn table_columns(
     if let Some(name) = key.iter().find(|name| columns.iter().all(|column| column.name != **name)) {
         return fail("42703", format!("column \"{name}\" named in key does not exist"));
     }
-    let define =
-        |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (usize, &ColumnDefinition)| {
-            if columns[..index].iter().any(|other| other.name == *name) {
-                return fail("42701", format!("column \"{name}\" specified more than once"));
-            }
-            let (ty, modifier) = modifier::resolve(type_name)?;
-            if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
-                return fail("22023", "identity column type must be smallint, integer, or bigint");
-            }
-            Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(name, (ty, modifier), default.as_deref())?;
-            let (type_name, key) = (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
-            let default = default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
-            Ok(TableColumn {
-                name: name.clone(),
-                type_name,
-                key,
-                not_null: *not_null || key || numbering.is_some(),
-                default,
-            })
-        };
+    let define = |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (
+        usize,
+        &ColumnDefinition,
+    )| {
+        if columns[..index].iter().any(|other| other.name == *name) {
+            return fail("42701", format!("column \"{name}\" specified more than once"));
+        }
+        let (ty, modifier) = modifier::resolve(type_name)?;
+        if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
+            return fail("22023", "identity column type must be smallint, integer, or bigint");
+        }
+        Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(
+            name,
+            (ty, modifier),
+            default.as_deref(),
+        )?;
+        let (type_name, key) =
+            (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
+        let default =
+            default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
+        Ok(TableColumn {
+            name: name.clone(),
+            type_name,
+            key,
+            not_null: *not_null || key || numbering.is_some(),
+            default,
+        })
+    };
     columns.iter().enumerate().map(define).collect()
 }
 
-async fn create(context: &dyn Context, name: &Name, columns: Vec<TableColumn>, if_not_exists: bool) -> Result<Notices> {
+async fn create(
+    context: &dyn Context,
+    name: &Name,
+    columns: Vec<TableColumn>,
+    if_not_exists: bool,
+) -> Result<Notices> {
     let database = context.database()?;
     let schema = database.local_schema();
     if name.qualifier().is_some_and(|named| named != schema) {
@@ -106,26 +135,42 @@ async fn create(context: &dyn Context, name: &Name, columns: Vec<TableColumn>, i
     }
     match database.create_table(name.last(), columns).await {
         Err(error) if error.code == "42P07" && if_not_exists => {
-            return Ok(vec![(error.code, format!("relation \"{}\" already exists, skipping", name.last()))]);
+            return Ok(vec![(
+                error.code,
+                format!("relation \"{}\" already exists, skipping", name.last()),
+            )]);
         }
         outcome => outcome?,
     }
     let shadowing = catalog::find(context, name).ok().filter(|found| found.schema() != schema);
-    let notice =
-        |found: Origin| format!("\"{name}\" means the table in {}; write {schema}.{name} for yours", found.schema());
+    let notice = |found: Origin| {
+        format!("\"{name}\" means the table in {}; write {schema}.{name} for yours", found.schema())
+    };
     Ok(shadowing.map(|found| ("00000", notice(found))).into_iter().collect())
 }
 
 /// Drops the tables. All names are resolved before the first table is dropped.
-async fn drop_all(context: &dyn Context, sequences: &Sequences, names: &[Name], if_exists: bool) -> Result<Notices> {
+async fn drop_all(
+    context: &dyn Context,
+    sequences: &Sequences,
+    names: &[Name],
+    if_exists: bool,
+) -> Result<Notices> {
     let (mut tables, mut notices) = (Vec::new(), Vec::new());
     for name in names {
         match catalog::find(context, name) {
             Ok(Origin::Table(table)) if tables.contains(&table) => {}
             Ok(Origin::Table(table)) => tables.push(table),
-            Ok(_) => return fail("42809", format!("\"{name}\" shows the daemon's state, and cannot be dropped")),
+            Ok(_) => {
+                return fail(
+                    "42809",
+                    format!("\"{name}\" shows the daemon's state, and cannot be dropped"),
+                );
+            }
             Err(error) if error.code != "42P01" => return Err(error),
-            Err(_) if if_exists => notices.push(("00000", format!("table \"{name}\" does not exist, skipping"))),
+            Err(_) if if_exists => {
+                notices.push(("00000", format!("table \"{name}\" does not exist, skipping")))
+            }
             Err(_) => return fail("42P01", format!("table \"{name}\" does not exist")),
         }
     }

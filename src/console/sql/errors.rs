@@ -9,9 +9,11 @@ pub fn fail<T>(code: &'static str, message: impl Into<String>) -> Result<T> {
     Err(SqlError::new(code, message))
 }
 
-/// Returns the error for a feature that PostgreSQL has, but this engine cannot provide with identical results.
+/// Returns the error for a feature that PostgreSQL has, but this engine cannot provide with
+/// identical results.
 pub fn unsupported_error(what: impl Display) -> SqlError {
-    SqlError::new("0A000", format!("the console does not support {what}")).with_hint("docs/sql.md lists what it does.")
+    SqlError::new("0A000", format!("the console does not support {what}"))
+        .with_hint("docs/sql.md lists what it does.")
 }
 
 pub fn unsupported<T>(what: impl Display) -> Result<T> {
@@ -36,7 +38,8 @@ pub fn bad_input(code: &'static str, type_name: impl Display, text: &str) -> Sql
 }
 
 pub fn internal(what: impl Display) -> SqlError {
-    SqlError::new("XX000", format!("the query engine failed: {what}")).with_hint("Please report this statement.")
+    SqlError::new("XX000", format!("the query engine failed: {what}"))
+        .with_hint("Please report this statement.")
 }
 
 /// Truncates a text for quoting in an error message.

@@ -5,7 +5,7 @@ use super::expr::{Expr, Op};
 use super::plan::{Node, Plan};
 use super::syntax::JoinKind;
 use super::types::TEXT;
-use crate::console::engine::{Access, QueryResult, Context, Description, Field, Prepared};
+use crate::console::engine::{Access, Context, Description, Field, Prepared, QueryResult};
 use crate::console::error::Result;
 use crate::limits::SQL_EXPLAINED_LINES;
 use async_trait::async_trait;
@@ -23,10 +23,14 @@ impl Explanation {
     pub fn new(compiled: &Compiled) -> Self {
         let field = Field { name: "QUERY PLAN".into(), type_oid: TEXT.0, type_modifier: -1 };
         let parameters = compiled.description.parameters.clone();
-        let description = Description { access: Access::Constant, parameters, fields: Some(vec![field]) };
+        let description =
+            Description { access: Access::Constant, parameters, fields: Some(vec![field]) };
         let mut explanation = Self { description, lines: Vec::new() };
         if let Some(change) = &compiled.change {
-            explanation.add_line(0, &format!("{:?} on {}.{}", change.verb, change.table.schema, change.table.name));
+            explanation.add_line(
+                0,
+                &format!("{:?} on {}.{}", change.verb, change.table.schema, change.table.name),
+            );
         }
         explanation.add_plan(explanation.lines.len(), &compiled.plan);
         explanation
@@ -50,7 +54,14 @@ impl Explanation {
 
     fn add_subqueries(&mut self, depth: usize, expr: &Expr) {
         if let Op::Subquery(_, subquery) = &expr.op {
-            self.add_line(depth, if subquery.outer_refs.is_empty() { "Subquery, once" } else { "Subquery, for each row" });
+            self.add_line(
+                depth,
+                if subquery.outer_refs.is_empty() {
+                    "Subquery, once"
+                } else {
+                    "Subquery, for each row"
+                },
+            );
             self.add_plan(depth + 1, &subquery.plan);
         }
         expr.args.iter().for_each(|arg| self.add_subqueries(depth, arg));
@@ -65,7 +76,11 @@ fn operator(node: &Node) -> String {
         }
         Node::Join(join) => {
             let method = if join.keys.is_empty() { "Nested Loop" } else { "Hash" };
-            let kind = if join.kind == JoinKind::Inner { String::new() } else { format!(" {:?}", join.kind) };
+            let kind = if join.kind == JoinKind::Inner {
+                String::new()
+            } else {
+                format!(" {:?}", join.kind)
+            };
             return format!("{method}{kind} Join");
         }
         Node::Values(..) => "Values",
@@ -92,6 +107,10 @@ impl Prepared for Explanation {
 
     async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<QueryResult> {
         let rows = self.lines.iter().map(|line| vec![Some(line.clone().into())]).collect();
-        Ok(QueryResult { rows: futures::stream::iter([Ok(rows)]).boxed(), tag: Some("EXPLAIN".into()), notices: Vec::new() })
+        Ok(QueryResult {
+            rows: futures::stream::iter([Ok(rows)]).boxed(),
+            tag: Some("EXPLAIN".into()),
+            notices: Vec::new(),
+        })
     }
 }

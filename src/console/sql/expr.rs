@@ -51,10 +51,12 @@ pub enum Op {
     /// `greatest` or `least`.
     Extreme(Ordering),
     Array,
-    /// Evaluates the first argument once, and then the second, in which [`Op::LetValue`] refers to that value any number of times.
+    /// Evaluates the first argument once, and then the second, in which [`Op::LetValue`] refers to
+    /// that value any number of times.
     Let,
     LetValue,
-    /// `ANY` or `ALL`: evaluates the first argument for each element of the second. [`Op::Item`] refers to the current element.
+    /// `ANY` or `ALL`: evaluates the first argument for each element of the second. [`Op::Item`]
+    /// refers to the current element.
     Any {
         all: bool,
     },
@@ -152,7 +154,11 @@ impl Expr {
     }
 
     pub fn column(&self) -> Option<Column> {
-        if let Op::Column(id) = self.op { Some(Column { id, ty: self.ty, modifier: self.modifier }) } else { None }
+        if let Op::Column(id) = self.op {
+            Some(Column { id, ty: self.ty, modifier: self.modifier })
+        } else {
+            None
+        }
     }
 
     /// Returns whether this is just a constant, a parameter or a column reference.
@@ -203,6 +209,10 @@ impl Expr {
     }
 
     pub fn conjuncts(self) -> Vec<Self> {
-        if self.op == Op::And { self.args.iter().cloned().flat_map(Self::conjuncts).collect() } else { vec![self] }
+        if self.op == Op::And {
+            self.args.iter().cloned().flat_map(Self::conjuncts).collect()
+        } else {
+            vec![self]
+        }
     }
 }

@@ -1,8 +1,12 @@
 //! The console's SQL engine.
 //!
-//! Results must equal PostgreSQL's to the last digit. DataFusion's planner and functions have different types and rules, and would differ silently. So name resolution, types and values are implemented here by PostgreSQL's rules, and DataFusion provides joins, sorting, grouping and memory accounting.
+//! Results must equal PostgreSQL's to the last digit. DataFusion's planner and functions have
+//! different types and rules, and would differ silently. So name resolution, types and values are
+//! implemented here by PostgreSQL's rules, and DataFusion provides joins, sorting, grouping and
+//! memory accounting.
 //!
-//! A statement passes through `syntax`, `bind` (with `catalog`, `functions` and `types`), `optimize`, and then `run` on a `worker` thread.
+//! A statement passes through `syntax`, `bind` (with `catalog`, `functions` and `types`),
+//! `optimize`, and then `run` on a `worker` thread.
 
 mod bind;
 mod catalog;
@@ -35,7 +39,8 @@ pub struct SqlEngine {
     sequences: Arc<sequence::Sequences>,
 }
 
-/// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker thread; otherwise returns `None`. `work` receives the maximum nesting depth.
+/// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker
+/// thread; otherwise returns `None`. `work` receives the maximum nesting depth.
 fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
     let outcome = (statement.len() <= SQL_SMALL_BYTES).then(|| work(SQL_SMALL_DEPTH));
     outcome.filter(|outcome| !outcome.as_ref().is_err_and(|error| error.code == TOO_COMPLEX))
@@ -56,7 +61,9 @@ impl SqlEngine {
 impl Engine for SqlEngine {
     fn check_syntax(&self, statement: &str) -> Result {
         let parse = |depth| syntax::parse_statement(statement, depth).map(drop);
-        match try_inline(statement, parse).unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX))) {
+        match try_inline(statement, parse)
+            .unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX)))
+        {
             // Errors other than syntax errors are reported when the statement's turn comes.
             Err(error) if error.code != "42601" => Ok(()),
             outcome => outcome,

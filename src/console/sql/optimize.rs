@@ -1,14 +1,18 @@
-//! The optimizer: pushes conditions down to the tables, finds key lookups, orders joins, and prunes unused columns.
+//! The optimizer: pushes conditions down to the tables, finds key lookups, orders joins, and prunes
+//! unused columns.
 
 use super::catalog::Origin;
-use super::expr::{Column, Comparison, Expr, ColumnIds, Op};
+use super::expr::{Column, ColumnIds, Comparison, Expr, Op};
 use super::plan::{Join, Node, Plan, Scan};
 use super::syntax::JoinKind;
-use super::types::{BOOL, BYTEA, DATE, INT2, INT4, INT8, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UUID, VARCHAR};
+use super::types::{
+    BOOL, BYTEA, DATE, INT2, INT4, INT8, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UUID, VARCHAR,
+};
 use std::sync::Arc;
 
 /// The types in which equal values have the same text, so that a key can be looked up by its text.
-const LOOKUP_TYPES: [Type; 12] = [INT2, INT4, INT8, TEXT, VARCHAR, UUID, BOOL, BYTEA, DATE, TIME, TIMESTAMP, TIMESTAMPTZ];
+const LOOKUP_TYPES: [Type; 12] =
+    [INT2, INT4, INT8, TEXT, VARCHAR, UUID, BOOL, BYTEA, DATE, TIME, TIMESTAMP, TIMESTAMPTZ];
 
 pub fn optimize(plan: Plan, mut needed: ColumnIds) -> Arc<Plan> {
     let mut plan = push_down(plan, Vec::new());
@@ -28,14 +32,22 @@ fn take_without(conditions: &mut Vec<Expr>, columns: &[Column]) -> Vec<Expr> {
 
 /// If the condition is an equality, returns its two sides in the order that satisfies `predicate`.
 fn equality_sides(condition: &Expr, predicate: impl Fn(&Expr, &Expr) -> bool) -> Option<[Expr; 2]> {
-    let (Op::Compare(Comparison::Equal), [left, right]) = (&condition.op, &*condition.args) else { return None };
-    let sides = [[left, right], [right, left]].into_iter().find(|[first, second]| predicate(first, second));
+    let (Op::Compare(Comparison::Equal), [left, right]) = (&condition.op, &*condition.args) else {
+        return None;
+    };
+    let sides =
+        [[left, right], [right, left]].into_iter().find(|[first, second]| predicate(first, second));
     sides.filter(|_| !condition.is_volatile()).map(|sides| sides.map(Expr::clone))
 }
 
-fn take_keys(conditions: &mut Vec<Expr>, predicate: impl Fn(&Expr, &Expr) -> bool) -> Vec<[Expr; 2]> {
+fn take_keys(
+    conditions: &mut Vec<Expr>,
+    predicate: impl Fn(&Expr, &Expr) -> bool,
+) -> Vec<[Expr; 2]> {
     let mut keys = Vec::new();
-    conditions.retain(|condition| equality_sides(condition, &predicate).map(|sides| keys.push(sides.map(Expr::key))).is_none());
+    conditions.retain(|condition| {
+        equality_sides(condition, &predicate).map(|sides| keys.push(sides.map(Expr::key))).is_none()
+    });
     keys
 }
 
@@ -58,21 +70,25 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
             let key = take_full_key(&scan, &mut conditions);
             filtered(Plan::new(Node::Scan(Scan { key, ..scan }), Vec::new()), conditions)
         }
-        node => {
-            filtered(Plan::new(node, inputs.into_iter().map(|input| push_down(input, Vec::new())).collect()), conditions)
-        }
+        node => filtered(
+            Plan::new(node, inputs.into_iter().map(|input| push_down(input, Vec::new())).collect()),
+            conditions,
+        ),
     }
 }
 
-/// Filters a plan. If the conditions read an outer row, the plan would run once per outer row; it is then run only once, and materialized into an index.
+/// Filters a plan. If the conditions read an outer row, the plan would run once per outer row; it
+/// is then run only once, and materialized into an index.
 fn filtered(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
     let columns = plan.columns.clone();
-    let is_local = |expr: &Expr| expr.reads().iter().all(|id| columns.iter().any(|column| column.id == *id));
+    let is_local =
+        |expr: &Expr| expr.reads().iter().all(|id| columns.iter().any(|column| column.id == *id));
     if conditions.iter().all(is_local) || !plan.outer_refs().is_empty() {
         return plan.filter(conditions);
     }
     let local = take(&mut conditions, |condition| is_local(condition) && !condition.is_volatile());
-    let keys = take_keys(&mut conditions, |inner, outer| is_local(inner) && !outer.reads_any(&columns));
+    let keys =
+        take_keys(&mut conditions, |inner, outer| is_local(inner) && !outer.reads_any(&columns));
     plan.filter(local).then(Node::Index(keys)).filter(conditions)
 }
 
@@ -81,10 +97,14 @@ fn take_full_key(scan: &Scan, conditions: &mut Vec<Expr>) -> Option<Vec<Expr>> {
     let (mut rest, mut key) = (conditions.clone(), Vec::new());
     for (column, _) in scan.columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key) {
         let predicate = |side: &Expr, other: &Expr| {
-            let is_lookup_type = LOOKUP_TYPES.contains(&column.ty) && LOOKUP_TYPES.contains(&side.ty);
+            let is_lookup_type =
+                LOOKUP_TYPES.contains(&column.ty) && LOOKUP_TYPES.contains(&side.ty);
             is_lookup_type && side.op == Op::Column(column.id) && !other.reads_any(&scan.columns)
         };
-        let (index, [_, value]) = rest.iter().enumerate().find_map(|(index, it)| Some((index, equality_sides(it, predicate)?)))?;
+        let (index, [_, value]) = rest
+            .iter()
+            .enumerate()
+            .find_map(|(index, it)| Some((index, equality_sides(it, predicate)?)))?;
         rest.remove(index);
         key.push(value);
     }
@@ -98,24 +118,33 @@ fn is_plain_join(plan: &Plan) -> bool {
 
 fn flatten(plan: Plan, members: &mut Vec<Plan>, conditions: &mut Vec<Expr>) {
     match &plan.node {
-        Node::Join(join) if is_plain_join(&plan) => conditions.extend(join.conditions.iter().cloned()),
+        Node::Join(join) if is_plain_join(&plan) => {
+            conditions.extend(join.conditions.iter().cloned())
+        }
         _ => return members.push(plan),
     }
-    plan.inputs.into_iter().for_each(|input| flatten(Arc::unwrap_or_clone(input), members, conditions));
+    plan.inputs
+        .into_iter()
+        .for_each(|input| flatten(Arc::unwrap_or_clone(input), members, conditions));
 }
 
-/// Joins the members in the order in which they were written, but prefers a member that has a join key to those already joined.
+/// Joins the members in the order in which they were written, but prefers a member that has a join
+/// key to those already joined.
 fn join_all(members: Vec<Plan>, mut conditions: Vec<Expr>) -> Plan {
-    let mut unjoined: Vec<Column> = members.iter().flat_map(|member| &member.columns).copied().collect();
+    let mut unjoined: Vec<Column> =
+        members.iter().flat_map(|member| &member.columns).copied().collect();
     let narrow = |member: Plan| {
-        let others: Vec<_> = unjoined.iter().filter(|column| !member.has(column.id)).copied().collect();
+        let others: Vec<_> =
+            unjoined.iter().filter(|column| !member.has(column.id)).copied().collect();
         let pushed = take_without(&mut conditions, &others);
         push_down(member, pushed)
     };
     let mut members: Vec<_> = members.into_iter().map(narrow).collect();
     let mut joined = members.remove(0);
     while !members.is_empty() {
-        let is_linked = |member: &Plan| conditions.iter().any(|it| equality_sides(it, is_join_key(&joined, member)).is_some());
+        let is_linked = |member: &Plan| {
+            conditions.iter().any(|it| equality_sides(it, is_join_key(&joined, member)).is_some())
+        };
         let next = members.remove(members.iter().position(is_linked).unwrap_or(0));
         unjoined.retain(|column| !joined.has(column.id) && !next.has(column.id));
         let ready = take_without(&mut conditions, &unjoined);
@@ -125,7 +154,9 @@ fn join_all(members: Vec<Plan>, mut conditions: Vec<Expr>) -> Plan {
 }
 
 fn is_join_key(left: &Plan, right: &Plan) -> impl Fn(&Expr, &Expr) -> bool {
-    let reads_only = |expr: &Expr, this: &Plan, other: &Plan| expr.reads_any(&this.columns) && !expr.reads_any(&other.columns);
+    let reads_only = |expr: &Expr, this: &Plan, other: &Plan| {
+        expr.reads_any(&this.columns) && !expr.reads_any(&other.columns)
+    };
     move |first, second| reads_only(first, left, right) && reads_only(second, right, left)
 }
 
@@ -133,14 +164,19 @@ fn hash_join(kind: JoinKind, left: Plan, right: Plan, mut conditions: Vec<Expr>)
     let keys = take_keys(&mut conditions, is_join_key(&left, &right));
     let sides = [left, right].map(|side| (side.outer_refs().is_empty(), side));
     let is_repeated = sides.iter().any(|(is_constant, _)| !is_constant);
-    let sides = sides
-        .map(|(is_constant, side)| if is_constant && is_repeated { side.then(Node::Index(Vec::new())) } else { side });
+    let sides = sides.map(|(is_constant, side)| {
+        if is_constant && is_repeated { side.then(Node::Index(Vec::new())) } else { side }
+    });
     Plan::new(Node::Join(Join { kind, keys, conditions, is_lateral: false }), sides.into())
 }
 
 /// Pushes conditions into an outer or lateral join.
 fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<Expr>) -> Plan {
-    let to_left = if join.kind == JoinKind::Full { Vec::new() } else { take_without(&mut conditions, &right.columns) };
+    let to_left = if join.kind == JoinKind::Full {
+        Vec::new()
+    } else {
+        take_without(&mut conditions, &right.columns)
+    };
     if join.kind == JoinKind::Inner {
         join.conditions.append(&mut conditions);
     }
@@ -157,7 +193,8 @@ fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<E
     filtered(joined, conditions)
 }
 
-/// Removes unused columns. `needed` grows from the top down, and from right to left because a lateral right side reads the left one.
+/// Removes unused columns. `needed` grows from the top down, and from right to left because a
+/// lateral right side reads the left one.
 fn prune(plan: &mut Plan, needed: &mut ColumnIds) {
     match &mut plan.node {
         Node::Map(columns) => columns.retain(|(column, _)| needed.contains(&column.id)),

@@ -1,7 +1,8 @@
-//! Query plans: trees of operators. Each operator passes on the columns of its inputs, and adds its own.
+//! Query plans: trees of operators. Each operator passes on the columns of its inputs, and adds its
+//! own.
 
 use super::catalog::Origin;
-use super::expr::{Column, Expr, ColumnIds};
+use super::expr::{Column, ColumnIds, Expr};
 use super::functions::{AggregateKind, Overload, WindowFunction};
 use super::syntax::{Frame, JoinKind};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ pub enum Node {
     Scan(Scan),
     Filter(Vec<Expr>),
     Map(Vec<(Column, Expr)>),
-    /// For each input row, the rows of set-returning functions side by side, with an optional ordinality column.
+    /// For each input row, the rows of set-returning functions side by side, with an optional
+    /// ordinality column.
     Expand(Vec<SetCall>, Option<Column>),
     Join(Join),
     /// The first row for each key, in input order, with the group's aggregates.
@@ -32,7 +34,8 @@ pub enum Node {
     Limit([Expr; 2]),
     /// The concatenation of inputs that have the same columns.
     Union,
-    /// Runs the first input, then repeats the second until it returns no rows. With `keys`, duplicate rows are removed.
+    /// Runs the first input, then repeats the second until it returns no rows. With `keys`,
+    /// duplicate rows are removed.
     Recursive {
         work: u32,
         columns: Vec<Column>,
@@ -40,7 +43,8 @@ pub enum Node {
     },
     /// The work table: the rows from the previous iteration of a [`Node::Recursive`].
     WorkTable(u32, Vec<Column>),
-    /// Materializes its input once per statement, and returns the rows for which the first key of each pair equals the second.
+    /// Materializes its input once per statement, and returns the rows for which the first key of
+    /// each pair equals the second.
     Index(Vec<[Expr; 2]>),
 }
 
@@ -120,13 +124,22 @@ impl Node {
     pub fn exprs(&self) -> Vec<&Expr> {
         match self {
             Self::Values(_, rows) => rows.iter().flatten().collect(),
-            Self::Scan(Scan { key: keys, .. }) | Self::Recursive { keys, .. } => keys.iter().flatten().collect(),
+            Self::Scan(Scan { key: keys, .. }) | Self::Recursive { keys, .. } => {
+                keys.iter().flatten().collect()
+            }
             Self::Filter(conditions) => conditions.iter().collect(),
             Self::Map(columns) => columns.iter().map(|(_, expr)| expr).collect(),
             Self::Expand(calls, _) => calls.iter().flat_map(|call| &call.args).collect(),
             Self::Join(join) => join.keys.iter().flatten().chain(&join.conditions).collect(),
-            Self::Group(keys, aggregates) => keys.iter().chain(aggregates.iter().flat_map(|it| it.1.exprs())).collect(),
-            Self::Window(it) => it.call.exprs().chain(&it.partition).chain(it.order.iter().map(|it| &it.key)).collect(),
+            Self::Group(keys, aggregates) => {
+                keys.iter().chain(aggregates.iter().flat_map(|it| it.1.exprs())).collect()
+            }
+            Self::Window(it) => it
+                .call
+                .exprs()
+                .chain(&it.partition)
+                .chain(it.order.iter().map(|it| &it.key))
+                .collect(),
             Self::Sort(keys) => keys.iter().map(|order| &order.key).collect(),
             Self::Limit(bounds) => bounds.iter().collect(),
             Self::Index(keys) => keys.iter().flatten().collect(),
@@ -140,7 +153,9 @@ impl Node {
             Self::Values(columns, _) | Self::WorkTable(_, columns) => columns.clone(),
             Self::Scan(scan) => scan.columns.iter().copied().chain(scan.row_key).collect(),
             Self::Map(columns) => columns.iter().map(|(column, _)| *column).collect(),
-            Self::Expand(calls, ordinality) => calls.iter().flat_map(|call| &call.columns).chain(ordinality).copied().collect(),
+            Self::Expand(calls, ordinality) => {
+                calls.iter().flat_map(|call| &call.columns).chain(ordinality).copied().collect()
+            }
             Self::Group(_, aggregates) => aggregates.iter().map(|(column, _)| *column).collect(),
             Self::Window(window) => vec![window.column],
             _ => Vec::new(),
@@ -152,7 +167,8 @@ impl Plan {
     pub fn new(node: Node, inputs: Vec<Self>) -> Self {
         let mut columns: Vec<_> = inputs.iter().flat_map(|input| &input.columns).copied().collect();
         if let (Node::Union | Node::Recursive { .. }, [first, second]) = (&node, &inputs[..]) {
-            columns = first.columns.iter().filter(|column| second.has(column.id)).copied().collect();
+            columns =
+                first.columns.iter().filter(|column| second.has(column.id)).copied().collect();
         }
         columns.extend(node.defined());
         Self { node, inputs: inputs.into_iter().map(Arc::new).collect(), columns }
@@ -180,7 +196,10 @@ impl Plan {
 
     pub fn join(self, kind: JoinKind, right: Self, conditions: Vec<Expr>) -> Self {
         let is_lateral = right.outer_refs().iter().any(|id| self.has(*id));
-        Self::new(Node::Join(Join { kind, keys: Vec::new(), conditions, is_lateral }), vec![self, right])
+        Self::new(
+            Node::Join(Join { kind, keys: Vec::new(), conditions, is_lateral }),
+            vec![self, right],
+        )
     }
 
     pub fn has_only_constants(&self) -> bool {
@@ -193,7 +212,8 @@ impl Plan {
         self.columns.iter().any(|column| column.id == id)
     }
 
-    /// Returns the outer columns and work tables that the plan reads. Its result may change whenever they do.
+    /// Returns the outer columns and work tables that the plan reads. Its result may change
+    /// whenever they do.
     pub fn outer_refs(&self) -> ColumnIds {
         let (mut read, mut defined) = (ColumnIds::new(), ColumnIds::new());
         self.collect_columns(&mut read, &mut defined);

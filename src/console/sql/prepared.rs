@@ -10,7 +10,7 @@ use super::types::text_form::utf8;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
 use crate::console::database::{Transaction, Values};
-use crate::console::engine::{Access, QueryResult, Context, Description, Prepared};
+use crate::console::engine::{Access, Context, Description, Prepared, QueryResult};
 use crate::console::error::{Result, SqlError};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
@@ -37,7 +37,11 @@ struct Invocation {
 }
 
 fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
-    QueryResult { rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(), tag, notices: Vec::new() }
+    QueryResult {
+        rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(),
+        tag,
+        notices: Vec::new(),
+    }
 }
 
 fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
@@ -50,8 +54,12 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
         _ if bytes > SQL_VALUE_BYTES_MAX => {
             fail("54000", format!("the parameters have more than {SQL_VALUE_BYTES_MAX} bytes"))
         }
-        Some(text) if text.contains(&0) => fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00"),
-        Some(text) => compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes()),
+        Some(text) if text.contains(&0) => {
+            fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00")
+        }
+        Some(text) => {
+            compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes())
+        }
         None => Ok(Value::Null),
     };
     types.iter().zip(texts).map(value).collect()
@@ -67,7 +75,8 @@ impl PreparedQuery {
         }
     }
 
-    /// Returns an up-to-date plan. It is recompiled if tables were created, dropped or changed since the last run.
+    /// Returns an up-to-date plan. It is recompiled if tables were created, dropped or changed
+    /// since the last run.
     async fn current_plan(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
         let compiled = self.compiled.lock().clone();
         if compiled.is_current(&**context) {
@@ -89,12 +98,18 @@ impl Prepared for PreparedQuery {
         &self.description
     }
 
-    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<QueryResult> {
+    async fn execute(
+        &self,
+        parameters: &[Option<Bytes>],
+        context: &Arc<dyn Context>,
+    ) -> Result<QueryResult> {
         let compiled = self.current_plan(context).await?;
         if compiled.reads_tables() {
             context.check_read_privilege()?;
         }
-        let transaction = (self.description.access != Access::Constant).then(|| context.transaction()).transpose()?;
+        let transaction = (self.description.access != Access::Constant)
+            .then(|| context.transaction())
+            .transpose()?;
         if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction) {
             return look_up(point, &parse_parameters(parameters, &compiled)?, &**transaction).await;
         }
@@ -113,17 +128,27 @@ impl Prepared for PreparedQuery {
     }
 }
 
-async fn look_up(point: &PointLookup, parameters: &[Value], transaction: &dyn Transaction) -> Result<QueryResult> {
+async fn look_up(
+    point: &PointLookup,
+    parameters: &[Value],
+    transaction: &dyn Transaction,
+) -> Result<QueryResult> {
     let value = |expr: &Expr| match &expr.op {
         Op::Parameter(index) => parameters[*index].clone(),
         Op::Constant(value) => value.clone(),
         _ => Value::Null,
     };
-    let row = match run::key_of(&point.table, &point.columns, &point.key.iter().map(value).collect::<Vec<_>>()) {
+    let row = match run::key_of(
+        &point.table,
+        &point.columns,
+        &point.key.iter().map(value).collect::<Vec<_>>(),
+    ) {
         Some(key) => transaction.get(&point.table, &key).await?,
         None => None,
     };
-    let projected = row.iter().map(|(_, row)| point.projection.iter().map(|column| row.get(*column).cloned().flatten()).collect());
+    let projected = row.iter().map(|(_, row)| {
+        point.projection.iter().map(|column| row.get(*column).cloned().flatten()).collect()
+    });
     Ok(result_from_rows(projected.collect(), None))
 }
 
@@ -137,11 +162,9 @@ impl Invocation {
         );
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
-                let at = env
-                    .value(time)?
-                    .text()
-                    .parse()
-                    .map_err(|hint| SqlError::new("22007", "AS OF names no time").with_hint(hint))?;
+                let at = env.value(time)?.text().parse().map_err(|hint| {
+                    SqlError::new("22007", "AS OF names no time").with_hint(hint)
+                })?;
                 Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }
             _ => self.transaction,
@@ -154,14 +177,17 @@ impl Invocation {
 
     fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>)> {
         let (env, compiled) = self.begin(worker)?;
-        let change = compiled.change.as_ref().ok_or_else(|| internal("a query is run as a write"))?;
+        let change =
+            compiled.change.as_ref().ok_or_else(|| internal("a query is run as a write"))?;
         run::write(&env, &compiled.plan, change, &compiled.outputs)
     }
 
-    /// Starts the query and waits for its first rows. As in PostgreSQL, an error is delivered in the row stream, unless the query only computes constants.
+    /// Starts the query and waits for its first rows. As in PostgreSQL, an error is delivered in
+    /// the row stream, unless the query only computes constants.
     async fn query(self) -> Result<QueryResult> {
         let is_folded = self.compiled.plan.has_only_constants();
-        // `None` marks the end of the rows, so that a thread that dies is not mistaken for one that has finished.
+        // `None` marks the end of the rows, so that a thread that dies is not mistaken for one that
+        // has finished.
         let (sender, mut batches) = mpsc::channel::<Result<Option<Vec<Values>>>>(1);
         let guard = self.engine.workers.clone().start(move |worker| {
             let end = self.send_rows(worker, &|rows| sender.blocking_send(Ok(Some(rows))).is_ok());
@@ -175,7 +201,11 @@ impl Invocation {
         let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, leash)| {
             Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, leash))))
         });
-        Ok(QueryResult { rows: futures::stream::iter([first]).chain(rest).boxed(), tag: None, notices: Vec::new() })
+        Ok(QueryResult {
+            rows: futures::stream::iter([first]).chain(rest).boxed(),
+            tag: None,
+            notices: Vec::new(),
+        })
     }
 
     fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Vec<Values>) -> bool) -> Result {

@@ -1,6 +1,9 @@
-//! Worker threads for statements: one per statement, outside the daemon's runtime, with a stack large enough for the deepest statement.
+//! Worker threads for statements: one per statement, outside the daemon's runtime, with a stack
+//! large enough for the deepest statement.
 //!
-//! A thread's priority cannot be lowered without `unsafe`, and would not affect the threads that read tablets for it. So a long statement throttles itself: it pauses whenever the kernel reports that it had to wait for a CPU.
+//! A thread's priority cannot be lowered without `unsafe`, and would not affect the threads that
+//! read tablets for it. So a long statement throttles itself: it pauses whenever the kernel reports
+//! that it had to wait for a CPU.
 
 use super::errors::{fail, internal};
 use crate::console::error::{Result, SqlError};
@@ -52,9 +55,12 @@ pub fn ended_early() -> SqlError {
     internal("its thread ended early")
 }
 
-/// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that cannot wait asynchronously.
+/// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that cannot
+/// wait asynchronously.
 pub fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    thread::scope(|scope| builder().spawn_scoped(scope, work).map_err(no_thread)?.join().map_err(|_| ended_early())?)
+    thread::scope(|scope| {
+        builder().spawn_scoped(scope, work).map_err(no_thread)?.join().map_err(|_| ended_early())?
+    })
 }
 
 impl Workers {
@@ -64,8 +70,12 @@ impl Workers {
 
     pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<CancelGuard> {
         let permit = self.0.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| no_thread(format_args!("{SQL_THREADS_MAX} are running")))?;
-        let throttle = Mutex::new(Throttle { next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS), times: None });
+        let permit =
+            permit.map_err(|_| no_thread(format_args!("{SQL_THREADS_MAX} are running")))?;
+        let throttle = Mutex::new(Throttle {
+            next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS),
+            times: None,
+        });
         let runtime = Handle::try_current().map_err(internal)?;
         let worker = Arc::new(Worker { is_canceled: AtomicBool::new(false), runtime, throttle });
         let thread_worker = worker.clone();
@@ -86,7 +96,8 @@ impl Workers {
     }
 }
 
-/// Returns the nanoseconds that this thread has spent running and waiting for a CPU. Available only on Linux.
+/// Returns the nanoseconds that this thread has spent running and waiting for a CPU. Available only
+/// on Linux.
 fn cpu_times() -> Option<[u64; 2]> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
@@ -104,10 +115,15 @@ impl Wake for Unparker {
 
 impl Worker {
     fn check(&self) -> Result {
-        if self.is_canceled.load(Ordering::Acquire) { fail("57014", "the statement was cancelled") } else { Ok(()) }
+        if self.is_canceled.load(Ordering::Acquire) {
+            fail("57014", "the statement was cancelled")
+        } else {
+            Ok(())
+        }
     }
 
-    /// Fails if the statement was canceled, and pauses if CPUs are contended. Every loop that may run long calls this.
+    /// Fails if the statement was canceled, and pauses if CPUs are contended. Every loop that may
+    /// run long calls this.
     pub fn tick(&self) -> Result {
         let mut throttle = self.throttle.lock();
         if Instant::now() >= throttle.next_check {
@@ -124,12 +140,15 @@ impl Worker {
 
     fn pause(&self) {
         let end = Instant::now() + Duration::from_millis(SQL_REST_MS);
-        while let (Some(remaining), Ok(())) = (end.checked_duration_since(Instant::now()), self.check()) {
+        while let (Some(remaining), Ok(())) =
+            (end.checked_duration_since(Instant::now()), self.check())
+        {
             thread::park_timeout(remaining);
         }
     }
 
-    /// Blocks on a DataFusion operator's future without entering the runtime, so that the operator cannot spawn tasks. Calls may be nested.
+    /// Blocks on a DataFusion operator's future without entering the runtime, so that the operator
+    /// cannot spawn tasks. Calls may be nested.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let unparker = Arc::new(Unparker(AtomicBool::new(false), thread::current()));
         let (waker, mut future) = (Waker::from(unparker.clone()), std::pin::pin!(future));

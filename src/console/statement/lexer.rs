@@ -34,7 +34,8 @@ pub struct Token<'a> {
 impl Token<'_> {
     /// Returns whether the token is this keyword, operator or punctuation.
     pub fn is(&self, word: &str) -> bool {
-        matches!(self.class, Class::Word | Class::Operator | Class::Punctuation) && self.raw.eq_ignore_ascii_case(word)
+        matches!(self.class, Class::Word | Class::Operator | Class::Punctuation)
+            && self.raw.eq_ignore_ascii_case(word)
     }
 
     pub const fn end(&self) -> usize {
@@ -71,7 +72,8 @@ fn unescaped(text: &str) -> Option<String> {
             (b'\\' | b'\'', _) => match *rest.split_off_first()? {
                 b'x' => value.push(digits(&mut rest, 16, 1..=2).map_or(b'x', |byte| byte as u8)),
                 size @ (b'u' | b'U') => {
-                    let code_point = digits(&mut rest, 16, if size == b'u' { 4..=4 } else { 8..=8 })?;
+                    let code_point =
+                        digits(&mut rest, 16, if size == b'u' { 4..=4 } else { 8..=8 })?;
                     value.extend(char::from_u32(code_point)?.encode_utf8(&mut [0; 4]).bytes());
                 }
                 b'b' => value.push(0x08),
@@ -89,13 +91,18 @@ fn unescaped(text: &str) -> Option<String> {
 
 /// Consumes the digits of an escape sequence, and returns their value.
 pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
-    let digits = rest.iter().take(*count.end()).map_while(|digit| char::from(*digit).to_digit(radix));
-    let (length, number) = digits.fold((0, 0), |(length, number), digit| (length + 1, number * radix + digit));
+    let digits =
+        rest.iter().take(*count.end()).map_while(|digit| char::from(*digit).to_digit(radix));
+    let (length, number) =
+        digits.fold((0, 0), |(length, number), digit| (length + 1, number * radix + digit));
     rest.split_off(..length).filter(|_| count.contains(&length)).map(|_| number)
 }
 
 pub fn syntax_error(text: &str, offset: usize, message: impl Into<String>) -> SqlError {
-    SqlError { position: Some(text[..offset].chars().count() + 1), ..SqlError::new("42601", message) }
+    SqlError {
+        position: Some(text[..offset].chars().count() + 1),
+        ..SqlError::new("42601", message)
+    }
 }
 
 pub struct Lexer<'a> {
@@ -119,7 +126,9 @@ impl<'a> Lexer<'a> {
             self.offset += match rest {
                 [blank, ..] if blank.is_ascii_whitespace() => 1,
                 [b'-', b'-', ..] => memchr::memchr2(b'\n', b'\r', rest).unwrap_or(rest.len()),
-                [b'/', b'*', ..] => comment(rest).ok_or_else(|| self.error("unterminated /* comment"))?,
+                [b'/', b'*', ..] => {
+                    comment(rest).ok_or_else(|| self.error("unterminated /* comment"))?
+                }
                 _ => return Ok(()),
             };
         }
@@ -129,19 +138,26 @@ impl<'a> Lexer<'a> {
         self.skip_blanks()?;
         let rest = &self.text[self.offset..];
         let bytes = rest.as_bytes();
-        let run = |belongs: fn(u8) -> bool| Some(bytes.iter().take_while(|byte| belongs(**byte)).count());
+        let run =
+            |belongs: fn(u8) -> bool| Some(bytes.iter().take_while(|byte| belongs(**byte)).count());
         let (class, length) = match bytes {
             [] => return Ok(None),
             [b'\'', ..] => (Class::Text, quoted(bytes, false)),
-            [b'e' | b'E', b'\'', ..] => (Class::Text, quoted(&bytes[1..], true).map(|length| length + 1)),
+            [b'e' | b'E', b'\'', ..] => {
+                (Class::Text, quoted(&bytes[1..], true).map(|length| length + 1))
+            }
             [b'"', ..] => (Class::Quoted, quoted(bytes, false)),
             [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => (Class::Number, number(bytes)),
             [b'$', b'0'..=b'9', ..] => (Class::Parameter, Some(1 + digit_run(&bytes[1..]))),
             [b':', b':', ..] => (Class::Punctuation, Some(2)),
             [first, ..] if is_operator(*first) => (Class::Operator, operator(bytes)),
-            [first, ..] if is_letter(*first) => (Class::Word, run(|b| is_letter(b) || b.is_ascii_digit() || b == b'$')),
+            [first, ..] if is_letter(*first) => {
+                (Class::Word, run(|b| is_letter(b) || b.is_ascii_digit() || b == b'$'))
+            }
             _ => match dollar_tag(rest) {
-                Some(tag) => (Class::Text, rest[tag.len()..].find(tag).map(|body| body + 2 * tag.len())),
+                Some(tag) => {
+                    (Class::Text, rest[tag.len()..].find(tag).map(|body| body + 2 * tag.len()))
+                }
                 None => (Class::Punctuation, Some(1)),
             },
         };
@@ -196,7 +212,9 @@ fn number(bytes: &[u8]) -> Option<usize> {
 
 /// Returns the length of an operator, or `None` if it is too long.
 fn operator(bytes: &[u8]) -> Option<usize> {
-    let continues = |at: &usize| is_operator(bytes[*at]) && !matches!(bytes[*at..], [b'-', b'-', ..] | [b'/', b'*', ..]);
+    let continues = |at: &usize| {
+        is_operator(bytes[*at]) && !matches!(bytes[*at..], [b'-', b'-', ..] | [b'/', b'*', ..])
+    };
     let mut length = (0..bytes.len().min(OPERATOR_MAX + 1)).take_while(continues).count();
     if length > OPERATOR_MAX {
         return None;

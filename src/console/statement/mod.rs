@@ -1,4 +1,5 @@
-//! Splits a client's query string into statements. Those that the session handles itself are parsed here; all others go to the engine verbatim.
+//! Splits a client's query string into statements. Those that the session handles itself are parsed
+//! here; all others go to the engine verbatim.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -45,7 +46,8 @@ pub enum Statement {
     Show(Option<String>),
     ShowView(&'static str),
     DiscardAll,
-    /// A statement that drops something that sessions never have here. It only returns this command tag.
+    /// A statement that drops something that sessions never have here. It only returns this command
+    /// tag.
     NoOp(&'static str),
     Prepare {
         name: String,
@@ -73,7 +75,8 @@ pub enum Statement {
     Subscribe(Subscribe),
     ExplainTransaction(String),
     Command(Command),
-    /// A valid PostgreSQL statement that the console does not support. Unlike a syntax error, it fails only when its turn comes.
+    /// A valid PostgreSQL statement that the console does not support. Unlike a syntax error, it
+    /// fails only when its turn comes.
     Unsupported(SqlError),
 }
 
@@ -81,7 +84,8 @@ pub enum Statement {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
     pub text: String,
-    /// The statement's offset in the client's query string, in characters, or `None` if it was generated.
+    /// The statement's offset in the client's query string, in characters, or `None` if it was
+    /// generated.
     pub offset: Option<usize>,
 }
 
@@ -89,7 +93,10 @@ impl Query {
     /// Translates an error's position to one in the client's query string.
     #[must_use]
     pub fn adjust_position(&self, error: SqlError) -> SqlError {
-        SqlError { position: error.position.zip(self.offset).map(|(within, offset)| offset + within), ..error }
+        SqlError {
+            position: error.position.zip(self.offset).map(|(within, offset)| offset + within),
+            ..error
+        }
     }
 }
 
@@ -137,7 +144,8 @@ pub enum CopyFormat {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quoting {
     pub quote: u8,
-    /// Inside a quoted value, this character precedes a literal quote or a literal occurrence of itself.
+    /// Inside a quoted value, this character precedes a literal quote or a literal occurrence of
+    /// itself.
     pub escape: u8,
 }
 
@@ -165,7 +173,9 @@ impl Statement {
     pub fn query(&self) -> Option<&Query> {
         match self {
             Self::Query(query) | Self::CopyFrom(CopyFrom { columns: query, .. }) => Some(query),
-            Self::Prepare { inner, .. } | Self::Declare { inner, .. } | Self::Copy { inner, .. } => inner.query(),
+            Self::Prepare { inner, .. }
+            | Self::Declare { inner, .. }
+            | Self::Copy { inner, .. } => inner.query(),
             _ => None,
         }
     }
@@ -173,14 +183,18 @@ impl Statement {
     /// Returns whether the statement is allowed in a failed transaction.
     #[must_use]
     pub const fn is_transaction_exit(&self) -> bool {
-        matches!(self, Self::Commit { .. } | Self::Rollback { .. } | Self::RollbackTo(_) | Self::Empty)
+        matches!(
+            self,
+            Self::Commit { .. } | Self::Rollback { .. } | Self::RollbackTo(_) | Self::Empty
+        )
     }
 }
 
 /// Splits a query string into statements, omitting empty ones.
 ///
 /// # Errors
-/// Fails on a syntax error in a statement that the session handles itself, or if a limit is exceeded.
+/// Fails on a syntax error in a statement that the session handles itself, or if a limit is
+/// exceeded.
 pub fn parse(text: &str) -> Result<Vec<Statement>> {
     let (mut statements, mut counted, mut offset) = (Vec::new(), 0, 0);
     let mut tokens = Lexer::new(text).peekable();
@@ -189,7 +203,9 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
             continue;
         }
         let mut end = first.end();
-        while let Some(token) = tokens.next_if(|token| !token.as_ref().is_ok_and(|token| token.is(";"))) {
+        while let Some(token) =
+            tokens.next_if(|token| !token.as_ref().is_ok_and(|token| token.is(";")))
+        {
             end = token?.end();
             if end - first.start > CONSOLE_STATEMENT_BYTES_MAX {
                 break;
@@ -198,7 +214,10 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
         check_limits(end - first.start, statements.len())?;
         offset += text[counted..first.start].chars().count();
         counted = first.start;
-        statements.push(statement(first.raw, Query { text: text[first.start..end].into(), offset: Some(offset) })?);
+        statements.push(statement(
+            first.raw,
+            Query { text: text[first.start..end].into(), offset: Some(offset) },
+        )?);
     }
     Ok(statements)
 }
@@ -206,9 +225,8 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
 fn check_limits(bytes: usize, earlier: usize) -> Result {
     if bytes > CONSOLE_STATEMENT_BYTES_MAX {
         let message = format!("a statement is longer than {CONSOLE_STATEMENT_BYTES_MAX} bytes");
-        return Err(
-            SqlError::new("54000", message).with_hint("Send large values as parameters, and many rows in parts.")
-        );
+        return Err(SqlError::new("54000", message)
+            .with_hint("Send large values as parameters, and many rows in parts."));
     }
     if earlier >= CONSOLE_STATEMENTS_MAX {
         let message = format!("a string has more than {CONSOLE_STATEMENTS_MAX} statements");
@@ -251,7 +269,8 @@ const PARSERS: &[(&str, StatementParser)] = &[
 ];
 
 fn statement(first: &str, query: Query) -> Result<Statement> {
-    let begins = |words: &str| words.split(' ').next().is_some_and(|word| word.eq_ignore_ascii_case(first));
+    let begins =
+        |words: &str| words.split(' ').next().is_some_and(|word| word.eq_ignore_ascii_case(first));
     let Some((words, read)) = PARSERS.iter().find(|(words, _)| begins(words)) else {
         return Ok(Statement::Query(query));
     };
@@ -269,7 +288,9 @@ fn statement(first: &str, query: Query) -> Result<Statement> {
 /// Parses a statement that is nested in another. It cannot contain a further one.
 fn inner(query: Query) -> Result<Box<Statement>> {
     let first = Lexer::new(&query.text).next().transpose()?;
-    let keyword = ["subscribe", "show", "explain"].into_iter().find(|word| first.is_some_and(|first| first.is(word)));
+    let keyword = ["subscribe", "show", "explain"]
+        .into_iter()
+        .find(|word| first.is_some_and(|first| first.is(word)));
     statement(keyword.unwrap_or_default(), query).map(Box::new)
 }
 
@@ -281,5 +302,9 @@ fn unsupported(what: &str, hint: &str) -> SqlError {
 #[must_use]
 pub fn quoted(name: &str) -> String {
     let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    if is_plain && name.starts_with(|first: char| !first.is_ascii_digit()) { name.to_owned() } else { quote(name) }
+    if is_plain && name.starts_with(|first: char| !first.is_ascii_digit()) {
+        name.to_owned()
+    } else {
+        quote(name)
+    }
 }

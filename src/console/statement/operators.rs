@@ -15,7 +15,9 @@ pub fn skip(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 fn transaction(parser: &mut Parser<'_>) -> Result<String> {
-    parser.take(&[Class::Text]).map_err(|error| error.with_hint("Write the transaction's id in quotes: 'order-4711'."))
+    parser
+        .take(&[Class::Text])
+        .map_err(|error| error.with_hint("Write the transaction's id in quotes: 'order-4711'."))
 }
 
 pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -26,7 +28,11 @@ pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
             Some("server" | "stream") if server.is_none() => {
                 server = Some(parser.take(&[Class::Word, Class::Quoted, Class::Text])?);
             }
-            _ => return Err(parser.unexpected().with_hint("Write RECOPY SERVER 'name', RECOPY TABLE name, or both.")),
+            _ => {
+                return Err(parser
+                    .unexpected()
+                    .with_hint("Write RECOPY SERVER 'name', RECOPY TABLE name, or both."));
+            }
         }
     }
     Ok(Statement::Command(Command::Recopy { server, table }))

@@ -57,7 +57,10 @@ impl<'a> Parser<'a> {
             Some(token) => (token.start, format!("syntax error at or near \"{:.64}\"", token.raw)),
             None => (self.text.len(), "syntax error at end of input".into()),
         };
-        SqlError { position: Some(self.characters_before(at) + 1), ..SqlError::new("42601", message) }
+        SqlError {
+            position: Some(self.characters_before(at) + 1),
+            ..SqlError::new("42601", message)
+        }
     }
 
     fn characters_before(&self, at: usize) -> usize {
@@ -88,7 +91,9 @@ impl<'a> Parser<'a> {
     /// Parses a word, a string or an optionally signed number.
     pub fn value(&mut self) -> Result<String> {
         match self.eat_any(&["-", "+"]) {
-            Some(sign) => Ok(format!("{}{}", sign.trim_start_matches('+'), self.take(&[Class::Number])?)),
+            Some(sign) => {
+                Ok(format!("{}{}", sign.trim_start_matches('+'), self.take(&[Class::Number])?))
+            }
             None => self.take(&[Class::Word, Class::Quoted, Class::Text, Class::Number]),
         }
     }
@@ -102,7 +107,8 @@ impl<'a> Parser<'a> {
         Ok(items)
     }
 
-    /// Parses a comma-separated list in parentheses. Returns an empty list if no parenthesis comes next.
+    /// Parses a comma-separated list in parentheses. Returns an empty list if no parenthesis comes
+    /// next.
     pub fn enclosed_list<T>(&mut self, item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         if !self.eat("(") {
             return Ok(Vec::new());
@@ -126,7 +132,8 @@ impl<'a> Parser<'a> {
         self.up_to(self.tokens.len())
     }
 
-    /// After an opening parenthesis: consumes the tokens up to and including the matching closing one, and returns the enclosed query.
+    /// After an opening parenthesis: consumes the tokens up to and including the matching closing
+    /// one, and returns the enclosed query.
     pub fn enclosed(&mut self) -> Result<Query> {
         let mut depth = 1_usize;
         let length = self.tokens[self.next..].iter().position(|token| {
@@ -141,8 +148,10 @@ impl<'a> Parser<'a> {
     fn up_to(&mut self, end: usize) -> Result<Query> {
         let tokens = &self.tokens[self.next..end];
         let (first, last) = tokens.first().zip(tokens.last()).ok_or_else(|| self.unexpected())?;
-        let query =
-            Query { text: self.text[first.start..last.end()].into(), offset: Some(self.characters_before(first.start)) };
+        let query = Query {
+            text: self.text[first.start..last.end()].into(),
+            offset: Some(self.characters_before(first.start)),
+        };
         self.next = end;
         Ok(query)
     }

@@ -2,7 +2,10 @@
 
 use super::lexer::Class;
 use super::parser::Parser;
-use super::{CopyFormat, CopyFrom, Fetch, Query, Quoting, Statement, Subscribe, TableName, inner, unsupported};
+use super::{
+    CopyFormat, CopyFrom, Fetch, Query, Quoting, Statement, Subscribe, TableName, inner,
+    unsupported,
+};
 use crate::console::error::{Result, SqlError};
 use crate::console::settings::read;
 use crate::postgres::quote;
@@ -30,7 +33,9 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
         parser.eat_any(&["forward", "next"]);
     }
     let count = match parser.take(&[Class::Number]) {
-        Ok(number) => number.parse().map_err(|_| SqlError::new("42601", format!("{number} is no count of rows")))?,
+        Ok(number) => number
+            .parse()
+            .map_err(|_| SqlError::new("42601", format!("{number} is no count of rows")))?,
         Err(_) if parser.eat("all") => u64::MAX,
         Err(_) => 1,
     };
@@ -38,7 +43,8 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     let mut fetch = Fetch { cursor: parser.name()?, count, is_move, timeout: None };
     for (name, value) in options(parser)? {
         let timeout = read::duration(&value).filter(|_| name == "timeout");
-        fetch.timeout = Some(timeout.ok_or_else(|| bad_option(&name, &value, "WITH (TIMEOUT = '1s')"))?);
+        fetch.timeout =
+            Some(timeout.ok_or_else(|| bad_option(&name, &value, "WITH (TIMEOUT = '1s')"))?);
     }
     Ok(Statement::Fetch(fetch))
 }
@@ -53,7 +59,8 @@ pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.is_at("(") {
         return Err(unsupported("SUBSCRIBE to a query", &format!("Write {USAGE}.")));
     }
-    let mut subscribe = Subscribe { table: parser.table_name()?, with_rows: true, with_progress: false };
+    let mut subscribe =
+        Subscribe { table: parser.table_name()?, with_rows: true, with_progress: false };
     for (name, value) in options(parser)? {
         match (&*name, read::flag(&value)) {
             ("snapshot", Some(flag)) => subscribe.with_rows = flag,
@@ -62,7 +69,10 @@ pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
         }
     }
     match parser.eat_any(&["as of", "up to", "envelope", "within timestamp"]) {
-        Some(words) => Err(unsupported(&format!("SUBSCRIBE with {}", words.to_uppercase()), &format!("Write {USAGE}."))),
+        Some(words) => Err(unsupported(
+            &format!("SUBSCRIBE with {}", words.to_uppercase()),
+            &format!("Write {USAGE}."),
+        )),
         None => Ok(Statement::Subscribe(subscribe)),
     }
 }
@@ -75,19 +85,28 @@ fn options(parser: &mut Parser<'_>) -> Result<Vec<(String, String)>> {
 }
 
 fn bad_option(name: &str, value: &str, usage: &str) -> SqlError {
-    SqlError::new("22023", format!("invalid option {name} = {value:?}")).with_hint(format!("Write {usage}."))
+    SqlError::new("22023", format!("invalid option {name} = {value:?}"))
+        .with_hint(format!("Write {usage}."))
 }
 
 pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
-    let (query, table) = if parser.eat("(") { (parser.enclosed()?, None) } else { table_source(parser)? };
+    let (query, table) =
+        if parser.eat("(") { (parser.enclosed()?, None) } else { table_source(parser)? };
     if parser.eat("to stdout") {
         return Ok(Statement::Copy { inner: inner(query)?, format: copy_options(parser)? });
     }
     if let Some(table) = table.filter(|_| parser.eat("from stdin")) {
-        return Ok(Statement::CopyFrom(CopyFrom { table, columns: query, format: copy_options(parser)? }));
+        return Ok(Statement::CopyFrom(CopyFrom {
+            table,
+            columns: query,
+            format: copy_options(parser)?,
+        }));
     }
     Err(match parser.eat_any(&["from", "to"]) {
-        Some(_) => unsupported("COPY with a file of the server's", "Use STDIN or STDOUT, or psql's \\copy."),
+        Some(_) => unsupported(
+            "COPY with a file of the server's",
+            "Use STDIN or STDOUT, or psql's \\copy.",
+        ),
         None => parser.unexpected(),
     })
 }
@@ -96,7 +115,9 @@ fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
     parser.eat("with");
     let mut options = parser.options()?;
     // The legacy syntax, without parentheses.
-    while let Some(word) = parser.eat_any(&["csv", "binary", "header", "delimiter", "null", "quote", "escape"]) {
+    while let Some(word) =
+        parser.eat_any(&["csv", "binary", "header", "delimiter", "null", "quote", "escape"])
+    {
         options.push(match word {
             "csv" | "binary" => ("format".into(), word.into()),
             "header" => (word.into(), "true".into()),
@@ -109,7 +130,8 @@ fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
     copy_format(&options)
 }
 
-/// Parses a table and its optional column list. Returns a query that selects those columns, and the table's name.
+/// Parses a table and its optional column list. Returns a query that selects those columns, and the
+/// table's name.
 fn table_source(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
     let TableName { schema, name } = parser.table_name()?;
     let columns = parser.enclosed_list(|parser| parser.name().map(|name| quote(&name)))?;
@@ -119,36 +141,47 @@ fn table_source(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
 }
 
 fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
-    let format = options.iter().rfind(|(name, _)| name == "format").map(|(_, value)| value.to_ascii_lowercase());
+    let format = options
+        .iter()
+        .rfind(|(name, _)| name == "format")
+        .map(|(_, value)| value.to_ascii_lowercase());
     let is_csv = format.as_deref() == Some("csv");
     if format.as_deref() == Some("binary") {
-        let other = options
-            .iter()
-            .find(|(name, value)| name != "format" && (name != "header" || read::flag(value) != Some(false)));
-        return other
-            .map_or(Ok(CopyFormat::Binary), |(name, value)| Err(bad_option(name, value, "FORMAT binary alone")));
+        let other = options.iter().find(|(name, value)| {
+            name != "format" && (name != "header" || read::flag(value) != Some(false))
+        });
+        return other.map_or(Ok(CopyFormat::Binary), |(name, value)| {
+            Err(bad_option(name, value, "FORMAT binary alone"))
+        });
     }
-    let (mut has_header, mut delimiter, mut null) = if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
+    let (mut has_header, mut delimiter, mut null) =
+        if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
     let (mut quote, mut escape) = (Quoting::DEFAULT.quote, None);
     for (name, value) in options {
         match (&**name, value.as_bytes(), read::flag(value)) {
             ("format", ..) if is_csv || format.as_deref() == Some("text") => {}
             ("header", _, Some(flag)) => has_header = flag,
-            ("delimiter", [byte], _) if !byte.is_ascii_alphanumeric() && !b"\r\n\\\".".contains(byte) => {
+            ("delimiter", [byte], _)
+                if !byte.is_ascii_alphanumeric() && !b"\r\n\\\".".contains(byte) =>
+            {
                 delimiter = *byte
             }
             ("null", ..) => null = value,
             ("quote", [byte], _) if is_csv && !b"\r\n".contains(byte) => quote = *byte,
             ("escape", [byte], _) if is_csv && !b"\r\n".contains(byte) => escape = Some(*byte),
             ("delimiter" | "quote" | "escape", [] | [_, _, ..], _) => {
-                return Err(unsupported(&format!("a COPY {name} that is not one byte"), "Choose one ASCII character."));
+                return Err(unsupported(
+                    &format!("a COPY {name} that is not one byte"),
+                    "Choose one ASCII character.",
+                ));
             }
             ("encoding", ..) if ["utf8", "utf-8"].contains(&&*value.to_ascii_lowercase()) => {}
             _ => {
                 return Err(bad_option(
                     name,
                     value,
-                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL, and for csv QUOTE, ESCAPE",
+                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL, and for \
+                     csv QUOTE, ESCAPE",
                 ));
             }
         }

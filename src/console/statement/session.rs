@@ -6,7 +6,8 @@ use super::{Assignment, Query, Statement, inner, quoted, unsupported};
 use crate::console::error::Result;
 
 /// The names that `SHOW` treats as views in the schema `untorn`.
-const VIEWS: [&str; 7] = ["streams", "transactions", "tablets", "log", "config", "commands", "tables"];
+const VIEWS: [&str; 7] =
+    ["streams", "transactions", "tablets", "log", "config", "commands", "tables"];
 
 /// Settings that SQL names with keywords.
 const KEYWORD_SETTINGS: [(&str, &str); 3] = [
@@ -25,8 +26,13 @@ pub fn start(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
-    const LEVELS: [&str; 5] =
-        ["serializable", "strict serializable", "repeatable read", "read committed", "read uncommitted"];
+    const LEVELS: [&str; 5] = [
+        "serializable",
+        "strict serializable",
+        "repeatable read",
+        "read committed",
+        "read uncommitted",
+    ];
     let mut modes = Vec::new();
     while parser.remaining() > 0 {
         if !modes.is_empty() {
@@ -89,7 +95,8 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("session characteristics as transaction") {
         return set(modes(parser, "default_")?, false);
     }
-    let is_local = !parser.is_at("session authorization") && parser.eat_any(&["session", "local"]) == Some("local");
+    let is_local = !parser.is_at("session authorization")
+        && parser.eat_any(&["session", "local"]) == Some("local");
     if parser.eat("transaction") {
         return set(modes(parser, "")?, true);
     }
@@ -98,7 +105,8 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
         Some(_) => "search_path".into(),
         None => setting(parser)?,
     };
-    let is_bare = ["client_encoding", "search_path", "timezone", "session_authorization", "role"].contains(&&*name);
+    let is_bare = ["client_encoding", "search_path", "timezone", "session_authorization", "role"]
+        .contains(&&*name);
     if parser.eat_any(&["to", "="]).is_none() && !is_bare {
         return Err(parser.unexpected());
     }
@@ -128,7 +136,11 @@ pub fn reset(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("all") {
         return Ok(Statement::ResetAll);
     }
-    Ok(Statement::Set { tag: "RESET", assignments: vec![(setting(parser)?, None)], is_local: false })
+    Ok(Statement::Set {
+        tag: "RESET",
+        assignments: vec![(setting(parser)?, None)],
+        is_local: false,
+    })
 }
 
 pub fn show(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -136,11 +148,16 @@ pub fn show(parser: &mut Parser<'_>) -> Result<Statement> {
         return Ok(Statement::Show(None));
     }
     let name = setting(parser)?;
-    let Some(view) = VIEWS.into_iter().find(|view| *view == name) else { return Ok(Statement::Show(Some(name))) };
+    let Some(view) = VIEWS.into_iter().find(|view| *view == name) else {
+        return Ok(Statement::Show(Some(name)));
+    };
     if !["where", "order by", "limit"].iter().any(|words| parser.is_at(words)) {
         return Ok(Statement::ShowView(view));
     }
-    Ok(Statement::Query(Query { text: format!("SELECT * FROM untorn.{view} {}", parser.rest()?.text), offset: None }))
+    Ok(Statement::Query(Query {
+        text: format!("SELECT * FROM untorn.{view} {}", parser.rest()?.text),
+        offset: None,
+    }))
 }
 
 pub fn discard(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -180,7 +197,10 @@ pub fn execute(parser: &mut Parser<'_>) -> Result<Statement> {
     let argument = |parser: &mut Parser<'_>| match parser.eat_any(&["null", "true", "false"]) {
         Some("null") => Ok(None),
         Some(word) => Ok(Some(word.to_owned())),
-        None if parser.peek().is_some_and(|token| matches!(token.class, Class::Word | Class::Quoted)) => {
+        None if parser
+            .peek()
+            .is_some_and(|token| matches!(token.class, Class::Word | Class::Quoted)) =>
+        {
             Err(unsupported("an expression as an argument of EXECUTE", "Write a constant."))
         }
         None => parser.value().map(Some),

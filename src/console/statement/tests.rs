@@ -9,7 +9,11 @@ fn one(text: &str) -> Statement {
 }
 
 fn set(name: &str, value: &str) -> Statement {
-    Statement::Set { tag: "SET", assignments: vec![(name.into(), Some(value.into()))], is_local: false }
+    Statement::Set {
+        tag: "SET",
+        assignments: vec![(name.into(), Some(value.into()))],
+        is_local: false,
+    }
 }
 
 #[test]
@@ -29,14 +33,22 @@ fn a_semicolon_ends_a_statement_only_outside_of_quotes_and_comments() {
 #[test]
 fn session_statements_are_parsed() {
     let table = TableName { schema: Some("S".into()), name: "t".into() };
-    let subscribe = Statement::Subscribe(Subscribe { table, with_rows: false, with_progress: true });
+    let subscribe =
+        Statement::Subscribe(Subscribe { table, with_rows: false, with_progress: true });
     let timeout = Some(Duration::from_secs(1));
-    let format =
-        CopyFormat::Lines { csv: Some(Quoting::DEFAULT), has_header: true, delimiter: b',', null: String::new() };
+    let format = CopyFormat::Lines {
+        csv: Some(Quoting::DEFAULT),
+        has_header: true,
+        delimiter: b',',
+        null: String::new(),
+    };
     let select = Statement::Query(Query { text: r#"SELECT "a" FROM "t""#.into(), offset: None });
     let cases = [
         ("set TIME ZONE -3.5", set("timezone", "-3.5")),
-        (r#"SET search_path TO "$user", Public, 'a b'"#, set("search_path", r#""$user", public, "a b""#)),
+        (
+            r#"SET search_path TO "$user", Public, 'a b'"#,
+            set("search_path", r#""$user", public, "a b""#),
+        ),
         (r"SET SESSION my.name = E'a\'\n'", set("my.name", "a'\n")),
         ("SHOW TRANSACTION ISOLATION LEVEL", Statement::Show(Some("transaction_isolation".into()))),
         ("show Streams", Statement::ShowView("streams")),
@@ -47,12 +59,20 @@ fn session_statements_are_parsed() {
         ),
         (
             "FETCH ALL c WITH (timeout = '1s')",
-            Statement::Fetch(Fetch { cursor: "c".into(), count: u64::MAX, is_move: false, timeout }),
+            Statement::Fetch(Fetch {
+                cursor: "c".into(),
+                count: u64::MAX,
+                is_move: false,
+                timeout,
+            }),
         ),
         ("COPY t (a) TO STDOUT CSV HEADER", Statement::Copy { inner: Box::new(select), format }),
         (
             "RECOPY TABLE orders SERVER 'shard-a'",
-            Statement::Command(Command::Recopy { server: Some("shard-a".into()), table: Some("public.orders".into()) }),
+            Statement::Command(Command::Recopy {
+                server: Some("shard-a".into()),
+                table: Some("public.orders".into()),
+            }),
         ),
     ];
     for (text, expected) in cases {
@@ -67,7 +87,13 @@ fn session_statements_are_parsed() {
 
 #[test]
 fn errors_have_a_position() {
-    let cases = [("SELECT 'é'; BEGIN NOW", 19), ("SELECT 'a", 8), ("/* /* */", 1), ("SET a", 6), ("SKIP x1", 6)];
+    let cases = [
+        ("SELECT 'é'; BEGIN NOW", 19),
+        ("SELECT 'a", 8),
+        ("/* /* */", 1),
+        ("SET a", 6),
+        ("SKIP x1", 6),
+    ];
     for (text, position) in cases {
         let error = parse(text).unwrap_err();
         assert_eq!((error.code, error.position), ("42601", Some(position)), "{text}");
@@ -78,7 +104,8 @@ fn errors_have_a_position() {
 proptest! {
     #[test]
     fn a_position_lies_in_the_string(words in prop::collection::vec(
-        "set|copy|fetch|declare|cursor|for|prepare|as|with|subscribe|execute|show|to|e|[ ();,=$'\"\\\\*/é1.-]{1,3}", 0..12,
+        "set|copy|fetch|declare|cursor|for|prepare|as|with|subscribe|execute|show|to|e|[ \
+         ();,=$'\"\\\\*/é1.-]{1,3}", 0..12,
     )) {
         let text = words.join(" ");
         if let Some(position) = parse(&text).err().and_then(|error| error.position) {

@@ -6,8 +6,10 @@ use crate::pg_text::array::{DIMENSIONS_MAX, TextArray};
 pub fn to_binary(text: &str, element: u32, write: fn(&str) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let TextArray { dimensions, elements } = TextArray::parse(text, usize::MAX).ok()?;
     let head = [dimensions.len() as u32, elements.contains(&None).into(), element];
-    let dimensions = dimensions.iter().flat_map(|(length, first)| [*length as u32, first.cast_unsigned()]);
-    let mut bytes: Vec<u8> = head.into_iter().chain(dimensions).flat_map(u32::to_be_bytes).collect();
+    let dimensions =
+        dimensions.iter().flat_map(|(length, first)| [*length as u32, first.cast_unsigned()]);
+    let mut bytes: Vec<u8> =
+        head.into_iter().chain(dimensions).flat_map(u32::to_be_bytes).collect();
     for value in &elements {
         let value = match value {
             Some(text) => Some(write(text)?),
@@ -19,15 +21,25 @@ pub fn to_binary(text: &str, element: u32, write: fn(&str) -> Option<Vec<u8>>) -
     Some(bytes)
 }
 
-pub fn to_text(mut bytes: &[u8], element: u32, read: fn(&[u8]) -> Option<String>) -> Option<String> {
+pub fn to_text(
+    mut bytes: &[u8],
+    element: u32,
+    read: fn(&[u8]) -> Option<String>,
+) -> Option<String> {
     let bytes = &mut bytes;
-    let (depth, _has_nulls, element_oid) = (usize::try_from(read_i32(bytes)?).ok()?, read_i32(bytes)?, read_i32(bytes)?);
+    let (depth, _has_nulls, element_oid) =
+        (usize::try_from(read_i32(bytes)?).ok()?, read_i32(bytes)?, read_i32(bytes)?);
     if depth > DIMENSIONS_MAX || element_oid.cast_unsigned() != element {
         return None;
     }
-    let dimensions = (0..depth).map(|_| Some((usize::try_from(read_i32(bytes)?).ok()?, read_i32(bytes)?)));
-    let mut array = TextArray { dimensions: dimensions.collect::<Option<_>>()?, elements: Vec::new() };
-    let count = array.dimensions.iter().try_fold(depth.min(1), |count, (length, _)| count.checked_mul(*length))?;
+    let dimensions =
+        (0..depth).map(|_| Some((usize::try_from(read_i32(bytes)?).ok()?, read_i32(bytes)?)));
+    let mut array =
+        TextArray { dimensions: dimensions.collect::<Option<_>>()?, elements: Vec::new() };
+    let count = array
+        .dimensions
+        .iter()
+        .try_fold(depth.min(1), |count, (length, _)| count.checked_mul(*length))?;
     // Limit the output size: ten bytes of a `numeric` can expand to 100,000 digits.
     let mut remaining = CONSOLE_MESSAGE_BYTES_MAX;
     for _ in 0..count {

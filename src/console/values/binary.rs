@@ -7,7 +7,8 @@ use crate::console::error::{Result, SqlError};
 use crate::pg_text::{float, scalar};
 use std::net::IpAddr;
 
-/// The conversions from text to binary, and back. They return `None` for a value that is not valid for the type.
+/// The conversions from text to binary, and back. They return `None` for a value that is not valid
+/// for the type.
 type Codec = (fn(&str) -> Option<Vec<u8>>, fn(&[u8]) -> Option<String>);
 
 macro_rules! number {
@@ -23,7 +24,11 @@ fn codec(ty: &Type) -> Option<Codec> {
     Some(match *ty {
         Type::BOOL => (
             |text| ["f", "t"].iter().position(|word| *word == text).map(|flag| vec![flag as u8]),
-            |bytes| <[u8; 1]>::try_from(bytes).ok().map(|[flag]| if flag == 0 { "f" } else { "t" }.into()),
+            |bytes| {
+                <[u8; 1]>::try_from(bytes)
+                    .ok()
+                    .map(|[flag]| if flag == 0 { "f" } else { "t" }.into())
+            },
         ),
         Type::INT2 => number!(i16, |number: i16| number.to_string()),
         Type::INT4 => number!(i32, |number: i32| number.to_string()),
@@ -44,20 +49,30 @@ fn codec(ty: &Type) -> Option<Codec> {
             |text| Some(vec![text.bytes().next().unwrap_or(0)]),
             |bytes| plain(bytes.strip_suffix(&[0]).unwrap_or(bytes)),
         ),
-        Type::JSONB => (|text| Some([&[1], text.as_bytes()].concat()), |bytes| plain(bytes.strip_prefix(&[1])?)),
+        Type::JSONB => (
+            |text| Some([&[1], text.as_bytes()].concat()),
+            |bytes| plain(bytes.strip_prefix(&[1])?),
+        ),
         Type::BYTEA => (|text| scalar::bytea(text).ok(), |bytes| Some(scalar::print_bytea(bytes))),
-        Type::UUID => {
-            (|text| Some(scalar::uuid(text).ok()?.into()), |bytes| bytes.try_into().ok().map(scalar::print_uuid))
-        }
+        Type::UUID => (
+            |text| Some(scalar::uuid(text).ok()?.into()),
+            |bytes| bytes.try_into().ok().map(scalar::print_uuid),
+        ),
         Type::DATE => (time::date_to_binary, time::date_to_text),
         Type::TIME => (time::time_to_binary, time::time_to_text),
         Type::TIMETZ => (time::timetz_to_binary, time::timetz_to_text),
-        Type::TIMESTAMP => (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, None)),
-        Type::TIMESTAMPTZ => (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, Some(0))),
+        Type::TIMESTAMP => {
+            (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, None))
+        }
+        Type::TIMESTAMPTZ => {
+            (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, Some(0)))
+        }
         Type::INTERVAL => (time::interval_to_binary, time::interval_to_text),
         Type::INET => (|text| address_to_binary(text, false), address_to_text),
         Type::CIDR => (|text| address_to_binary(text, true), address_to_text),
-        Type::PG_LSN => (lsn, |bytes| Some(Position::Lsn(u64::from_be_bytes(bytes.try_into().ok()?)).to_string())),
+        Type::PG_LSN => (lsn, |bytes| {
+            Some(Position::Lsn(u64::from_be_bytes(bytes.try_into().ok()?)).to_string())
+        }),
         _ => return None,
     })
 }
@@ -79,20 +94,28 @@ pub fn supported_type(oid: u32) -> Result<Type> {
 /// Fails if the text is not a valid value of this type.
 pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
     let bytes = match types::element(ty) {
-        Some(element) => codec(element).and_then(|(write, _)| array::to_binary(text, element.oid(), write)),
+        Some(element) => {
+            codec(element).and_then(|(write, _)| array::to_binary(text, element.oid(), write))
+        }
         None => codec(ty).and_then(|(write, _)| write(text)),
     };
-    bytes.ok_or_else(|| SqlError::new("22P02", format!("a value is not of its column's type, {}", ty.name())))
+    bytes.ok_or_else(|| {
+        SqlError::new("22P02", format!("a value is not of its column's type, {}", ty.name()))
+    })
 }
 
 /// # Errors
 /// Fails if the bytes are not a valid value of this type.
 pub fn to_text(ty: &Type, bytes: &[u8]) -> Result<String> {
     let text = match types::element(ty) {
-        Some(element) => codec(element).and_then(|(_, read)| array::to_text(bytes, element.oid(), read)),
+        Some(element) => {
+            codec(element).and_then(|(_, read)| array::to_text(bytes, element.oid(), read))
+        }
         None => codec(ty).and_then(|(_, read)| read(bytes)),
     };
-    text.ok_or_else(|| SqlError::new("22P03", format!("incorrect binary data format for type {}", ty.name())))
+    text.ok_or_else(|| {
+        SqlError::new("22P03", format!("incorrect binary data format for type {}", ty.name()))
+    })
 }
 
 fn plain(bytes: &[u8]) -> Option<String> {
@@ -107,7 +130,8 @@ fn lsn(text: &str) -> Option<Vec<u8>> {
 }
 
 fn address_to_binary(text: &str, is_network: bool) -> Option<Vec<u8>> {
-    let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+    let (address, bits) =
+        text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
     let (family, octets) = match address.parse().ok()? {
         IpAddr::V4(address) => (2, address.octets().to_vec()),
         IpAddr::V6(address) => (3, address.octets().to_vec()),
@@ -125,5 +149,6 @@ fn address_to_text(bytes: &[u8]) -> Option<String> {
         _ => return None,
     };
     let is_host = bits == 8 * length && is_network == 0;
-    (bits <= 8 * length).then(|| if is_host { address.to_string() } else { format!("{address}/{bits}") })
+    (bits <= 8 * length)
+        .then(|| if is_host { address.to_string() } else { format!("{address}/{bits}") })
 }

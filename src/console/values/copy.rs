@@ -9,7 +9,8 @@ pub(super) const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 /// Builds the messages of one `COPY`.
 pub struct CopyWriter<'a> {
     format: &'a CopyFormat,
-    /// The binary signature, until it is sent. Drivers expect it in the same message as the data that follows it.
+    /// The binary signature, until it is sent. Drivers expect it in the same message as the data
+    /// that follows it.
     signature: &'static [u8],
 }
 
@@ -22,7 +23,8 @@ impl<'a> CopyWriter<'a> {
     /// Returns the header line, if the format has one.
     pub fn header(&mut self, fields: &[Field]) -> Option<Vec<u8>> {
         let names = fields.iter().map(|field| Some(field.name.clone().into()));
-        matches!(self.format, CopyFormat::Lines { has_header: true, .. }).then(|| self.row(&names.collect::<Vec<_>>()))
+        matches!(self.format, CopyFormat::Lines { has_header: true, .. })
+            .then(|| self.row(&names.collect::<Vec<_>>()))
     }
 
     pub fn row(&mut self, values: &[Option<Bytes>]) -> Vec<u8> {
@@ -80,8 +82,8 @@ fn csv(value: &[u8], delimiter: u8, quoting: Quoting, null: &str, line: &mut Vec
         return line.extend(value);
     }
     line.push(quoting.quote);
-    line.extend(
-        value.iter().flat_map(|byte| quoting.escapes(*byte).then_some(quoting.escape).into_iter().chain([*byte])),
-    );
+    line.extend(value.iter().flat_map(|byte| {
+        quoting.escapes(*byte).then_some(quoting.escape).into_iter().chain([*byte])
+    }));
     line.push(quoting.quote);
 }

@@ -14,11 +14,13 @@ pub struct CopyReader<'a> {
     format: &'a CopyFormat,
     width: usize,
     buffer: BytesMut,
-    /// How many bytes of the buffer are known to contain no line ending, and whether a quote is open at that offset.
+    /// How many bytes of the buffer are known to contain no line ending, and whether a quote is
+    /// open at that offset.
     searched: (usize, bool),
     /// The number of lines or tuples so far, including the header.
     lines: usize,
-    /// The line ending of the first line. All lines must use it; otherwise a stray line ending would split a row.
+    /// The line ending of the first line. All lines must use it; otherwise a stray line ending
+    /// would split a row.
     line_ending: Option<Bytes>,
     is_eof: bool,
     /// Whether the end-of-data marker has been read. Anything after it is ignored.
@@ -63,13 +65,22 @@ impl<'a> CopyReader<'a> {
             }
         };
         match row {
-            Some(row) if row.len() < self.width => Err(self.malformed(0, "missing data for a column")),
-            Some(row) if row.len() > self.width => Err(self.malformed(0, "extra data after last expected column")),
+            Some(row) if row.len() < self.width => {
+                Err(self.malformed(0, "missing data for a column"))
+            }
+            Some(row) if row.len() > self.width => {
+                Err(self.malformed(0, "extra data after last expected column"))
+            }
             None if self.has_end_marker => Ok(None),
-            None if self.is_eof && !self.buffer.is_empty() => Err(self.malformed(1, "the data ends within a row")),
+            None if self.is_eof && !self.buffer.is_empty() => {
+                Err(self.malformed(1, "the data ends within a row"))
+            }
             None if self.buffer.len() > CONSOLE_MESSAGE_BYTES_MAX => Err(self.malformed(
                 1,
-                &format!("a row has more than {CONSOLE_MESSAGE_BYTES_MAX} bytes, or a quote is not closed"),
+                &format!(
+                    "a row has more than {CONSOLE_MESSAGE_BYTES_MAX} bytes, or a quote is not \
+                     closed"
+                ),
             )),
             row => Ok(row),
         }
@@ -91,20 +102,33 @@ impl<'a> CopyReader<'a> {
                 [] => break 0,
                 [b'\r', b'\n', ..] if !*is_quoted => break 2,
                 [b'\r' | b'\n', ..] if !*is_quoted => break 1,
-                [byte, next, ..] if byte == escape && csv.is_none_or(|csv| *is_quoted && csv.escapes(next)) => *at += 2,
-                [byte, ..] => (*at, *is_quoted) = (*at + 1, *is_quoted != csv.is_some_and(|csv| byte == csv.quote)),
+                [byte, next, ..]
+                    if byte == escape && csv.is_none_or(|csv| *is_quoted && csv.escapes(next)) =>
+                {
+                    *at += 2
+                }
+                [byte, ..] => {
+                    (*at, *is_quoted) =
+                        (*at + 1, *is_quoted != csv.is_some_and(|csv| byte == csv.quote))
+                }
             }
         };
         let mut line = self.buffer.split_to(std::mem::take(at)).freeze();
         let ending = self.buffer.split_to(ending).freeze();
-        if !ending.is_empty() && *self.line_ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending {
-            return Err(self
-                .malformed(1, "a carriage return or newline that is not quoted, and not the one that ends the lines"));
+        if !ending.is_empty()
+            && *self.line_ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending
+        {
+            return Err(self.malformed(
+                1,
+                "a carriage return or newline that is not quoted, and not the one that ends \
+                     the lines",
+            ));
         }
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
             line.advance(BYTE_ORDER_MARK.len());
         }
-        (self.lines, self.has_end_marker) = (self.lines + 1, line == b"\\."[..] || line.is_empty() && ending.is_empty());
+        (self.lines, self.has_end_marker) =
+            (self.lines + 1, line == b"\\."[..] || line.is_empty() && ending.is_empty());
         Ok(Some(line).filter(|_| !self.has_end_marker))
     }
 
@@ -126,10 +150,13 @@ impl<'a> CopyReader<'a> {
             -1 => Some(None),
             length => rest.split_off(..length.cast_unsigned() as usize).map(Some),
         };
-        let Some(row) = (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.has_end_marker) else {
+        let Some(row) =
+            (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.has_end_marker)
+        else {
             return Ok(None);
         };
-        let (row, remaining) = (row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect(), rest.len());
+        let (row, remaining) =
+            (row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect(), rest.len());
         self.buffer.advance(self.buffer.len() - remaining);
         self.lines += 1;
         Ok(Some(row))
@@ -175,12 +202,16 @@ fn text_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
     {
         *line = rest;
         match (byte, rest) {
-            (b'\\', [b'0'..=b'7', ..]) => value.extend(digits(line, 8, 1..=3).map(|byte| byte as u8)),
+            (b'\\', [b'0'..=b'7', ..]) => {
+                value.extend(digits(line, 8, 1..=3).map(|byte| byte as u8))
+            }
             (b'\\', [escaped, rest @ ..]) => {
                 *line = rest;
                 value.push(match b"btnvfr".iter().position(|name| name == escaped) {
                     Some(index) => 0x08 + index as u8,
-                    None if *escaped == b'x' => digits(line, 16, 1..=2).map_or(b'x', |byte| byte as u8),
+                    None if *escaped == b'x' => {
+                        digits(line, 16, 1..=2).map_or(b'x', |byte| byte as u8)
+                    }
                     None => *escaped,
                 });
             }

@@ -1,4 +1,5 @@
-//! Converts values for and from a client. Inside untorn every value is in PostgreSQL's text format, with times in UTC.
+//! Converts values for and from a client. Inside untorn every value is in PostgreSQL's text format,
+//! with times in UTC.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -77,7 +78,8 @@ fn rounded(number: f64, digits: i8) -> Option<String> {
     let (mantissa, exponent) = scientific.split_once('e')?;
     let exponent: i32 = exponent.parse().ok()?;
     let trimmed = |text: &str| {
-        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }.to_owned()
+        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
+            .to_owned()
     };
     Some(if (-4..digits).contains(&exponent) {
         trimmed(&format!("{number:.*}", (digits - 1 - exponent) as usize))

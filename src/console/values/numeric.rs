@@ -1,4 +1,5 @@
-//! The binary format of `numeric`: the number of digits, the weight of the first, the sign, the scale, and the digits in base 10,000.
+//! The binary format of `numeric`: the number of digits, the weight of the first, the sign, the
+//! scale, and the digits in base 10,000.
 
 const NEGATIVE: u16 = 0x4000;
 const SPECIAL: [(&str, u16); 3] = [("NaN", 0xC000), ("Infinity", 0xD000), ("-Infinity", 0xF000)];
@@ -17,11 +18,14 @@ pub fn to_binary(text: &str) -> Option<Vec<u8>> {
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let zeros = |part: &str| &"000"[..part.len().wrapping_neg() % 4];
     let padded = [zeros(integer), integer, fraction, zeros(fraction)].concat();
-    let digit =
-        |four: &[u8]| four.iter().try_fold(0, |sum, byte| Some(10 * sum + char::from(*byte).to_digit(10)? as u16));
+    let digit = |four: &[u8]| {
+        four.iter().try_fold(0, |sum, byte| Some(10 * sum + char::from(*byte).to_digit(10)? as u16))
+    };
     let digits: Vec<u16> = padded.as_bytes().chunks(4).map(digit).collect::<Option<_>>()?;
     let scale = u16::try_from(fraction.len()).ok().filter(|scale| *scale <= SCALE_MAX)?;
-    let Some(first) = digits.iter().position(|digit| *digit != 0) else { return Some(words([0, 0, 0, scale])) };
+    let Some(first) = digits.iter().position(|digit| *digit != 0) else {
+        return Some(words([0, 0, 0, scale]));
+    };
     let digits = &digits[first..=digits.iter().rposition(|digit| *digit != 0)?];
     let weight = i16::try_from(integer.len().div_ceil(4) as i64 - 1 - first as i64).ok()?;
     let head = [u16::try_from(digits.len()).ok()?, weight.cast_unsigned(), sign, scale];
@@ -40,11 +44,16 @@ pub fn to_text(bytes: &[u8]) -> Option<String> {
         return None;
     }
     let weight = i32::from(weight.cast_signed());
-    let four = |at: i32| format!("{:04}", usize::try_from(at).ok().and_then(|at| digits.get(at)).unwrap_or(&0));
+    let four = |at: i32| {
+        format!("{:04}", usize::try_from(at).ok().and_then(|at| digits.get(at)).unwrap_or(&0))
+    };
     let integer: String = (0..=weight).map(four).collect();
-    let integer = Some(integer.trim_start_matches('0')).filter(|whole| !whole.is_empty()).unwrap_or("0");
-    let fraction: String = (1..=i32::from(scale.div_ceil(4))).map(|after| four(weight + after)).collect();
-    let text = format!("{integer}{}{}", if scale > 0 { "." } else { "" }, &fraction[..scale.into()]);
+    let integer =
+        Some(integer.trim_start_matches('0')).filter(|whole| !whole.is_empty()).unwrap_or("0");
+    let fraction: String =
+        (1..=i32::from(scale.div_ceil(4))).map(|after| four(weight + after)).collect();
+    let text =
+        format!("{integer}{}{}", if scale > 0 { "." } else { "" }, &fraction[..scale.into()]);
     let is_negative = sign == NEGATIVE && text.contains(|digit| !matches!(digit, '0' | '.'));
     Some(if is_negative { format!("-{text}") } else { text })
 }

@@ -28,7 +28,13 @@ pub fn time_to_text(bytes: &[u8]) -> Option<String> {
 
 pub fn timetz_to_binary(text: &str) -> Option<Vec<u8>> {
     let (micros, east) = calendar::time(text).ok()?;
-    Some([&micros.to_be_bytes()[..], &i32::try_from(-east.unwrap_or(0) / SECOND).ok()?.to_be_bytes()].concat())
+    Some(
+        [
+            &micros.to_be_bytes()[..],
+            &i32::try_from(-east.unwrap_or(0) / SECOND).ok()?.to_be_bytes(),
+        ]
+        .concat(),
+    )
 }
 
 pub fn timetz_to_text(bytes: &[u8]) -> Option<String> {
@@ -50,8 +56,12 @@ pub fn timestamp_to_text(bytes: &[u8], utc_offset: Option<i64>) -> Option<String
 
 /// Formats a `timestamptz` in this time zone.
 pub fn in_zone(text: &str, zone: Zone) -> Option<String> {
-    let utc = Some(calendar::timestamp(text, true).ok()?.0).filter(|moment| !is_infinite(*moment))?;
-    Some(calendar::print_timestamp(utc, Some(i64::from(zone.utc_offset(utc.div_euclid(SECOND))) * SECOND)))
+    let utc =
+        Some(calendar::timestamp(text, true).ok()?.0).filter(|moment| !is_infinite(*moment))?;
+    Some(calendar::print_timestamp(
+        utc,
+        Some(i64::from(zone.utc_offset(utc.div_euclid(SECOND))) * SECOND),
+    ))
 }
 
 pub fn interval_to_binary(text: &str) -> Option<Vec<u8>> {
@@ -63,5 +73,8 @@ pub fn interval_to_text(bytes: &[u8]) -> Option<String> {
     let (micros, rest) = bytes.split_first_chunk()?;
     let (days, months) = rest.split_first_chunk()?;
     let months = i32::from_be_bytes(months.try_into().ok()?);
-    Some(Interval { months, days: i32::from_be_bytes(*days), micros: i64::from_be_bytes(*micros) }.to_string())
+    Some(
+        Interval { months, days: i32::from_be_bytes(*days), micros: i64::from_be_bytes(*micros) }
+            .to_string(),
+    )
 }

@@ -27,15 +27,17 @@ const SQL_NAMES: [(&str, &str); 14] = [
     ("timestamp without time zone", "timestamp"),
 ];
 
-static BY_NAME: LazyLock<FxHashMap<String, Type>> =
-    LazyLock::new(|| (0..BUILTIN_OID_END).filter_map(Type::from_oid).map(|ty| (ty.name().to_owned(), ty)).collect());
+static BY_NAME: LazyLock<FxHashMap<String, Type>> = LazyLock::new(|| {
+    (0..BUILTIN_OID_END).filter_map(Type::from_oid).map(|ty| (ty.name().to_owned(), ty)).collect()
+});
 
 /// Looks up a type by its name: `int8`, `_text`, `integer[]`, `numeric(12,2)`.
 #[must_use]
 pub fn named(type_name: &str) -> Option<Type> {
     let (name, array) = type_name.strip_suffix("[]").map_or((type_name, ""), |name| (name, "_"));
     let name = name.split('(').next().unwrap_or(name);
-    let name = SQL_NAMES.iter().find(|(sql_name, _)| *sql_name == name).map_or(name, |(_, name)| name);
+    let name =
+        SQL_NAMES.iter().find(|(sql_name, _)| *sql_name == name).map_or(name, |(_, name)| name);
     BY_NAME.get(&format!("{array}{name}")).cloned()
 }
 
@@ -61,7 +63,14 @@ pub fn size(oid: u32) -> i16 {
         Some(Type::BOOL | Type::CHAR) => 1,
         Some(Type::INT2) => 2,
         Some(Type::INT4 | Type::OID | Type::FLOAT4 | Type::DATE) => 4,
-        Some(Type::INT8 | Type::FLOAT8 | Type::TIME | Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::PG_LSN) => 8,
+        Some(
+            Type::INT8
+            | Type::FLOAT8
+            | Type::TIME
+            | Type::TIMESTAMP
+            | Type::TIMESTAMPTZ
+            | Type::PG_LSN,
+        ) => 8,
         Some(Type::TIMETZ) => 12,
         Some(Type::UUID | Type::INTERVAL) => 16,
         Some(Type::NAME) => 64,

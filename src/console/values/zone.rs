@@ -7,7 +7,8 @@ use chrono_tz::{TZ_VARIANTS, Tz};
 
 /// Seconds from 1970 to 2000.
 const EPOCH: i64 = 946_684_800;
-/// The last years for which the time zone data lists transitions. They include every possible calendar layout of a year.
+/// The last years for which the time zone data lists transitions. They include every possible
+/// calendar layout of a year.
 const LAST_YEARS: std::ops::Range<i64> = 2068..2096;
 /// The exclusive limit on PostgreSQL's offsets from UTC, in seconds.
 const OFFSET_LIMIT: i64 = 16 * 3600;
@@ -39,19 +40,24 @@ impl Zone {
         if let Ok(hours) = text.parse::<f64>() {
             let east = Some(hours * 3600.0).filter(|east| east.abs() < OFFSET_LIMIT as f64)? as i32;
             let micros = i64::from(east) * SECOND;
-            return Some((Self::Fixed(east), format!("<{}>{}", print_offset(micros), print_offset(-micros))));
+            return Some((
+                Self::Fixed(east),
+                format!("<{}>{}", print_offset(micros), print_offset(-micros)),
+            ));
         }
         // In POSIX syntax, such as `GMT-02:00` or `<+02>-02`, positive offsets are west of UTC.
         let offset = match text.strip_prefix('<') {
             Some(rest) => rest.split_once('>')?.1,
             None => text.trim_start_matches(|c: char| c.is_ascii_alphabetic()),
         };
-        let signed = if offset.starts_with(['+', '-']) { offset.to_owned() } else { format!("+{offset}") };
+        let signed =
+            if offset.starts_with(['+', '-']) { offset.to_owned() } else { format!("+{offset}") };
         let west = timestamp::zone(&signed).filter(|west| west.abs() < OFFSET_LIMIT)?;
         Some((Self::Fixed(-west as i32), text.to_ascii_uppercase()))
     }
 
-    /// Returns the offset east of UTC in seconds, at the given number of seconds since the start of 2000.
+    /// Returns the offset east of UTC in seconds, at the given number of seconds since the start
+    /// of 2000.
     pub fn utc_offset(self, seconds: i64) -> i32 {
         let tz = match self {
             Self::Fixed(east) => return east,
@@ -60,9 +66,10 @@ impl Zone {
         let (year, ..) = civil_from_days(seconds.div_euclid(86_400) + DAYS_TO_2000);
         let first_day = |year| days(year, 1, 1);
         let calendar = |year| (first_day(year) % 7, first_day(year + 1) - first_day(year));
-        let equivalent =
-            (year >= LAST_YEARS.end).then(|| LAST_YEARS.into_iter().find(|other| calendar(*other) == calendar(year)));
-        let seconds = seconds + (first_day(equivalent.flatten().unwrap_or(year)) - first_day(year)) * 86_400;
+        let equivalent = (year >= LAST_YEARS.end)
+            .then(|| LAST_YEARS.into_iter().find(|other| calendar(*other) == calendar(year)));
+        let seconds =
+            seconds + (first_day(equivalent.flatten().unwrap_or(year)) - first_day(year)) * 86_400;
         let time = DateTime::from_timestamp(seconds + EPOCH, 0).unwrap_or_default();
         tz.offset_from_utc_datetime(&time.naive_utc()).fix().local_minus_utc()
     }

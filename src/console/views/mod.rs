@@ -1,4 +1,5 @@
-//! The views in the schema `untorn`. `SHOW NAME` and `SELECT * FROM untorn.name` share one definition.
+//! The views in the schema `untorn`. `SHOW NAME` and `SELECT * FROM untorn.name` share one
+//! definition.
 
 mod replica;
 mod streams;
@@ -48,7 +49,11 @@ struct DaemonView {
 }
 
 pub fn all(daemon: &Arc<Daemon>) -> Vec<Arc<dyn View>> {
-    VIEWS.map(|(name, columns, read)| Arc::new(DaemonView { name, columns, read, daemon: Arc::clone(daemon) }) as _).into()
+    VIEWS
+        .map(|(name, columns, read)| {
+            Arc::new(DaemonView { name, columns, read, daemon: Arc::clone(daemon) }) as _
+        })
+        .into()
 }
 
 #[async_trait]
@@ -89,7 +94,8 @@ fn timestamp_cell(micros: u64) -> Option<Bytes> {
 
 fn commands(daemon: &Daemon) -> Vec<Values> {
     let rows = daemon.journal.entries().into_iter().map(|entry| {
-        let (outcome, result) = entry.outcome.map_or_else(|error| ("failed", error.message), |result| ("done", result));
+        let (outcome, result) =
+            entry.outcome.map_or_else(|error| ("failed", error.message), |result| ("done", result));
         vec![
             timestamp_cell(entry.at_micros),
             cell(entry.caller),
@@ -107,7 +113,9 @@ fn config(daemon: &Daemon) -> Vec<Values> {
     let set = daemon.keys.iter().map(|(key, value)| vec![cell(key), cell(value), flag(false)]);
     let others = crate::config::keys::KEYS.iter().filter(|key| {
         let is_daemon_key = !key.path.contains("[]") && !key.path.starts_with("tablet.");
-        is_daemon_key && !key.default.starts_with("required") && !daemon.keys.iter().any(|(set, _)| set == key.path)
+        is_daemon_key
+            && !key.default.starts_with("required")
+            && !daemon.keys.iter().any(|(set, _)| set == key.path)
     });
     set.chain(others.map(|key| vec![cell(key.path), cell(key.default), flag(true)])).collect()
 }

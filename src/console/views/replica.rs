@@ -1,6 +1,6 @@
 //! `untorn.log`, `untorn.tablets` and `untorn.tables`.
 
-use super::{Columns, cell, flag, timestamp_cell, seconds};
+use super::{Columns, cell, flag, seconds, timestamp_cell};
 use crate::console::daemon::Daemon;
 use crate::console::database::Values;
 use crate::console::error::Result;
@@ -25,7 +25,10 @@ pub const LOG: Columns = &[
 pub async fn log(daemon: &Daemon) -> Result<Vec<Values>> {
     let status = daemon.inspect.status().await;
     let (position, problem) = match daemon.applier() {
-        Ok(applier) => (applier.query(|log, _| log.durable().0).await.ok(), applier.log_stall().map(|(_, reason)| reason)),
+        Ok(applier) => (
+            applier.query(|log, _| log.durable().0).await.ok(),
+            applier.log_stall().map(|(_, reason)| reason),
+        ),
         Err(elsewhere) => (None, Some(elsewhere.message)),
     };
     // Without a source, the safe time is the maximum value, which is reported as NULL.
@@ -66,17 +69,26 @@ pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
             (None, None) => "silent",
             (None, Some(_)) => "running",
         };
-        let numbers =
-            stats.map(|stats| [stats.provisional_records, stats.provisional_bytes, stats.disk_bytes].map(cell));
-        [[cell(name), cell(state), hold.and_then(|hold| cell(&hold.cause))], numbers.unwrap_or_default()].concat()
+        let numbers = stats.map(|stats| {
+            [stats.provisional_records, stats.provisional_bytes, stats.disk_bytes].map(cell)
+        });
+        [
+            [cell(name), cell(state), hold.and_then(|hold| cell(&hold.cause))],
+            numbers.unwrap_or_default(),
+        ]
+        .concat()
     });
     Ok(rows.collect())
 }
 
-pub const TABLES: Columns = &[("schema", Type::TEXT), ("name", Type::TEXT), ("is_local", Type::BOOL)];
+pub const TABLES: Columns =
+    &[("schema", Type::TEXT), ("name", Type::TEXT), ("is_local", Type::BOOL)];
 
 pub fn tables(daemon: &Daemon) -> Result<Vec<Values>> {
     let mut tables = daemon.database()?.tables();
     tables.sort_by(|one, other| (&one.schema, &one.name).cmp(&(&other.schema, &other.name)));
-    Ok(tables.iter().map(|table| vec![cell(&table.schema), cell(&table.name), flag(table.is_local)]).collect())
+    Ok(tables
+        .iter()
+        .map(|table| vec![cell(&table.schema), cell(&table.name), flag(table.is_local)])
+        .collect())
 }

@@ -13,7 +13,8 @@ const LENGTH_MAX: usize = 1 << 30;
 /// The size of a message's type and length fields.
 const HEADER_BYTES: usize = 5;
 
-/// A message's type, and the message or its decoding error. The next message can be read in either case.
+/// A message's type, and the message or its decoding error. The next message can be read in either
+/// case.
 pub type Frame = (u8, Result<PgWireFrontendMessage>);
 
 pub struct Input<R> {
@@ -36,7 +37,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    /// Waits until the client disconnects, as far as that can be detected without buffering much input.
+    /// Waits until the client disconnects, as far as that can be detected without buffering much
+    /// input.
     pub async fn wait_for_close(&mut self) {
         while !self.is_closed {
             if self.buffer.len() >= CONSOLE_BUFFER_BYTES {
@@ -46,7 +48,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    /// Discards all further input. A socket that is closed with unread data is reset, and the last message to the client may be lost.
+    /// Discards all further input. A socket that is closed with unread data is reset, and the last
+    /// message to the client may be lost.
     pub async fn drain(&mut self) {
         while !self.is_closed {
             self.buffer.clear();
@@ -54,7 +57,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    /// Returns the next message, or `None` if the client has disconnected. A message longer than `max_bytes` is skipped. An error ends the connection.
+    /// Returns the next message, or `None` if the client has disconnected. A message longer than
+    /// `max_bytes` is skipped. An error ends the connection.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Option<Frame>> {
         self.wait_for_data().await;
         if self.buffer.is_empty() {
@@ -70,7 +74,10 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
         if length > max_bytes {
             self.skip(length + 1).await?;
-            let error = SqlError::new("54000", format!("a message of {length} bytes is longer than {max_bytes}"));
+            let error = SqlError::new(
+                "54000",
+                format!("a message of {length} bytes is longer than {max_bytes}"),
+            );
             return Ok(Some((kind, Err(error.with_hint("Send it in parts.")))));
         }
         self.fill(length + 1).await?;
@@ -78,17 +85,24 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 
     async fn read(&mut self) {
-        // The buffer grows with the data that has arrived, not with the length that a message claims.
-        self.buffer.reserve(self.buffer.len().clamp(CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_BUFFER_BYTES));
-        self.is_closed = self.is_closed || !matches!(self.io.read_buf(&mut self.buffer).await, Ok(1..));
+        // The buffer grows with the data that has arrived, not with the length that a message
+        // claims.
+        self.buffer
+            .reserve(self.buffer.len().clamp(CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_BUFFER_BYTES));
+        self.is_closed =
+            self.is_closed || !matches!(self.io.read_buf(&mut self.buffer).await, Ok(1..));
     }
 
     async fn fill(&mut self, length: usize) -> Result {
         while self.buffer.len() < length {
             if self.is_closed {
-                return Err(protocol_violation("unexpected end of the connection within a message"));
+                return Err(protocol_violation(
+                    "unexpected end of the connection within a message",
+                ));
             }
-            timeout(CONSOLE_STALL_TIMEOUT, self.read()).await.map_err(|_| protocol_violation("the rest of a message does not come"))?;
+            timeout(CONSOLE_STALL_TIMEOUT, self.read())
+                .await
+                .map_err(|_| protocol_violation("the rest of a message does not come"))?;
         }
         Ok(())
     }
@@ -105,17 +119,23 @@ impl<R: AsyncRead + Unpin> Input<R> {
 }
 
 fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
-    // pgwire would silently repair a string that is not UTF-8, and treat an unterminated string as empty.
+    // pgwire would silently repair a string that is not UTF-8, and treat an unterminated string as
+    // empty.
     let (before, strings) = match frame[0] {
         b'Q' | b'E' => (0, 1),
         b'P' | b'B' => (0, 2),
         b'C' | b'D' => (1, 1),
-        b'F' => return Err(SqlError::new("0A000", "function calls are not supported").with_hint("Use SELECT.")),
+        b'F' => {
+            return Err(
+                SqlError::new("0A000", "function calls are not supported").with_hint("Use SELECT.")
+            );
+        }
         _ => (0, 0),
     };
     let mut rest = frame.get(HEADER_BYTES + before..).unwrap_or_default();
     for _ in 0..strings {
-        let end = memchr::memchr(0, rest).ok_or_else(|| protocol_violation("invalid string in message"))?;
+        let end = memchr::memchr(0, rest)
+            .ok_or_else(|| protocol_violation("invalid string in message"))?;
         utf8(&rest[..end])?;
         rest = &rest[end + 1..];
     }
@@ -124,7 +144,8 @@ fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
     }
     let mut context = DecodeContext::default();
     (context.awaiting_frontend_ssl, context.awaiting_frontend_startup) = (false, false);
-    let message = PgWireFrontendMessage::decode(&mut frame, &context).map_err(|error| protocol_violation(error.to_string()))?;
+    let message = PgWireFrontendMessage::decode(&mut frame, &context)
+        .map_err(|error| protocol_violation(error.to_string()))?;
     message.ok_or_else(|| protocol_violation("invalid message format"))
 }
 

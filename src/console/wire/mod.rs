@@ -1,4 +1,6 @@
-//! The PostgreSQL wire protocol. pgwire provides the messages and SCRAM. The message loop is implemented here, because pgwire's tracks the transaction status itself, and neither commits at Sync nor sends results that precede an error.
+//! The PostgreSQL wire protocol. pgwire provides the messages and SCRAM. The message loop is
+//! implemented here, because pgwire's tracks the transaction status itself, and neither commits at
+//! Sync nor sends results that precede an error.
 
 mod input;
 mod output;
@@ -25,7 +27,12 @@ use tokio::time::timeout;
 
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
     // Boxed, so that a session's future does not retain the space that the handshake needed.
-    if let Ok(Some(accepted)) = timeout(CONSOLE_LOGIN_TIMEOUT, Box::pin(startup::accept(&console.authenticator, tcp, address))).await {
+    if let Ok(Some(accepted)) = timeout(
+        CONSOLE_LOGIN_TIMEOUT,
+        Box::pin(startup::accept(&console.authenticator, tcp, address)),
+    )
+    .await
+    {
         serve_connection(&console, accepted).await;
     }
 }
@@ -40,10 +47,15 @@ pub async fn serve_stream(
     serve_connection(console, Accepted { connection, peer, packet, is_encrypted: false }).await;
 }
 
-async fn serve_connection(console: &Arc<Console>, accepted: Accepted<impl AsyncRead + AsyncWrite + Send>) {
+async fn serve_connection(
+    console: &Arc<Console>,
+    accepted: Accepted<impl AsyncRead + AsyncWrite + Send>,
+) {
     let Accepted { connection, peer, packet, is_encrypted } = accepted;
     // libpq before version 17 sends cancel requests without TLS.
-    if let Some((pid, secret)) = packet.as_ref().ok().and_then(|packet| startup::cancel_request(packet)) {
+    if let Some((pid, secret)) =
+        packet.as_ref().ok().and_then(|packet| startup::cancel_request(packet))
+    {
         return console.sessions.cancel(pid, secret);
     }
     let (reader, writer) = tokio::io::split(connection);
@@ -51,12 +63,19 @@ async fn serve_connection(console: &Arc<Console>, accepted: Accepted<impl AsyncR
     let serving = async {
         let packet = packet?;
         if console.authenticator.has_tls() && !is_encrypted {
-            return Err(SqlError::new("28000", "the console needs TLS").with_hint("Connect with sslmode=verify-full."));
+            return Err(SqlError::new("28000", "the console needs TLS")
+                .with_hint("Connect with sslmode=verify-full."));
         }
-        let session =
-            timeout(CONSOLE_LOGIN_TIMEOUT, Box::pin(startup::log_in(console, (peer, packet), &mut input, &mut output))).await;
-        let session = session.map_err(|_| SqlError::new("57014", "canceling authentication due to timeout"))??;
-        MessageLoop { session, is_skipping: false, is_ready: true }.run(&mut input, &mut output).await
+        let session = timeout(
+            CONSOLE_LOGIN_TIMEOUT,
+            Box::pin(startup::log_in(console, (peer, packet), &mut input, &mut output)),
+        )
+        .await;
+        let session = session
+            .map_err(|_| SqlError::new("57014", "canceling authentication due to timeout"))??;
+        MessageLoop { session, is_skipping: false, is_ready: true }
+            .run(&mut input, &mut output)
+            .await
     };
     let result = serving.await;
     output.close(result.as_ref().err()).await;
@@ -67,7 +86,8 @@ async fn serve_connection(console: &Arc<Console>, accepted: Accepted<impl AsyncR
 
 struct MessageLoop {
     session: Session,
-    /// Whether messages are being skipped until the next Sync, after an error in the extended protocol.
+    /// Whether messages are being skipped until the next Sync, after an error in the extended
+    /// protocol.
     is_skipping: bool,
     /// Whether the last message that was sent was ReadyForQuery.
     is_ready: bool,
@@ -75,8 +95,13 @@ struct MessageLoop {
 
 impl MessageLoop {
     /// Handles messages until the connection ends. An error is the reason for ending it.
-    async fn run(mut self, input: &mut Input<impl AsyncRead + Unpin>, output: &mut Output<impl Writer>) -> Result {
-        let (cancel, (request_sender, mut frame_requests)) = (self.session.cancel_handle(), mpsc::channel(1));
+    async fn run(
+        mut self,
+        input: &mut Input<impl AsyncRead + Unpin>,
+        output: &mut Output<impl Writer>,
+    ) -> Result {
+        let (cancel, (request_sender, mut frame_requests)) =
+            (self.session.cancel_handle(), mpsc::channel(1));
         output.frame_requests = Some(request_sender);
         loop {
             let frame = tokio::select! {
@@ -98,7 +123,11 @@ impl MessageLoop {
         }
     }
 
-    async fn handle_frame(&mut self, (kind, message): Frame, output: &mut Output<impl Writer>) -> Result {
+    async fn handle_frame(
+        &mut self,
+        (kind, message): Frame,
+        output: &mut Output<impl Writer>,
+    ) -> Result {
         // COPY messages may still be in flight after the COPY has failed.
         if (self.is_skipping && kind != b'S') || b"cdf".contains(&kind) {
             return Ok(());
@@ -135,14 +164,23 @@ impl MessageLoop {
                 self::describe(session, describe.target_type, named(&describe.name), output)?
             }
             Message::Execute(execute) => {
-                let rows = u64::try_from(execute.max_rows).ok().filter(|rows| *rows > 0).unwrap_or(u64::MAX);
-                session.execute(named(&execute.name), Demand { rows, with_fields: false }, output).await?;
+                let rows = u64::try_from(execute.max_rows)
+                    .ok()
+                    .filter(|rows| *rows > 0)
+                    .unwrap_or(u64::MAX);
+                session
+                    .execute(named(&execute.name), Demand { rows, with_fields: false }, output)
+                    .await?;
             }
             Message::Close(close) => {
                 match close.target_type {
                     b'S' => session.close_statement(named(&close.name)),
                     b'P' => session.close_portal(named(&close.name)),
-                    other => return Err(protocol_violation(format!("invalid CLOSE message subtype {other}"))),
+                    other => {
+                        return Err(protocol_violation(format!(
+                            "invalid CLOSE message subtype {other}"
+                        )));
+                    }
                 }
                 output.put(&CloseComplete::new());
             }
@@ -154,7 +192,9 @@ impl MessageLoop {
     }
 }
 
-/// Runs while a message is being handled: passes on the following messages when a `COPY` requests them, and cancels the statement if the client disconnects. Returns only if the connection must end.
+/// Runs while a message is being handled: passes on the following messages when a `COPY` requests
+/// them, and cancels the statement if the client disconnects. Returns only if the connection must
+/// end.
 async fn listen(
     input: &mut Input<impl AsyncRead + Unpin>,
     frame_requests: &mut mpsc::Receiver<oneshot::Sender<Frame>>,
@@ -196,7 +236,12 @@ fn formats(codes: &[i16]) -> Result<Formats> {
     }
 }
 
-fn describe(session: &mut Session, target: u8, name: &str, output: &mut Output<impl Writer>) -> Result {
+fn describe(
+    session: &mut Session,
+    target: u8,
+    name: &str,
+    output: &mut Output<impl Writer>,
+) -> Result {
     let (fields, formats) = match target {
         b'S' => {
             let (parameters, fields) = session.describe_statement(name)?;
@@ -204,7 +249,9 @@ fn describe(session: &mut Session, target: u8, name: &str, output: &mut Output<i
             (fields, Formats::default())
         }
         b'P' => session.describe_portal(name)?,
-        other => return Err(protocol_violation(format!("invalid DESCRIBE message subtype {other}"))),
+        other => {
+            return Err(protocol_violation(format!("invalid DESCRIBE message subtype {other}")));
+        }
     };
     output.describe(fields.as_deref(), &formats);
     Ok(())

@@ -9,10 +9,13 @@ use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STA
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 use pgwire::messages::copy::{CopyData, CopyDone, CopyInResponse, CopyOutResponse};
-use pgwire::messages::data::{FieldDescription, MESSAGE_TYPE_BYTE_DATA_ROW, NoData, RowDescription};
+use pgwire::messages::data::{
+    FieldDescription, MESSAGE_TYPE_BYTE_DATA_ROW, NoData, RowDescription,
+};
 use pgwire::messages::extendedquery::PortalSuspended;
 use pgwire::messages::response::{
-    CommandComplete, EmptyQueryResponse, ErrorResponse, NoticeResponse, ReadyForQuery, TransactionStatus,
+    CommandComplete, EmptyQueryResponse, ErrorResponse, NoticeResponse, ReadyForQuery,
+    TransactionStatus,
 };
 use pgwire::messages::startup::ParameterStatus;
 use pgwire::messages::{Message, PgWireFrontendMessage as Sent};
@@ -46,10 +49,19 @@ impl<W: Writer> Output<W> {
 
     pub fn describe(&mut self, fields: Option<&[Field]>, formats: &Formats) {
         let Some(fields) = fields else { return self.put(&NoData::new()) };
-        let described = fields.iter().enumerate().map(|(index, Field { name, type_oid, type_modifier })| {
-            let format = formats.is_binary(index).into();
-            FieldDescription::new(escape_nul(name), 0, 0, *type_oid, types::size(*type_oid), *type_modifier, format)
-        });
+        let described =
+            fields.iter().enumerate().map(|(index, Field { name, type_oid, type_modifier })| {
+                let format = formats.is_binary(index).into();
+                FieldDescription::new(
+                    escape_nul(name),
+                    0,
+                    0,
+                    *type_oid,
+                    types::size(*type_oid),
+                    *type_modifier,
+                    format,
+                )
+            });
         self.put(&RowDescription::new(described.collect()));
     }
 
@@ -70,9 +82,11 @@ impl<W: Writer> Output<W> {
         }
     }
 
-    /// Writes a DataRow directly into the buffer; pgwire's message type would copy each row a second time.
+    /// Writes a DataRow directly into the buffer; pgwire's message type would copy each row a
+    /// second time.
     fn row(&mut self, values: &[Option<Bytes>]) {
-        let bytes: usize = values.iter().map(|value| 4 + value.as_ref().map_or(0, |value| value.len())).sum();
+        let bytes: usize =
+            values.iter().map(|value| 4 + value.as_ref().map_or(0, |value| value.len())).sum();
         self.is_broken |= i32::try_from(6 + bytes).is_err();
         self.buffer.put_u8(MESSAGE_TYPE_BYTE_DATA_ROW);
         self.buffer.put_u32(6_u32.wrapping_add(bytes as u32));
@@ -92,19 +106,31 @@ impl<W: Writer> Client for Output<W> {
             Reply::Fields(fields, formats) => self.describe(Some(fields), formats),
             Reply::Row(values) => self.row(values),
             Reply::CopyOut { columns, is_binary } => {
-                self.put(&CopyOutResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
+                self.put(&CopyOutResponse::new(
+                    is_binary.into(),
+                    columns as i16,
+                    vec![is_binary.into(); columns],
+                ));
             }
             Reply::CopyIn { columns, is_binary } => {
-                self.put(&CopyInResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
+                self.put(&CopyInResponse::new(
+                    is_binary.into(),
+                    columns as i16,
+                    vec![is_binary.into(); columns],
+                ));
             }
             Reply::CopyData(data) => self.put(&CopyData::new(data.into())),
             Reply::CopyDone => self.put(&CopyDone::new()),
             Reply::Complete(tag) => self.put(&CommandComplete::new(tag.into())),
             Reply::Suspended => self.put(&PortalSuspended::new()),
             Reply::Empty => self.put(&EmptyQueryResponse::new()),
-            Reply::Notice(severity, notice) => self.put(&NoticeResponse::new(error_fields(severity, notice))),
+            Reply::Notice(severity, notice) => {
+                self.put(&NoticeResponse::new(error_fields(severity, notice)))
+            }
             Reply::Error(error) => self.put(&ErrorResponse::new(error_fields("ERROR", error))),
-            Reply::Setting(name, value) => self.put(&ParameterStatus::new(name.into(), escape_nul(value))),
+            Reply::Setting(name, value) => {
+                self.put(&ParameterStatus::new(name.into(), escape_nul(value)))
+            }
             Reply::Ready(status) => self.put(&ReadyForQuery::new(match status {
                 b'T' => TransactionStatus::Transaction,
                 b'E' => TransactionStatus::Error,
@@ -119,10 +145,18 @@ impl<W: Writer> Client for Output<W> {
 
     async fn flush(&mut self) -> Result {
         while !self.is_broken && !self.buffer.is_empty() {
-            self.is_broken = !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.write_buf(&mut self.buffer)).await, Ok(Ok(1..)));
+            self.is_broken = !matches!(
+                timeout(CONSOLE_STALL_TIMEOUT, self.io.write_buf(&mut self.buffer)).await,
+                Ok(Ok(1..))
+            );
         }
-        self.is_broken = self.is_broken || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
-        if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
+        self.is_broken = self.is_broken
+            || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
+        if self.is_broken {
+            Err(SqlError::new("08006", "the client is gone, or takes no answers"))
+        } else {
+            Ok(())
+        }
     }
 
     async fn copy_data(&mut self) -> Result<Option<Bytes>> {
@@ -131,11 +165,17 @@ impl<W: Writer> Client for Output<W> {
             let (reply, next) = oneshot::channel();
             drop(self.frame_requests.as_ref().map(|requests| requests.try_send(reply)));
             let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
-            match next.ok_or_else(|| SqlError::new("08006", "the rest of the COPY does not come"))?.1? {
+            match next
+                .ok_or_else(|| SqlError::new("08006", "the rest of the COPY does not come"))?
+                .1?
+            {
                 Sent::CopyData(data) => return Ok(Some(data.data)),
                 Sent::CopyDone(_) => return Ok(None),
                 Sent::CopyFail(fail) => {
-                    return Err(SqlError::new("57014", format!("COPY from stdin failed: {:.200}", fail.message)));
+                    return Err(SqlError::new(
+                        "57014",
+                        format!("COPY from stdin failed: {:.200}", fail.message),
+                    ));
                 }
                 // Drivers send these before they know that the statement is a COPY.
                 Sent::Sync(_) | Sent::Flush(_) => {}
@@ -160,7 +200,8 @@ fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
     fields.into_iter().filter_map(|(kind, text)| Some((kind, escape_nul(text?)))).collect()
 }
 
-/// Escapes zero bytes, which would terminate the string early and make the rest look like the next field.
+/// Escapes zero bytes, which would terminate the string early and make the rest look like the next
+/// field.
 fn escape_nul(text: &str) -> String {
     text.replace('\0', "\\0")
 }

@@ -4,7 +4,7 @@ use super::input::{Input, protocol_violation};
 use super::output::{Output, Writer};
 use crate::access::{Peer, Verifier};
 use crate::console::Console;
-use crate::console::auth::{Connection, Authenticator};
+use crate::console::auth::{Authenticator, Connection};
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Client, Login, Reply, Session};
 use crate::console::values::utf8;
@@ -12,8 +12,8 @@ use crate::limits::CONSOLE_STARTUP_BYTES_MAX;
 use bytes::{Buf, BufMut, BytesMut};
 use pgwire::api::auth::sasl::scram::{ScramSecret, ScramServerAuth};
 use pgwire::messages::startup::{
-    Authentication, BackendKeyData, GssEncRequest, NegotiateProtocolVersion, PasswordMessageFamily, SecretKey,
-    SslRequest, Startup,
+    Authentication, BackendKeyData, GssEncRequest, NegotiateProtocolVersion, PasswordMessageFamily,
+    SecretKey, SslRequest, Startup,
 };
 use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage};
 use std::net::SocketAddr;
@@ -36,12 +36,14 @@ pub struct Accepted<S> {
     pub is_encrypted: bool,
 }
 
-/// Reads exactly one packet, so that plaintext sent before the TLS handshake is never mistaken for encrypted data.
+/// Reads exactly one packet, so that plaintext sent before the TLS handshake is never mistaken for
+/// encrypted data.
 pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
     let incomplete = |_| protocol_violation("incomplete startup packet");
     let length = io.read_u32().await.map_err(incomplete)?;
     if !(8..=CONSOLE_STARTUP_BYTES_MAX).contains(&(length as usize)) {
-        return Err(protocol_violation("invalid length of startup packet").with_hint("This port speaks PostgreSQL's protocol."));
+        return Err(protocol_violation("invalid length of startup packet")
+            .with_hint("This port speaks PostgreSQL's protocol."));
     }
     let mut packet = BytesMut::zeroed(length as usize);
     (&mut packet[..]).put_u32(length);
@@ -49,14 +51,20 @@ pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
     Ok(packet)
 }
 
-pub async fn accept(authenticator: &Authenticator, mut tcp: TcpStream, address: SocketAddr) -> Option<Accepted<Connection>> {
+pub async fn accept(
+    authenticator: &Authenticator,
+    mut tcp: TcpStream,
+    address: SocketAddr,
+) -> Option<Accepted<Connection>> {
     let mut first = [0];
     let mut wants_tls = tcp.peek(&mut first).await.ok()? == 1 && first == [TLS];
     // A client may request each kind of encryption once.
     let mut requests = 0;
     while !wants_tls {
         let packet = packet(&mut tcp).await;
-        let is = |request: fn(&[u8]) -> bool| requests < 2 && packet.as_ref().is_ok_and(|packet| request(packet));
+        let is = |request: fn(&[u8]) -> bool| {
+            requests < 2 && packet.as_ref().is_ok_and(|packet| request(packet))
+        };
         if !is(SslRequest::is_ssl_request_packet) && !is(GssEncRequest::is_gss_enc_request_packet) {
             let (connection, peer) = authenticator.accept_plain(tcp, address);
             return Some(Accepted { connection, peer, packet, is_encrypted: false });
@@ -71,7 +79,8 @@ pub async fn accept(authenticator: &Authenticator, mut tcp: TcpStream, address: 
 
 /// If the packet is a cancel request, returns the target session's process ID and secret key.
 pub fn cancel_request(mut packet: &[u8]) -> Option<(i32, i32)> {
-    (packet.len() == 16 && packet.get_i64() as i32 == CANCEL).then(|| (packet.get_i32(), packet.get_i32()))
+    (packet.len() == 16 && packet.get_i64() as i32 == CANCEL)
+        .then(|| (packet.get_i32(), packet.get_i32()))
 }
 
 pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
@@ -81,16 +90,23 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     output: &mut Output<W>,
 ) -> Result<Session> {
     let mut startup = startup(packet)?;
-    let extensions: Vec<_> =
-        startup.parameters.extract_if(.., |name, _| name.starts_with("_pq_.")).map(|(name, _)| name).collect();
+    let extensions: Vec<_> = startup
+        .parameters
+        .extract_if(.., |name, _| name.starts_with("_pq_."))
+        .map(|(name, _)| name)
+        .collect();
     if startup.protocol_number_minor > 0 || !extensions.is_empty() {
         output.put(&NegotiateProtocolVersion::new(3 << 16, extensions));
     }
     let mut take = |name: &str| startup.parameters.remove(name).filter(|value| !value.is_empty());
-    let user = take("user").ok_or_else(|| SqlError::new("28000", "no user name specified in startup packet"))?;
+    let user = take("user")
+        .ok_or_else(|| SqlError::new("28000", "no user name specified in startup packet"))?;
     let database = take("database").unwrap_or_else(|| user.clone());
-    if take("replication").is_some_and(|value| crate::console::settings::read::flag(&value) != Some(false)) {
-        return Err(SqlError::new("0A000", "replication connections are not supported").with_hint("Use SUBSCRIBE."));
+    if take("replication")
+        .is_some_and(|value| crate::console::settings::read::flag(&value) != Some(false))
+    {
+        return Err(SqlError::new("0A000", "replication connections are not supported")
+            .with_hint("Use SUBSCRIBE."));
     }
     let mut settings = options(&take("options").unwrap_or_default())?;
     settings.extend(startup.parameters);
@@ -99,7 +115,8 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
         peer = console.authenticator.finish_password_login(&peer, &user, is_valid)?;
     }
     output.put(&Authentication::Ok);
-    let (mut session, warnings) = Session::open(console, Login { peer, user, database }, &settings)?;
+    let (mut session, warnings) =
+        Session::open(console, Login { peer, user, database }, &settings)?;
     warnings.iter().for_each(|warning| output.push(Reply::Notice("WARNING", warning)));
     session.report_settings(output);
     let (pid, secret) = session.cancel_key();
@@ -111,12 +128,17 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
 fn startup(mut packet: BytesMut) -> Result<Startup> {
     let major = (&packet[4..]).get_u16();
     if major != 3 {
-        return Err(SqlError::new("0A000", format!("unsupported frontend protocol {major}: the server supports 3")));
+        return Err(SqlError::new(
+            "0A000",
+            format!("unsupported frontend protocol {major}: the server supports 3"),
+        ));
     }
     packet[8..].split(|byte| *byte == 0).try_for_each(|text| utf8(text).map(drop))?;
     let is_terminated = packet.ends_with(&[0]);
     let startup = Startup::decode(&mut packet, &DecodeContext::default()).ok().flatten();
-    startup.filter(|_| is_terminated).ok_or_else(|| protocol_violation("invalid startup packet layout"))
+    startup
+        .filter(|_| is_terminated)
+        .ok_or_else(|| protocol_violation("invalid startup packet layout"))
 }
 
 /// Parses the settings in `-c name=value --name=value`. A backslash escapes a space.
@@ -131,10 +153,17 @@ fn options(text: &str) -> Result<Vec<(String, String)>> {
         }
     }
     let setting = |word: &String| {
-        let assignment =
-            word.strip_prefix("-c").or_else(|| word.strip_prefix("--")).and_then(|rest| rest.split_once('='));
-        let invalid = || SqlError::new("42601", format!("invalid option {word}")).with_hint("Write -c name=value.");
-        assignment.map(|(name, value)| (name.replace('-', "_"), value.to_owned())).ok_or_else(invalid)
+        let assignment = word
+            .strip_prefix("-c")
+            .or_else(|| word.strip_prefix("--"))
+            .and_then(|rest| rest.split_once('='));
+        let invalid = || {
+            SqlError::new("42601", format!("invalid option {word}"))
+                .with_hint("Write -c name=value.")
+        };
+        assignment
+            .map(|(name, value)| (name.replace('-', "_"), value.to_owned()))
+            .ok_or_else(invalid)
     };
     words.iter().chain(Some(&word).filter(|word| !word.is_empty())).map(setting).collect()
 }
@@ -146,17 +175,26 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
     output: &mut Output<W>,
 ) -> Result<bool> {
     let malformed = |_| protocol_violation("malformed SCRAM message");
-    let secret =
-        ScramSecret::Verifier { salt, iterations, stored_key: stored_key.into(), server_key: server_key.into() };
+    let secret = ScramSecret::Verifier {
+        salt,
+        iterations,
+        stored_key: stored_key.into(),
+        server_key: server_key.into(),
+    };
     output.put(&Authentication::SASL(vec![SCRAM.into()]));
-    let first = read_password_message(input, output).await?.into_sasl_initial_response().map_err(malformed)?;
+    let first = read_password_message(input, output)
+        .await?
+        .into_sasl_initial_response()
+        .map_err(malformed)?;
     if first.auth_method != SCRAM {
         return Err(protocol_violation("client selected an invalid SASL authentication mechanism"));
     }
-    let started = ScramServerAuth::new().on_client_first_message_with_secret(&first.data.unwrap_or_default(), secret);
+    let started = ScramServerAuth::new()
+        .on_client_first_message_with_secret(&first.data.unwrap_or_default(), secret);
     let (challenge, waiting) = started.map_err(malformed)?;
     output.put(&Authentication::SASLContinue(challenge.into()));
-    let proof = read_password_message(input, output).await?.into_sasl_response().map_err(malformed)?;
+    let proof =
+        read_password_message(input, output).await?.into_sasl_response().map_err(malformed)?;
     let signature = waiting.on_client_final_message(&proof.data);
     Ok(signature.map(|signature| output.put(&Authentication::SASLFinal(signature.into()))).is_ok())
 }

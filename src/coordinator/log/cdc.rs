@@ -1,4 +1,5 @@
-//! Log items about a CDC service, other than its records. `state/generation.rs` and `state/disputes.rs` have the rules.
+//! Log items about a CDC service, other than its records. `state/generation.rs` and
+//! `state/disputes.rs` have the rules.
 
 use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId, TableId};
 use serde::{Deserialize, Serialize};
@@ -6,7 +7,8 @@ use serde::{Deserialize, Serialize};
 /// A log item about a source with a common clock.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum CdcItem {
-    /// Every stream with an ID less than `first` leaves; the others subscribe, and become visible with a copy.
+    /// Every stream with an ID less than `first` leaves; the others subscribe, and become visible
+    /// with a copy.
     GenerationBegun {
         first: SourceTabletId,
     },
@@ -14,7 +16,8 @@ pub enum CdcItem {
     Subscribed {
         since: HybridTime,
     },
-    /// Every stream copies its rows as of this time: these tables, or all of its tables while a generation is joining.
+    /// Every stream copies its rows as of this time: these tables, or all of its tables while a
+    /// generation is joining.
     CopyNamed {
         time: HybridTime,
         tables: Vec<String>,
@@ -27,7 +30,8 @@ pub enum CdcItem {
     CopyShown {
         time: HybridTime,
     },
-    /// A replica tablet skips a write of the previous generation: no reads are served until the next generation is visible.
+    /// A replica tablet skips a write of the previous generation: no reads are served until the
+    /// next generation is visible.
     WriteLost,
     /// The service announced a tablet that is not in the configuration.
     Adopted {
@@ -39,7 +43,8 @@ pub enum CdcItem {
         stream: SourceTabletId,
         successors: Vec<SourceTabletId>,
     },
-    /// A stream continued in another history: safe time waits until each of these streams has checked with its service again.
+    /// A stream continued in another history: safe time waits until each of these streams has
+    /// checked with its service again.
     Doubted {
         streams: Vec<SourceTabletId>,
     },
@@ -52,7 +57,8 @@ pub enum CdcItem {
     GivenUp {
         transaction: SourceTransactionId,
     },
-    /// The highest version that the service has assigned to a table, and the log's version of those columns, which are now current.
+    /// The highest version that the service has assigned to a table, and the log's version of those
+    /// columns, which are now current.
     Columns {
         table: TableId,
         source_version: u32,
@@ -65,7 +71,8 @@ pub enum CdcItem {
 pub struct Adoption {
     /// The configured stream whose process also pulls the adopted one.
     pub root: String,
-    /// The stream's ID, if it appeared while records were being read. In that case other streams wrote its older rows.
+    /// The stream's ID, if it appeared while records were being read. In that case other streams
+    /// wrote its older rows.
     pub child: Option<SourceTabletId>,
 }
 
@@ -76,6 +83,7 @@ pub struct Dispute {
     pub transaction: SourceTransactionId,
     /// The position of the rejected record.
     pub at: OpId,
-    /// How many of the stream's writes for the transaction the replica tablets store, if its Applying record has arrived.
+    /// How many of the stream's writes for the transaction the replica tablets store, if its
+    /// Applying record has arrived.
     pub stored: Option<u64>,
 }

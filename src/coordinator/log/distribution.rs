@@ -18,7 +18,11 @@ pub struct Distribution {
 impl Distribution {
     pub(super) fn parse(part: &str) -> Option<Self> {
         let mut numbers = part.split('.').map(|number| number.parse().ok());
-        Some(Self { placement: numbers.next()??, group: numbers.next()??, shard_groups: numbers.collect::<Option<_>>()? })
+        Some(Self {
+            placement: numbers.next()??,
+            group: numbers.next()??,
+            shard_groups: numbers.collect::<Option<_>>()?,
+        })
     }
 }
 

@@ -1,12 +1,15 @@
-//! The entries of the transaction log: facts and decisions, IDs, counts, tablets and times, but never rows.
+//! The entries of the transaction log: facts and decisions, IDs, counts, tablets and times, but
+//! never rows.
 //!
-//! The state is a pure function of the entries' items, applied in order ([`crate::coordinator::State`]). An item's meaning must depend only on that state: not on a clock, and not on the process that applies it.
+//! The state is a pure function of the entries' items, applied in order
+//! ([`crate::coordinator::State`]). An item's meaning must depend only on that state: not on a
+//! clock, and not on the process that applies it.
 
 use super::{CdcItem, IncidentItem, LocalItem, PublishedTable, Report};
 use crate::record::codec::{self, CodecError};
 use crate::record::{
-    Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
-    TransactionId,
+    Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
+    SourceTransactionId, TableId, TransactionId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +24,9 @@ pub enum Outcome {
     Abort,
 }
 
-/// The assignment of keys to replica tablets: tablet `i` of `n` stores the keys whose 64-bit hash falls in the `i`th of `n` equal ranges, or an explicit key range if the configuration specifies one.
+/// The assignment of keys to replica tablets: tablet `i` of `n` stores the keys whose 64-bit hash
+/// falls in the `i`th of `n` equal ranges, or an explicit key range if the configuration specifies
+/// one.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct TabletMap {
     /// Incremented with every change; 0 is the empty map.
@@ -44,28 +49,35 @@ pub struct MappedTablet {
     pub id: ReplicaTabletId,
     /// Its name in the configuration.
     pub name: String,
-    /// The tablet's first key, if the map is partitioned by key range. `None` for all tablets means hash partitioning.
+    /// The tablet's first key, if the map is partitioned by key range. `None` for all tablets means
+    /// hash partitioning.
     pub from_key: Option<Vec<u8>>,
 }
 
 /// How transactions of this log are decided. Fixed by the log's first entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub enum CommitOrder {
-    /// The source has a common clock: a transaction is decided when its gate opens, at the source's commit time.
+    /// The source has a common clock: a transaction is decided when its gate opens, at the source's
+    /// commit time.
     #[default]
     CommonClock,
     /// No common clock: the largest consistent cut is decided, repeatedly.
     Ordered,
-    /// No common clock: a transaction is decided when its gate opens; two writes of one key are never reordered.
+    /// No common clock: a transaction is decided when its gate opens; two writes of one key are
+    /// never reordered.
     Atomic,
 }
 
-/// A start fence: nothing from a stream becomes visible before the stream has passed its part of the fence.
+/// A start fence: nothing from a stream becomes visible before the stream has passed its part of
+/// the fence.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct Fence {
-    /// Each stream's flush position, read after the last slot was created and before `prepared` was read. A branch that ends at or before this position had already ended, so it is a different use of its ID.
+    /// Each stream's flush position, read after the last slot was created and before `prepared` was
+    /// read. A branch that ends at or before this position had already ended, so it is a different
+    /// use of its ID.
     pub before: Vec<(SourceTabletId, OpId)>,
-    /// The branches that were prepared on each server at that time, by the transaction IDs that its stream uses.
+    /// The branches that were prepared on each server at that time, by the transaction IDs that its
+    /// stream uses.
     pub prepared: Vec<(SourceTabletId, SourceTransactionId)>,
     /// Each stream's flush position, read after `prepared`.
     pub positions: Vec<(SourceTabletId, OpId)>,
@@ -91,7 +103,8 @@ pub enum Item {
     },
     /// The first item of a log: sets how transactions are decided.
     Created {
-        /// `untorn log` prints this field's name, which matches the configuration key `replica.release`.
+        /// `untorn log` prints this field's name, which matches the configuration key
+        /// `replica.release`.
         release: CommitOrder,
     },
     /// The key → tablet map from this item on.
@@ -125,7 +138,8 @@ pub enum Item {
     Slot {
         stream: SourceTabletId,
         start: OpId,
-        /// Distinguishes this server from a replacement (PostgreSQL's system identifier), for `check`.
+        /// Distinguishes this server from a replacement (PostgreSQL's system identifier), for
+        /// `check`.
         identity: String,
     },
     /// The initial copy of a table from a stream's server.
@@ -138,14 +152,17 @@ pub enum Item {
     },
     /// A start fence was taken.
     Fence(Fence),
-    /// These transactions from the fence's list are no longer in `pg_prepared_xacts`. They are resolved once the stream has passed `position`, even if they never appeared in it (a prepared transaction without changes does not).
+    /// These transactions from the fence's list are no longer in `pg_prepared_xacts`. They are
+    /// resolved once the stream has passed `position`, even if they never appeared in it (a
+    /// prepared transaction without changes does not).
     FenceResolved {
         stream: SourceTabletId,
         transactions: Vec<SourceTransactionId>,
         /// A flush position read after they had disappeared.
         position: OpId,
     },
-    /// The positions of all servers, read after everything in the log up to and including `begun_after` had happened.
+    /// The positions of all servers, read after everything in the log up to and including
+    /// `begun_after` had happened.
     Round {
         /// The log position that was durable when the round started.
         begun_after: LogPosition,
@@ -153,7 +170,8 @@ pub enum Item {
         positions: Vec<(SourceTabletId, OpId)>,
     },
     Report(Report),
-    /// The decision on a transaction. The first decision wins; a decision on a transaction that is not open has no effect.
+    /// The decision on a transaction. The first decision wins; a decision on a transaction that is
+    /// not open has no effect.
     Decision {
         transaction: TransactionId,
         outcome: Outcome,
@@ -173,7 +191,8 @@ pub enum Item {
         stream: SourceTabletId,
         /// `schema.table`.
         table: String,
-        /// The copy may start once every transaction that committed in the stream at or before this position is decided.
+        /// The copy may start once every transaction that committed in the stream at or before this
+        /// position is decided.
         after: OpId,
     },
     /// The server's description of a table in the stream's publication, from this item on.
@@ -181,7 +200,8 @@ pub enum Item {
         stream: SourceTabletId,
         table: PublishedTable,
     },
-    /// The relation and column version under which the stream sends a table's changes, from this item on.
+    /// The relation and column version under which the stream sends a table's changes, from this
+    /// item on.
     Spoken {
         stream: SourceTabletId,
         /// `schema.table`.
@@ -191,7 +211,8 @@ pub enum Item {
         /// The version of the columns.
         version: u32,
     },
-    /// From this entry and time on, this stream's rows of the table are hidden until a copy becomes visible.
+    /// From this entry and time on, this stream's rows of the table are hidden until a copy becomes
+    /// visible.
     CopyHidden {
         stream: SourceTabletId,
         /// `schema.table`.
@@ -200,7 +221,8 @@ pub enum Item {
         /// Whether the table left the publication. If so, its state is removed.
         gone: bool,
     },
-    /// From this entry and time on, the rows of the copy with this base are visible, as are the stream's writes after the base.
+    /// From this entry and time on, the rows of the copy with this base are visible, as are the
+    /// stream's writes after the base.
     CopyShown {
         stream: SourceTabletId,
         /// `schema.table`.
@@ -224,7 +246,8 @@ pub enum Item {
         stream: SourceTabletId,
         time: HybridTime,
     },
-    /// Every server of a multi-server replica tablet has prepared this joint commit, so it will be committed on all of them.
+    /// Every server of a multi-server replica tablet has prepared this joint commit, so it will be
+    /// committed on all of them.
     Released {
         tablet: ReplicaTabletId,
         release: JointCommitId,
@@ -240,18 +263,21 @@ pub enum Item {
         scope: String,
     },
     Cdc(CdcItem),
-    /// The decision to commit transactions that wait for each other. The replica applies them as one, under the first one's ID.
+    /// The decision to commit transactions that wait for each other. The replica applies them as
+    /// one, under the first one's ID.
     CommittedTogether {
         transactions: Vec<TransactionId>,
         time: HybridTime,
     },
-    /// Marked transactions are numbered in order of first arrival. Those up to this number stop waiting for missing parts.
+    /// Marked transactions are numbered in order of first arrival. Those up to this number stop
+    /// waiting for missing parts.
     PartsGivenUp {
         upto: u64,
     },
     Local(LocalItem),
     Incident(IncidentItem),
-    /// Every source now has this version of a table's columns, even if no stream has sent a change under it yet.
+    /// Every source now has this version of a table's columns, even if no stream has sent a change
+    /// under it yet.
     CurrentColumns {
         table: TableId,
         version: u32,
@@ -270,13 +296,17 @@ pub struct JointCommitId {
 /// The progress of one table's initial copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum CopyState {
-    /// Requested. Set by the leader when it learns of a table without a copy; the copier waits for this state.
+    /// Requested. Set by the leader when it learns of a table without a copy; the copier waits for
+    /// this state.
     Pending,
-    /// Set when the copier starts an attempt; rows of earlier attempts are ignored. A copier that finds this state does not wait, but starts a new attempt.
+    /// Set when the copier starts an attempt; rows of earlier attempts are ignored. A copier that
+    /// finds this state does not wait, but starts a new attempt.
     Running {
-        /// The hybrid time assigned to the copied rows: after every time that was in the log when it was chosen.
+        /// The hybrid time assigned to the copied rows: after every time that was in the log when
+        /// it was chosen.
         base: HybridTime,
-        /// Transactions that committed at or before this position are in the copy; zero until the snapshot is taken.
+        /// Transactions that committed at or before this position are in the copy; zero until the
+        /// snapshot is taken.
         snapshot: OpId,
     },
     /// Set by the copier when every row is durable. The copy then waits to be made visible.
@@ -294,7 +324,8 @@ pub enum CopyState {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct Entry {
     pub epoch: Epoch,
-    /// The position at which the entry must be stored. In a total-order log, replay accepts it only at that position.
+    /// The position at which the entry must be stored. In a total-order log, replay accepts it only
+    /// at that position.
     pub position: LogPosition,
     /// The owner's clock when it started the entry: the state's only source of time.
     pub time: HybridTime,

@@ -1,6 +1,8 @@
 //! Facts: what a puller reports about its stream, and the log stores. They never contain rows.
 
-use crate::record::{BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
+use crate::record::{
+    BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 use serde::{Deserialize, Serialize};
 
 /// A source tablet that a Commit record lists as involved, identified by its ID in the log.
@@ -11,18 +13,21 @@ pub struct InvolvedStream {
     pub records: Option<u64>,
 }
 
-/// The streams involved in a transaction, according to its Commit record ([`crate::record::Involved`] with the log's IDs).
+/// The streams involved in a transaction, according to its Commit record
+/// ([`crate::record::Involved`] with the log's IDs).
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Involvement {
     /// The record lists them.
     Listed(Vec<InvolvedStream>),
     /// Only the stream that carries the record.
     OnlyThisStream,
-    /// Determined by discovery: every server that had prepared a branch when the first COMMIT PREPARED was seen.
+    /// Determined by discovery: every server that had prepared a branch when the first COMMIT
+    /// PREPARED was seen.
     Discovered,
 }
 
-/// One fact about one stream. A stream's facts are reported in stream order, and may repeat earlier information.
+/// One fact about one stream. A stream's facts are reported in stream order, and may repeat earlier
+/// information.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Fact {
     /// The source began a transaction; this stream will carry its Commit or Aborted record.
@@ -33,25 +38,32 @@ pub enum Fact {
     },
     /// The transaction was still running at this point in the stream.
     Pending { transaction: SourceTransactionId },
-    /// Records of a branch were received, and all of them are durable at the listed replica tablets.
+    /// Records of a branch were received, and all of them are durable at the listed replica
+    /// tablets.
     Branch {
         /// The transaction that the branch belongs to, according to the stream.
         transaction: SourceTransactionId,
         /// Where the branch opened in this stream.
         opened: OpId,
-        /// How many of the branch's Write records this report covers, whether stored now or earlier.
+        /// How many of the branch's Write records this report covers, whether stored now or
+        /// earlier.
         records: u64,
         /// The replica tablets that store the branch's writes covered by this report.
         tablets: Vec<ReplicaTabletId>,
-        /// Earlier undecided branches that wrote one of its keys, as reported by the tablets (`release = "atomic"`). With a common clock: [`BranchId::every_earlier`] if the branch omits unchanged columns.
+        /// Earlier undecided branches that wrote one of its keys, as reported by the tablets
+        /// (`release = "atomic"`). With a common clock: [`BranchId::every_earlier`] if the branch
+        /// omits unchanged columns.
         after: Vec<BranchId>,
-        /// The branch's Applying record, set once the stream has carried all of the branch's records.
+        /// The branch's Applying record, set once the stream has carried all of the branch's
+        /// records.
         applying: Option<ApplyingFact>,
     },
-    /// The source committed the transaction. If the transaction already has its Commit record, this only ends the branch.
+    /// The source committed the transaction. If the transaction already has its Commit record, this
+    /// only ends the branch.
     Commit {
         transaction: SourceTransactionId,
-        /// The branch of this stream that the record ends (PostgreSQL), identified by the position where it opened.
+        /// The branch of this stream that the record ends (PostgreSQL), identified by the position
+        /// where it opened.
         branch: Option<OpId>,
         /// The record's position.
         at: OpId,
@@ -62,14 +74,17 @@ pub enum Fact {
     /// The source aborted the transaction or, if `branch` is set, only that branch.
     Aborted {
         transaction: SourceTransactionId,
-        /// The branch of this stream that the record ends (PostgreSQL), identified by the position where it opened.
+        /// The branch of this stream that the record ends (PostgreSQL), identified by the position
+        /// where it opened.
         branch: Option<OpId>,
         /// The record's position.
         at: OpId,
     },
     /// The stream's SafeTime record.
     SafeTime { time: HybridTime },
-    /// The source reported that these transactions are not running, at a position that this stream has passed: their Commit record can no longer arrive on this stream (rule "aborts are facts").
+    /// The source reported that these transactions are not running, at a position that this stream
+    /// has passed: their Commit record can no longer arrive on this stream
+    /// (rule "aborts are facts").
     NotRunning { transactions: Vec<SourceTransactionId> },
     /// The source tablet was split; its stream ends here and the children's streams continue.
     Split {
@@ -77,7 +92,8 @@ pub enum Fact {
         /// The record's position.
         at: OpId,
     },
-    /// An ordinary transaction is a part of a marked one. Its Commit record follows in the same report.
+    /// An ordinary transaction is a part of a marked one. Its Commit record follows in the same
+    /// report.
     Marked {
         transaction: SourceTransactionId,
         /// The record's position, which has the same term as its commit.
@@ -117,11 +133,13 @@ pub struct ApplyingFact {
     pub records: Option<u64>,
     /// When the branch was prepared (PostgreSQL), otherwise zero.
     pub prepared_at: HybridTime,
-    /// The name under which the source will end the branch (a full gid), if it differs from the transaction's ID.
+    /// The name under which the source will end the branch (a full gid), if it differs from the
+    /// transaction's ID.
     pub label: Option<String>,
 }
 
-/// The facts of one run of a stream, which a puller reports once the whole run is durable at the replica tablets. The report is logged in one entry, together with its checkpoint.
+/// The facts of one run of a stream, which a puller reports once the whole run is durable at the
+/// replica tablets. The report is logged in one entry, together with its checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct Report {
     pub stream: SourceTabletId,
@@ -131,9 +149,11 @@ pub struct Report {
     pub follows: OpId,
     /// The new checkpoint.
     pub upto: OpId,
-    /// The position that the stream is known to have reached (from a keepalive): zero if unknown, otherwise at least `upto`.
+    /// The position that the stream is known to have reached (from a keepalive): zero if unknown,
+    /// otherwise at least `upto`.
     pub head: OpId,
-    /// The position acknowledged to the source so far; the source will never resend anything up to it.
+    /// The position acknowledged to the source so far; the source will never resend anything up to
+    /// it.
     pub acknowledged: OpId,
     /// The highest position stored at each replica tablet that this run wrote to.
     pub stored: Vec<(ReplicaTabletId, OpId)>,

@@ -1,6 +1,8 @@
 //! Log items about local tables. Replica tablets receive the same items.
 
-use crate::record::{HybridTime, LocalHorizon, LocalTable, LocalTransactionId, ReplicaTabletId, TableId};
+use crate::record::{
+    HybridTime, LocalHorizon, LocalTable, LocalTransactionId, ReplicaTabletId, TableId,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

@@ -1,4 +1,5 @@
-//! The contents of the transaction log: facts and decisions, IDs, counts, tablets and times, but never rows.
+//! The contents of the transaction log: facts and decisions, IDs, counts, tablets and times, but
+//! never rows.
 
 mod cdc;
 mod distribution;
@@ -13,7 +14,8 @@ mod traces;
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;
 pub use entry::{
-    CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, MappedTablet, Outcome, JointCommitId, TabletMap,
+    CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, JointCommitId, MappedTablet,
+    Outcome, TabletMap,
 };
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
 pub use incident::IncidentItem;

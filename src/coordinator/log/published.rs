@@ -10,7 +10,8 @@ pub struct PublishedColumn {
     pub name: String,
     /// The OID of its type.
     pub type_id: u32,
-    /// Whether rows that existed when the column was added may have a value in it: from a default or an identity.
+    /// Whether rows that existed when the column was added may have a value in it: from a default
+    /// or an identity.
     pub filled: bool,
 }
 
@@ -23,44 +24,59 @@ pub struct PublishedTable {
     pub relation: u32,
     /// The columns, ordered by attribute number.
     pub columns: Vec<PublishedColumn>,
-    /// A [`super::Scope`]. The log stores it separately ([`super::Item::Scoped`]), because version 3 entries lack this field.
+    /// A [`super::Scope`]. The log stores it separately ([`super::Item::Scoped`]), because version
+    /// 3 entries lack this field.
     #[serde(skip)]
     pub scope: String,
 }
 
 impl PublishedTable {
-    /// Whether rows copied with these columns would be incomplete or different compared with a copy under `newer`.
+    /// Whether rows copied with these columns would be incomplete or different compared with a copy
+    /// under `newer`.
     #[must_use]
     pub fn needs_copy_for(&self, newer: &[PublishedColumn]) -> bool {
         !self.columns.is_empty()
-            && newer.iter().any(|column| match self.columns.iter().find(|known| known.number == column.number) {
-                Some(known) => (&known.name, known.type_id) != (&column.name, column.type_id),
-                // A new column with the name of a dropped one: the copied rows contain the dropped column's values.
-                None => column.filled || self.columns.iter().any(|known| known.name == column.name),
+            && newer.iter().any(|column| {
+                match self.columns.iter().find(|known| known.number == column.number) {
+                    Some(known) => (&known.name, known.type_id) != (&column.name, column.type_id),
+                    // A new column with the name of a dropped one: the copied rows contain the
+                    // dropped column's values.
+                    None => {
+                        column.filled || self.columns.iter().any(|known| known.name == column.name)
+                    }
+                }
             })
     }
 
-    /// Whether a row written with these columns has different content under `newer`, so that it can no longer be found by its content. An added column without a default or identity is NULL in such a row, and changes nothing.
+    /// Whether a row written with these columns has different content under `newer`, so that it can
+    /// no longer be found by its content. An added column without a default or identity is NULL in
+    /// such a row, and changes nothing.
     #[must_use]
     pub fn changes_row_content(&self, newer: &[PublishedColumn]) -> bool {
         let is_same = |known: &PublishedColumn, column: &PublishedColumn| {
-            let same_number = known.number == column.number || known.number == 0 || column.number == 0;
+            let same_number =
+                known.number == column.number || known.number == 0 || column.number == 0;
             same_number && (&column.name, column.type_id) == (&known.name, known.type_id)
         };
-        let is_retained = |known: &PublishedColumn| newer.iter().any(|column| is_same(known, column));
-        let existed = |column: &PublishedColumn| self.columns.iter().any(|known| known.name == column.name);
+        let is_retained =
+            |known: &PublishedColumn| newer.iter().any(|column| is_same(known, column));
+        let existed =
+            |column: &PublishedColumn| self.columns.iter().any(|known| known.name == column.name);
         let is_filled = |column: &PublishedColumn| column.filled && !existed(column);
         let known = !self.columns.is_empty() && !newer.is_empty();
         known && (!self.columns.iter().all(is_retained) || newer.iter().any(is_filled))
     }
 }
 
-/// What a stream reports about a table before sending its changes, in addition to the columns that the log versions.
+/// What a stream reports about a table before sending its changes, in addition to the columns that
+/// the log versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RelationInfo {
-    /// The OID that distinguishes the table from another of the same name. For a CDC service: its version of the columns.
+    /// The OID that distinguishes the table from another of the same name. For a CDC service: its
+    /// version of the columns.
     pub relation: u32,
-    /// The columns that identify a row of a table without a key: all of them. Empty if the table has a key or its rows are never changed. Columns that have since been dropped have number 0.
+    /// The columns that identify a row of a table without a key: all of them. Empty if the table
+    /// has a key or its rows are never changed. Columns that have since been dropped have number 0.
     pub content: Vec<PublishedColumn>,
 }
 
@@ -75,29 +91,51 @@ mod tests {
     #[test]
     fn only_changes_that_affect_old_rows_need_a_copy() {
         let columns = vec![column(1, "id", 23, false), column(2, "body", 25, false)];
-        let known =
-            PublishedTable { name: "public.t".into(), relation: 1, columns: columns.clone(), scope: String::new() };
+        let known = PublishedTable {
+            name: "public.t".into(),
+            relation: 1,
+            columns: columns.clone(),
+            scope: String::new(),
+        };
         assert!(!known.needs_copy_for(&columns));
         assert!(!known.needs_copy_for(&columns[..1]), "a column that is gone");
         let with = |column| [&columns[..], &[column]].concat();
-        assert!(!known.needs_copy_for(&with(column(3, "note", 25, false))), "a new column is NULL in old rows");
+        assert!(
+            !known.needs_copy_for(&with(column(3, "note", 25, false))),
+            "a new column is NULL in old rows"
+        );
         assert!(known.needs_copy_for(&with(column(3, "note", 25, true))), "a default");
-        assert!(known.needs_copy_for(&[columns[0].clone(), column(2, "text", 25, false)]), "renamed");
-        assert!(known.needs_copy_for(&[columns[0].clone(), column(2, "body", 1043, false)]), "retyped");
-        assert!(known.needs_copy_for(&[columns[0].clone(), column(3, "body", 25, false)]), "dropped and added anew");
+        assert!(
+            known.needs_copy_for(&[columns[0].clone(), column(2, "text", 25, false)]),
+            "renamed"
+        );
+        assert!(
+            known.needs_copy_for(&[columns[0].clone(), column(2, "body", 1043, false)]),
+            "retyped"
+        );
+        assert!(
+            known.needs_copy_for(&[columns[0].clone(), column(3, "body", 25, false)]),
+            "dropped and added anew"
+        );
         assert!(
             !known.needs_copy_for(&[columns[0].clone(), column(3, "other", 25, false)]),
             "dropped, and another added"
         );
     }
 
-    /// Rows without a key are identified by their column names and values, as long as the columns stay the same.
+    /// Rows without a key are identified by their column names and values, as long as the columns
+    /// stay the same.
     #[test]
     fn row_content_changes_when_a_column_changes() {
         let columns = vec![column(1, "what", 25, false), column(2, "note", 25, false)];
-        let known =
-            PublishedTable { name: "public.t".into(), relation: 1, columns: columns.clone(), scope: String::new() };
-        let changes_with = |second: PublishedColumn| known.changes_row_content(&[columns[0].clone(), second]);
+        let known = PublishedTable {
+            name: "public.t".into(),
+            relation: 1,
+            columns: columns.clone(),
+            scope: String::new(),
+        };
+        let changes_with =
+            |second: PublishedColumn| known.changes_row_content(&[columns[0].clone(), second]);
         assert!(!known.changes_row_content(&columns));
         assert!(
             !changes_with(column(0, "note", 25, false)),
@@ -111,6 +149,9 @@ mod tests {
         assert!(!known.changes_row_content(&with(false)), "a new column is NULL in old rows");
         assert!(known.changes_row_content(&with(true)), "a default");
         let undescribed = PublishedTable { columns: Vec::new(), ..known.clone() };
-        assert!(!undescribed.changes_row_content(&columns) && !known.changes_row_content(&[]), "nobody has looked yet");
+        assert!(
+            !undescribed.changes_row_content(&columns) && !known.changes_row_content(&[]),
+            "nobody has looked yet"
+        );
     }
 }

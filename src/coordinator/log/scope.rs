@@ -1,39 +1,54 @@
 //! What a stream's publication sends for a table, and how to detect that changes were not sent.
 //!
-//! A source only sends changes from the present on. So the replica's rows are incomplete, and the table is copied again, when more of it is published than before, when it was unpublished for a while, or when it was rewritten in place (as by `ALTER TABLE … TYPE`): the source sends nothing for any of these.
+//! A source only sends changes from the present on. So the replica's rows are incomplete, and the
+//! table is copied again, when more of it is published than before, when it was unpublished for a
+//! while, or when it was rewritten in place (as by `ALTER TABLE … TYPE`): the source sends nothing
+//! for any of these.
 
 use super::distribution::{Distribution, SHARDS};
 use super::traces::{self, Traces};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The key in [`Scope::types`] for types whose values are names of the source's tables, types and similar objects. With a kind as a suffix (`names-class`), it is the key for the names themselves: dot-separated pairs of an object's OID and the hash of its name.
+/// The key in [`Scope::types`] for types whose values are names of the source's tables, types and
+/// similar objects. With a kind as a suffix (`names-class`), it is the key for the names
+/// themselves: dot-separated pairs of an object's OID and the hash of its name.
 pub const NAMES: &str = "names";
 
 /// The key for the number of enum labels that the source has renamed.
 pub const RENAMES: &str = "renames";
 
-/// The key for the table's key columns, which are not a type: their dot-separated attribute numbers.
+/// The key for the table's key columns, which are not a type: their dot-separated attribute
+/// numbers.
 pub const KEY: &str = "key";
 
-/// The key for the currently running transactions: the xids of the oldest running one and of the next one. Not stored in the log.
+/// The key for the currently running transactions: the xids of the oldest running one and of the
+/// next one. Not stored in the log.
 pub const NOW: &str = "now";
 
-/// The key that the log stores instead of `NOW` if text forms changed while transactions were running: the upper bound of their xids. They may still send rows with the old text forms, even after the base of a copy that started in the meantime.
+/// The key that the log stores instead of `NOW` if text forms changed while transactions were
+/// running: the upper bound of their xids. They may still send rows with the old text forms, even
+/// after the base of a copy that started in the meantime.
 const OPEN: &str = "open";
 
 /// How a table is published, as its source describes it. The log stores it as one string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Scope<'a> {
-    /// Distinguishes the publication from another of the same name. Any write while there was no publication has stopped the stream with an explicit error, so a different publication alone is no reason for a copy.
+    /// Distinguishes the publication from another of the same name. Any write while there was no
+    /// publication has stopped the stream with an explicit error, so a different publication alone
+    /// is no reason for a copy.
     pub publication: &'a str,
-    /// A token that changes when the table leaves the publication and returns, or when other kinds of changes are published.
+    /// A token that changes when the table leaves the publication and returns, or when other kinds
+    /// of changes are published.
     pub since: &'a str,
     /// A token that changes when a column is altered.
     pub columns: &'a str,
-    /// The definitions of those column types that can change independently of the table, as comma-separated `type:parts`: an enum's labels, or a composite type's attributes. Parts may be appended; any other change means that the values' text forms have changed.
+    /// The definitions of those column types that can change independently of the table, as
+    /// comma-separated `type:parts`: an enum's labels, or a composite type's attributes. Parts may
+    /// be appended; any other change means that the values' text forms have changed.
     pub types: &'a str,
-    /// The table's storage (for a partitioned table, its oldest partition's) as `table:file`. The file changes whenever the table is rewritten, whether or not it was altered.
+    /// The table's storage (for a partitioned table, its oldest partition's) as `table:file`. The
+    /// file changes whenever the table is rewritten, whether or not it was altered.
     pub file: &'a str,
     /// Which columns and rows are sent, if not all.
     pub sent: &'a str,
@@ -54,13 +69,15 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether rows copied or sent under this scope may lack something that they would have under `newer`.
+    /// Whether rows copied or sent under this scope may lack something that they would have under
+    /// `newer`.
     #[must_use]
     pub fn lacks(&self, newer: &Self) -> bool {
         let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
         let was_unpublished = self.publication == newer.publication
             && (self.since != newer.since
-                || self.types != newer.types && Traces::parse(self.types).indicate_gap(&Traces::parse(newer.types)));
+                || self.types != newer.types
+                    && Traces::parse(self.types).indicate_gap(&Traces::parse(newer.types)));
         let rewritten = self.columns != newer.columns
             && match (self.file.split_once(':'), newer.file.split_once(':')) {
                 (Some((table, file)), Some((same, newer))) => table == same && file != newer,
@@ -81,21 +98,30 @@ impl<'a> Scope<'a> {
         self.since.split('.').take(4).filter(|is_sent| *is_sent == "f").count()
     }
 
-    /// Returns the form in which the log stores `newer` as the successor of this scope, or `None` to store it unchanged.
+    /// Returns the form in which the log stores `newer` as the successor of this scope, or `None`
+    /// to store it unchanged.
     #[must_use]
     pub fn stored_successor(&self, newer: &Self) -> Option<String> {
         let (oldest, next) = newer.now()?;
         let is_open = |next: &u64| oldest < *next;
         let is_text_changed = !self.publication.is_empty() && self.is_text_form_changed(newer);
         let next = if is_text_changed { Some(next) } else { self.open() };
-        let parts = newer.types.split(',').filter(|part| !part.starts_with(NOW) && !part.is_empty()).map(str::to_owned);
+        let parts = newer
+            .types
+            .split(',')
+            .filter(|part| !part.starts_with(NOW) && !part.is_empty())
+            .map(str::to_owned);
         let open = next.filter(is_open).map(|next| format!("{OPEN}:{next}"));
         let types = parts.chain(open).collect::<Vec<_>>().join(",");
         Some(Scope { types: &types, ..*newer }.to_string())
     }
 
     fn part(&self, key: &str) -> Option<&'a str> {
-        self.types.split(',').filter_map(|part| part.split_once(':')).find(|(id, _)| *id == key).map(|(_, part)| part)
+        self.types
+            .split(',')
+            .filter_map(|part| part.split_once(':'))
+            .find(|(id, _)| *id == key)
+            .map(|(_, part)| part)
     }
 
     fn now(&self) -> Option<(u64, u64)> {
@@ -133,17 +159,23 @@ impl<'a> Scope<'a> {
     /// Whether the same values have different text forms under `newer`.
     fn is_text_form_changed(&self, newer: &Self) -> bool {
         let parts = newer.types.split(',').filter_map(|part| part.split_once(':'));
-        let renamed = self.part(RENAMES).zip(newer.part(RENAMES)).is_some_and(|(known, newer)| known != newer);
-        parts.filter(|(id, _)| ![KEY, RENAMES, NOW, SHARDS].contains(id) && !id.starts_with(traces::PREFIX)).any(
-            |(id, parts)| match self.part(id) {
+        let renamed = self
+            .part(RENAMES)
+            .zip(newer.part(RENAMES))
+            .is_some_and(|(known, newer)| known != newer);
+        parts
+            .filter(|(id, _)| {
+                ![KEY, RENAMES, NOW, SHARDS].contains(id) && !id.starts_with(traces::PREFIX)
+            })
+            .any(|(id, parts)| match self.part(id) {
                 Some(before) if before == parts => false,
                 Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, parts),
                 // Rows may have arrived with a new label before it was renamed.
                 Some(before) => !parts.starts_with(before) || renamed && parts.starts_with('e'),
-                // Earlier versions of untorn did not record this, and stored table and type names without their schemas.
+                // Earlier versions of untorn did not record this, and stored table and type names
+                // without their schemas.
                 None => id == NAMES && self.key().is_none(),
-            },
-        )
+            })
     }
 }
 
@@ -183,37 +215,73 @@ mod tests {
         assert!(!known.lacks(&known));
         assert!(known.lacks(&Scope { sent: "", ..known }), "more rows");
         assert!(known.lacks(&Scope { since: "2.t", ..known }), "it was taken out and put in again");
-        assert!(!known.lacks(&Scope { publication: "8", since: "2.t", ..known }), "another publication");
-        assert!(!known.lacks(&Scope { columns: "10", ..known }), "a column that may not be NULL any more");
+        assert!(
+            !known.lacks(&Scope { publication: "8", since: "2.t", ..known }),
+            "another publication"
+        );
+        assert!(
+            !known.lacks(&Scope { columns: "10", ..known }),
+            "a column that may not be NULL any more"
+        );
         assert!(!known.lacks(&Scope { file: "3:6", ..known }), "vacuumed in full, or emptied");
-        assert!(known.lacks(&Scope { columns: "10", file: "3:6", ..known }), "a column of another type");
-        assert!(!known.lacks(&Scope { columns: "10", file: "4:7", ..known }), "its oldest partition is another one");
+        assert!(
+            known.lacks(&Scope { columns: "10", file: "3:6", ..known }),
+            "a column of another type"
+        );
+        assert!(
+            !known.lacks(&Scope { columns: "10", file: "4:7", ..known }),
+            "its oldest partition is another one"
+        );
         let types = |types| known.lacks(&Scope { types, ..known });
-        assert!(!types("16400:e01a2beef,16500:c2.23") && !types("16500:c2.23"), "a new label; a column that is gone");
+        assert!(
+            !types("16400:e01a2beef,16500:c2.23") && !types("16500:c2.23"),
+            "a new label; a column that is gone"
+        );
         assert!(
             types("16400:e01ff,16500:c2.23") && types("16400:e01a2,16500:c3.23"),
             "another label; an attribute more"
         );
-        let other = |before, types| Scope { types: before, ..known }.lacks(&Scope { types, ..known });
+        let other =
+            |before, types| Scope { types: before, ..known }.lacks(&Scope { types, ..known });
         assert!(other("names-class:7.ab.8.cd", "names-class:7.ab.8.ce"), "a table is renamed");
-        assert!(!other("names-class:7.ab.8.cd", "names-class:8.cd.9.ef"), "one is gone, one is new");
-        assert!(other("7:e01,renames:3", "7:e0102,renames:4"), "a new label, which may have had another name");
-        assert!(!other("7:e01,renames:3", "7:e0102,renames:3") && !other("7:e01,renames:3", "7:e01,renames:4"));
+        assert!(
+            !other("names-class:7.ab.8.cd", "names-class:8.cd.9.ef"),
+            "one is gone, one is new"
+        );
+        assert!(
+            other("7:e01,renames:3", "7:e0102,renames:4"),
+            "a new label, which may have had another name"
+        );
+        assert!(
+            !other("7:e01,renames:3", "7:e0102,renames:3")
+                && !other("7:e01,renames:3", "7:e01,renames:4")
+        );
         // Transactions that were running during the rename may still send the old name.
         let before = Scope { types: "7:e01,now:5.6", ..known };
         let renamed = before.stored_successor(&Scope { types: "7:e02,now:7.9", ..known }).unwrap();
         assert!(renamed.contains("/7:e02,open:9 "), "{renamed}");
-        let [runs, over] = ["7:e02,now:8.12", "7:e02,now:9.12"].map(|types| Scope { types, ..known });
-        assert!(!Scope::parse(&renamed).lacks(&runs) && Scope::parse(&renamed).stored_successor(&runs).unwrap() == renamed);
-        let open = |known: &Scope<'_>, newer| known.stored_successor(&newer).is_some_and(|kept| kept.contains("open"));
+        let [runs, over] =
+            ["7:e02,now:8.12", "7:e02,now:9.12"].map(|types| Scope { types, ..known });
+        assert!(
+            !Scope::parse(&renamed).lacks(&runs)
+                && Scope::parse(&renamed).stored_successor(&runs).unwrap() == renamed
+        );
+        let open = |known: &Scope<'_>, newer| {
+            known.stored_successor(&newer).is_some_and(|kept| kept.contains("open"))
+        };
         assert!(Scope::parse(&renamed).lacks(&over) && !open(&Scope::parse(&renamed), over));
         assert!(!open(&before, Scope { types: "7:e02,now:9.9", ..known }), "nothing ran");
         assert!(!open(&Scope::default(), runs) && known.stored_successor(&known).is_none());
         let keyed = |types| Scope { types, ..known };
-        assert!(keyed("key:1.2").lacks(&keyed("key:2")) && keyed("key:1").is_rekeyed(&keyed("key:")));
+        assert!(
+            keyed("key:1.2").lacks(&keyed("key:2")) && keyed("key:1").is_rekeyed(&keyed("key:"))
+        );
         assert!(!keyed("").is_rekeyed(&keyed("key:1")) && !keyed("key:1").lacks(&keyed("key:1")));
         let without_types = Scope { types: "", ..known };
-        assert!(!without_types.lacks(&known) && without_types.lacks(&Scope { types: "names:qualified", ..known }));
+        assert!(
+            !without_types.lacks(&known)
+                && without_types.lacks(&Scope { types: "names:qualified", ..known })
+        );
         assert_eq!(Scope::parse(&without_types.to_string()), without_types);
         // Earlier versions of untorn did not record these fields.
         assert!(!Scope::parse("rows (a > 'b c')").lacks(&known) && Scope::parse("").lacks(&known));

@@ -1,7 +1,8 @@
-//! Evidence that a table was unpublished between two readings of the catalog, although it looks the same in both.
+//! Evidence that a table was unpublished between two readings of the catalog, although it looks the
+//! same in both.
 //!
-//! PostgreSQL sends nothing about that, but a catalog row that was changed and changed back has a new `xmin`. A false
-//! alarm costs a copy of the table; a missed one loses rows.
+//! PostgreSQL sends nothing about that, but a catalog row that was changed and changed back has a
+//! new `xmin`. A false alarm costs a copy of the table; a missed one loses rows.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,18 +10,22 @@ use std::fmt;
 /// The prefix of the parts of a [`super::Scope`] that contain traces.
 pub(super) const PREFIX: &str = "trace-";
 
-/// Catalog values that change when a table is temporarily unpublished. Each is `None` if it does not apply, or if an earlier version did not record it.
+/// Catalog values that change when a table is temporarily unpublished. Each is `None` if it does
+/// not apply, or if an earlier version did not record it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Traces<'a> {
     /// `owner.xmin` of the publication; changes when its options are set.
     pub options: Option<&'a str>,
-    /// `owner.xmin` of the table's row type; changes when the table is renamed or moved to another schema.
+    /// `owner.xmin` of the table's row type; changes when the table is renamed or moved to another
+    /// schema.
     pub name: Option<&'a str>,
-    /// `xmin` of the table's dependency on its schema, which reveals a move even if the owner has also changed.
+    /// `xmin` of the table's dependency on its schema, which reveals a move even if the owner has
+    /// also changed.
     pub schema: Option<&'a str>,
     /// `toast.file.counted` of a table that may be made UNLOGGED.
     pub storage: Option<&'a str>,
-    /// `oid-xmin-storage` of each partition of a table published via its root, with `+` if the partition may have been attached with rows.
+    /// `oid-xmin-storage` of each partition of a table published via its root, with `+` if the
+    /// partition may have been attached with rows.
     pub partitions: Option<&'a str>,
 }
 
@@ -29,7 +34,9 @@ impl<'a> Traces<'a> {
 
     pub(super) fn parse(parts: &'a str) -> Self {
         let value = |name: &str| {
-            parts.split(',').find_map(|part| part.strip_prefix(PREFIX)?.strip_prefix(name)?.strip_prefix(':'))
+            parts
+                .split(',')
+                .find_map(|part| part.strip_prefix(PREFIX)?.strip_prefix(name)?.strip_prefix(':'))
         };
         let [options, name, schema, storage, partitions] = Self::NAMES.map(value);
         Self { options, name, schema, storage, partitions }
@@ -53,13 +60,13 @@ fn has_same_owner(old: &str, new: &str) -> bool {
     old.split('.').next() == new.split('.').next()
 }
 
-/// `SET UNLOGGED` replaces the TOAST table, whereas `VACUUM FULL` and `TRUNCATE` keep it. Without a TOAST table, only `TRUNCATE` can be distinguished from it, because it resets the row count.
+/// `SET UNLOGGED` replaces the TOAST table, whereas `VACUUM FULL` and `TRUNCATE` keep it. Without a
+/// TOAST table, only `TRUNCATE` can be distinguished from it, because it resets the row count.
 fn may_have_been_unlogged(old: &str, new: &str) -> bool {
     let (old, new): (Vec<_>, Vec<_>) = (old.split('.').collect(), new.split('.').collect());
     match (&old[..], &new[..]) {
-        (["0", old_file, _], [_, new_file, counted]) | ([_, old_file, _], ["0", new_file, counted]) => {
-            old_file != new_file && *counted == "t"
-        }
+        (["0", old_file, _], [_, new_file, counted])
+        | ([_, old_file, _], ["0", new_file, counted]) => old_file != new_file && *counted == "t",
         _ => old.first() != new.first(),
     }
 }
@@ -68,7 +75,9 @@ fn may_have_been_unlogged(old: &str, new: &str) -> bool {
 fn have_rows_moved(old: &str, new: &str) -> bool {
     fn partitions(list: &str) -> BTreeMap<&str, bool> {
         let listed = list.split('.').filter(|partition| !partition.is_empty());
-        listed.map(|partition| (partition.trim_end_matches('+'), partition.ends_with('+'))).collect()
+        listed
+            .map(|partition| (partition.trim_end_matches('+'), partition.ends_with('+')))
+            .collect()
     }
     let (old, new) = (partitions(old), partitions(new));
     old.keys().any(|partition| !new.contains_key(partition))
@@ -79,7 +88,8 @@ impl fmt::Display for Traces<'_> {
     /// Writes each part with a leading comma.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let values = [self.options, self.name, self.schema, self.storage, self.partitions];
-        let mut known = Self::NAMES.iter().zip(values).filter_map(|(name, value)| Some((name, value?)));
+        let mut known =
+            Self::NAMES.iter().zip(values).filter_map(|(name, value)| Some((name, value?)));
         known.try_for_each(|(name, value)| write!(f, ",{PREFIX}{name}:{value}"))
     }
 }
@@ -91,7 +101,10 @@ mod tests {
     fn is_gap(name: &str, old: &str, new: &str) -> bool {
         let [old, new] = [old, new].map(|value| format!("key:1,{PREFIX}{name}:{value}"));
         assert_eq!(format!("key:1{}", Traces::parse(&old)), old);
-        assert!(!Traces::default().indicate_gap(&Traces::parse(&new)), "an earlier version has recorded nothing");
+        assert!(
+            !Traces::default().indicate_gap(&Traces::parse(&new)),
+            "an earlier version has recorded nothing"
+        );
         Traces::parse(&old).indicate_gap(&Traces::parse(&new))
     }
 

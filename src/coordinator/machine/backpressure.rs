@@ -1,4 +1,10 @@
-//! Pausing streams that run too far ahead (rule "bounded"). Every transaction costs a record in memory until it is evicted, whether it waits for a stream, for safe time, or for a replica tablet that accepts no decisions. When there are too many, streams are asked to pause, except those needed by a transaction that was known at that point, or needed for safe time to pass it. So all streams converge on one point, lagging streams catch up, and nothing waits for a paused stream. While a source server does not report its position, transactions that wait for that response do not need any stream to continue.
+//! Pausing streams that run too far ahead (rule "bounded"). Every transaction costs a record in
+//! memory until it is evicted, whether it waits for a stream, for safe time, or for a replica
+//! tablet that accepts no decisions. When there are too many, streams are asked to pause, except
+//! those needed by a transaction that was known at that point, or needed for safe time to pass it.
+//! So all streams converge on one point, lagging streams catch up, and nothing waits for a paused
+//! stream. While a source server does not report its position, transactions that wait for that
+//! response do not need any stream to continue.
 
 use super::delivery::Delivery;
 use super::source_queries::SourceQueries;
@@ -40,17 +46,25 @@ impl Backpressure {
     pub(super) fn update(&mut self, laggards: Laggards<'_>) {
         let state = laggards.state;
         let waiting = state.transactions.len().max(state.work.all().len());
-        // If nothing is lagging, pausing would not help: the transactions in memory are those still open at the source.
-        if waiting <= self.limit / 2 || self.saturation.is_some_and(|saturation| laggards.first(saturation).is_none()) {
+        // If nothing is lagging, pausing would not help: the transactions in memory are those still
+        // open at the source.
+        if waiting <= self.limit / 2
+            || self.saturation.is_some_and(|saturation| laggards.first(saturation).is_none())
+        {
             self.saturation = None;
         } else if waiting > self.limit && self.saturation.is_none() {
             let newest = state.undecided.last().map_or(HybridTime::MIN, |(time, _)| *time);
-            self.saturation = Some(Saturation { at: state.position, time: newest.max(state.last_time) });
+            self.saturation =
+                Some(Saturation { at: state.position, time: newest.max(state.last_time) });
         }
     }
 
     /// If the stream is too far ahead, returns the name of what it must pause for.
-    pub(super) fn must_pause<'a>(&self, laggards: Laggards<'a>, stream: SourceTabletId) -> Option<&'a str> {
+    pub(super) fn must_pause<'a>(
+        &self,
+        laggards: Laggards<'a>,
+        stream: SourceTabletId,
+    ) -> Option<&'a str> {
         let saturation = self.saturation?;
         let record = laggards.state.stream(stream)?;
         if laggards.is_needed(record, saturation) {
@@ -61,15 +75,25 @@ impl Backpressure {
 }
 
 impl<'a> Laggards<'a> {
-    /// Returns what is being waited for: a replica tablet that accepts no decisions, or the first stream that is needed.
+    /// Returns what is being waited for: a replica tablet that accepts no decisions, or the first
+    /// stream that is needed.
     fn first(&self, saturation: Saturation) -> Option<&'a str> {
         let state = self.state;
-        let needed = || state.streams.iter().find(|record| !record.left && self.is_needed(record, saturation));
+        let needed = || {
+            state.streams.iter().find(|record| !record.left && self.is_needed(record, saturation))
+        };
         let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
-        let unresponsive = self.queries.has_unresponsive_server().then_some("a source server that does not answer");
+        let unresponsive = self
+            .queries
+            .has_unresponsive_server()
+            .then_some("a source server that does not answer");
         let copy = state.generation.is_joining().then_some("the copy");
         let overdue = || state.overdue().map(|(_, stream)| state.stream_name(stream));
-        tablet.or_else(|| needed().map(|record| record.name.as_str())).or(unresponsive).or(copy).or_else(overdue)
+        tablet
+            .or_else(|| needed().map(|record| record.name.as_str()))
+            .or(unresponsive)
+            .or(copy)
+            .or_else(overdue)
     }
 
     /// Whether a transaction that was known when the limit was exceeded waits for this stream.
@@ -84,11 +108,19 @@ impl<'a> Laggards<'a> {
             StartPhase::Fenced(fence) => fence.needs(record.stream, record.head),
             StartPhase::FirstCut { .. } | StartPhase::Complete => false,
         };
-        // No round is requested before every slot exists, so until then unproved commits do not need any stream to continue.
-        let are_rounds_running = matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete) && !self.queries.has_unresponsive_server();
-        let unproved = || state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at);
+        // No round is requested before every slot exists, so until then unproved commits do not
+        // need any stream to continue.
+        let are_rounds_running =
+            matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete)
+                && !self.queries.has_unresponsive_server();
+        let unproved =
+            || state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at);
         blocks_start
             || are_rounds_running && unproved()
-            || state.discovery.rounds.iter().any(|r| r.begun_after <= saturation.at && behind(r.position(record.stream)))
+            || state
+                .discovery
+                .rounds
+                .iter()
+                .any(|r| r.begun_after <= saturation.at && behind(r.position(record.stream)))
     }
 }

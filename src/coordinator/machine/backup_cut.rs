@@ -1,6 +1,10 @@
-//! A cut for backups: a WAL position on each server, such that a transaction with a COMMIT PREPARED inside the cut also has every PREPARE inside it.
+//! A cut for backups: a WAL position on each server, such that a transaction with a COMMIT PREPARED
+//! inside the cut also has every PREPARE inside it.
 //!
-//! Two rounds of positions are read, `from` and then `upto`. What the servers had flushed at any instant between the rounds is such a cut, because every branch is prepared before any commits. So advancing `from` to each missing PREPARE stops before `upto`, and needs nothing that the streams carry later. It needs no decision either, so it works for every `release` setting.
+//! Two rounds of positions are read, `from` and then `upto`. What the servers had flushed at any
+//! instant between the rounds is such a cut, because every branch is prepared before any commits.
+//! So advancing `from` to each missing PREPARE stops before `upto`, and needs nothing that the
+//! streams carry later. It needs no decision either, so it works for every `release` setting.
 
 use super::Coordinator;
 use crate::coordinator::state::{Branch, Marked, MarkedPart, Transaction};
@@ -20,54 +24,77 @@ pub struct CutBounds {
 pub struct StreamCut {
     /// The end of the last WAL record inside the cut.
     pub position: u64,
-    /// The gids that are still prepared at this position, but whose transactions have committed on another server inside the cut.
+    /// The gids that are still prepared at this position, but whose transactions have committed on
+    /// another server inside the cut.
     pub commit: Vec<String>,
 }
 
 type ByStream<T> = BTreeMap<SourceTabletId, T>;
 
 impl Coordinator {
-    /// Starts or stops retaining the evicted transactions that [`Self::backup_cut`] needs. Must be started before `from` is read.
+    /// Starts or stops retaining the evicted transactions that [`Self::backup_cut`] needs. Must be
+    /// started before `from` is read.
     pub fn retain_evicted(&mut self, retain: bool) {
         self.log.agenda().evicted.set_retaining(retain);
     }
 
-    /// Returns the earliest cut within the bounds, which every stream must have passed, and the marked transactions that it contains only partially. Returns `None` if not all transactions were retained.
+    /// Returns the earliest cut within the bounds, which every stream must have passed, and the
+    /// marked transactions that it contains only partially. Returns `None` if not all transactions
+    /// were retained.
     #[must_use]
-    pub fn backup_cut(&self, bounds: &ByStream<CutBounds>) -> Option<(ByStream<StreamCut>, Vec<String>)> {
+    pub fn backup_cut(
+        &self,
+        bounds: &ByStream<CutBounds>,
+    ) -> Option<(ByStream<StreamCut>, Vec<String>)> {
         let (state, retained) = (self.state(), self.state().agenda.evicted.retained()?);
         let all = retained.two_phase.iter().chain(state.transactions.iter());
-        let cut = lowest_cut(&all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect::<Vec<_>>(), bounds);
-        let partial = retained.marked.iter().chain(state.markers.undecided()).filter(|marked| is_partial(marked, &cut));
+        let cut = lowest_cut(
+            &all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect::<Vec<_>>(),
+            bounds,
+        );
+        let partial = retained
+            .marked
+            .iter()
+            .chain(state.markers.undecided())
+            .filter(|marked| is_partial(marked, &cut));
         let partial = partial.filter_map(|marked| marked.id.clone()).collect();
         Some((cut, partial))
     }
 }
 
 fn is_partial(marked: &Marked, cut: &ByStream<StreamCut>) -> bool {
-    let is_inside = |part: &MarkedPart| cut.get(&part.stream).is_none_or(|cut| part.at.term <= cut.position);
-    marked.parts.iter().any(is_inside) && !(marked.is_complete() && marked.parts.iter().all(is_inside))
+    let is_inside =
+        |part: &MarkedPart| cut.get(&part.stream).is_none_or(|cut| part.at.term <= cut.position);
+    marked.parts.iter().any(is_inside)
+        && !(marked.is_complete() && marked.parts.iter().all(is_inside))
 }
 
 fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStream<StreamCut> {
-    let mut cut: ByStream<StreamCut> = bounds.keys().map(|stream| (*stream, StreamCut::default())).collect();
+    let mut cut: ByStream<StreamCut> =
+        bounds.keys().map(|stream| (*stream, StreamCut::default())).collect();
     let raise = |cut: &mut ByStream<StreamCut>, cluster: &str, to: u64| {
-        for (cut, _) in cut.values_mut().zip(bounds.values()).filter(|(_, of)| of.cluster == cluster) {
+        for (cut, _) in
+            cut.values_mut().zip(bounds.values()).filter(|(_, of)| of.cluster == cluster)
+        {
             cut.position = cut.position.max(to);
         }
     };
     bounds.values().for_each(|of| raise(&mut cut, &of.cluster, of.from));
     // Everything carried by a stream that has since left counts as inside the cut.
     let has_committed = |cut: &ByStream<StreamCut>, branch: &Branch| {
-        branch.ended && cut.get(&branch.stream).is_none_or(|cut| branch.last_position.term <= cut.position)
+        branch.ended
+            && cut.get(&branch.stream).is_none_or(|cut| branch.last_position.term <= cut.position)
     };
     let (mut outside, mut prepared) = (committed.to_vec(), Vec::new());
     loop {
-        let inside: Vec<_> = outside.extract_if(.., |t| t.branches.iter().any(|b| has_committed(&cut, b))).collect();
+        let inside: Vec<_> =
+            outside.extract_if(.., |t| t.branches.iter().any(|b| has_committed(&cut, b))).collect();
         if inside.is_empty() {
             break;
         }
-        for (transaction, branch) in inside.into_iter().flat_map(|t| t.branches.iter().map(move |b| (t, b))) {
+        for (transaction, branch) in
+            inside.into_iter().flat_map(|t| t.branches.iter().map(move |b| (t, b)))
+        {
             // A PREPARE beyond `upto` belongs to a later use of the gid.
             let of = bounds.get(&branch.stream).filter(|of| branch.opened.term < of.upto);
             if let Some(of) = of.filter(|_| !has_committed(&cut, branch)) {
@@ -78,7 +105,9 @@ fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStr
     }
     prepared.retain(|(_, branch)| !has_committed(&cut, branch));
     for (transaction, branch) in prepared {
-        let gid = branch.label().map_or_else(|| String::from_utf8_lossy(&transaction.source.id), Into::into);
+        let gid = branch
+            .label()
+            .map_or_else(|| String::from_utf8_lossy(&transaction.source.id), Into::into);
         cut.entry(branch.stream).or_default().commit.push(gid.into_owned());
     }
     cut
@@ -89,25 +118,39 @@ mod tests {
     use super::*;
     use crate::record::{HybridTime, OpId, SourceTransactionId, TransactionId};
 
-    /// Cuts two streams between 10 and 100. A transaction is given as its gid, and the positions of its PREPARE and COMMIT PREPARED in each stream (0 for none).
+    /// Cuts two streams between 10 and 100. A transaction is given as its gid, and the positions of
+    /// its PREPARE and COMMIT PREPARED in each stream (0 for none).
     fn cut(clusters: [&str; 2], transactions: &[(&str, [(u64, u64); 2])]) -> Vec<String> {
         let branch = |(stream, (prepare, commit)): (u32, (u64, u64))| Branch {
             ended: commit > 0,
             last_position: OpId::new(prepare.max(commit), 1),
             ..Branch::new(SourceTabletId(stream), OpId::new(prepare, 1))
         };
-        let transactions = Vec::from_iter(transactions.iter().map(|(gid, positions)| Transaction {
-            branches: (0..).zip(*positions).map(branch).collect(),
-            ..Transaction::new(TransactionId(1), SourceTransactionId::first(gid.as_bytes()), HybridTime::MIN)
-        }));
-        let bounds = clusters.map(|cluster| CutBounds { cluster: cluster.into(), from: 10, upto: 100 });
-        let cut = lowest_cut(&Vec::from_iter(&transactions), &(0..).map(SourceTabletId).zip(bounds).collect());
+        let transactions =
+            Vec::from_iter(transactions.iter().map(|(gid, positions)| Transaction {
+                branches: (0..).zip(*positions).map(branch).collect(),
+                ..Transaction::new(
+                    TransactionId(1),
+                    SourceTransactionId::first(gid.as_bytes()),
+                    HybridTime::MIN,
+                )
+            }));
+        let bounds =
+            clusters.map(|cluster| CutBounds { cluster: cluster.into(), from: 10, upto: 100 });
+        let cut = lowest_cut(
+            &Vec::from_iter(&transactions),
+            &(0..).map(SourceTabletId).zip(bounds).collect(),
+        );
         cut.values().map(|cut| format!("{}:{}", cut.position, cut.commit.join(","))).collect()
     }
 
     #[test]
     fn including_a_prepare_includes_the_commits_before_it() {
-        let all = [("outside", [(2, 50), (2, 50)]), ("y", [(30, 40), (3, 15)]), ("x", [(5, 10), (20, 0)])];
+        let all = [
+            ("outside", [(2, 50), (2, 50)]),
+            ("y", [(30, 40), (3, 15)]),
+            ("x", [(5, 10), (20, 0)]),
+        ];
         assert_eq!(cut(["a", "b"], &all), ["30:y", "20:x"]);
     }
 

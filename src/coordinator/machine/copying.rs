@@ -1,4 +1,5 @@
-//! The life cycle of copies: requested, started, durable, visible. `state/copies.rs` has the rule and its reasons.
+//! The life cycle of copies: requested, started, durable, visible. `state/copies.rs` has the rule
+//! and its reasons.
 
 use super::replacing::ReadyCopy;
 use super::{Coordinator, Promise, distributed};
@@ -8,18 +9,21 @@ use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 
 impl Coordinator {
-    /// Whether each stream's tables are copied independently. With a common clock they are not (see `generations`).
+    /// Whether each stream's tables are copied independently. With a common clock they are not (see
+    /// `generations`).
     pub(super) fn copies_per_stream(&self) -> bool {
         self.state().commit_order != CommitOrder::CommonClock
     }
 
-    /// Whether clients read the replica directly, so that the rows of a stream that leaves stay in place.
+    /// Whether clients read the replica directly, so that the rows of a stream that leaves stay in
+    /// place.
     #[must_use]
     pub fn is_read_directly(&self) -> bool {
         self.settings.read_directly
     }
 
-    /// Records that a stream's slot exists and carries what commits after `start`. Its tables are being copied from the slot's snapshot; returns the base of those copies.
+    /// Records that a stream's slot exists and carries what commits after `start`. Its tables are
+    /// being copied from the slot's snapshot; returns the base of those copies.
     ///
     /// # Errors
     /// The puller is fenced.
@@ -35,8 +39,13 @@ impl Coordinator {
         self.check_puller(stream, puller)?;
         for table in tables {
             self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, true);
-            self.log
-                .add(now, Item::Published { stream, table: PublishedTable { scope: String::new(), ..table.clone() } });
+            self.log.add(
+                now,
+                Item::Published {
+                    stream,
+                    table: PublishedTable { scope: String::new(), ..table.clone() },
+                },
+            );
             self.add_scope(now, stream, table);
         }
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
@@ -50,19 +59,28 @@ impl Coordinator {
     }
 
     /// Logs how a table is published, if that has changed.
-    pub(super) fn add_scope(&mut self, now: HybridTime, stream: SourceTabletId, table: &PublishedTable) {
+    pub(super) fn add_scope(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &PublishedTable,
+    ) {
         let known = self.state().scope(stream, &table.name);
-        let scope = Scope::parse(known).stored_successor(&Scope::parse(&table.scope)).unwrap_or_else(|| table.scope.clone());
+        let scope = Scope::parse(known)
+            .stored_successor(&Scope::parse(&table.scope))
+            .unwrap_or_else(|| table.scope.clone());
         if known != scope {
             let table = table.name.clone();
             self.log.add(now, Item::Scoped { stream, table, scope });
         }
     }
 
-    /// Starts copies of these tables, and returns the base of their rows. The snapshot is taken once the response is durable.
+    /// Starts copies of these tables, and returns the base of their rows. The snapshot is taken
+    /// once the response is durable.
     ///
     /// # Errors
-    /// The puller is fenced, or one of the copies was requested again after the publication check that allowed it to start, so that a snapshot taken now would not satisfy the request.
+    /// The puller is fenced, or one of the copies was requested again after the publication check
+    /// that allowed it to start, so that a snapshot taken now would not satisfy the request.
     pub fn handle_copy_started(
         &mut self,
         now: HybridTime,
@@ -82,7 +100,12 @@ impl Coordinator {
         Ok(self.log.promise(base))
     }
 
-    fn begin_copies(&mut self, now: HybridTime, stream: SourceTabletId, tables: &[String]) -> HybridTime {
+    fn begin_copies(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        tables: &[String],
+    ) -> HybridTime {
         let base = self.log.next_time(now);
         for table in tables {
             let state = CopyState::Running { base, snapshot: OpId::ZERO };
@@ -91,7 +114,8 @@ impl Coordinator {
         base
     }
 
-    /// Records that every row of a table's copy is durable at the replica tablets. Ignored if the copy has been restarted since.
+    /// Records that every row of a table's copy is durable at the replica tablets. Ignored if the
+    /// copy has been restarted since.
     ///
     /// # Errors
     /// The puller is fenced.
@@ -125,23 +149,29 @@ impl Coordinator {
         }
         let live = self.state().streams.iter().filter(|s| !s.left && s.joining.is_none());
         let done = live.flat_map(|s| s.copies.iter().map(move |copy| (s.stream, copy)));
-        let done = done.filter_map(|(stream, copy)| Some((stream, copy.table.clone(), copy.as_ready()?)));
+        let done =
+            done.filter_map(|(stream, copy)| Some((stream, copy.table.clone(), copy.as_ready()?)));
         let mut ready = Vec::new();
         for (stream, table, (base, snapshot)) in done.collect::<Vec<_>>() {
-            if self.blockers.is_decided_upto(self.log.state(), stream, snapshot) || planted(Bug::CopyShownAtOnce) {
+            if self.blockers.is_decided_upto(self.log.state(), stream, snapshot)
+                || planted(Bug::CopyShownAtOnce)
+            {
                 ready.push((stream, table, base));
             }
         }
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
-        let mut eligible: Vec<_> =
-            ready.iter().filter(|(_, table, _)| self.replacement_rules().awaited(table, &ready).is_none()).collect();
+        let mut eligible: Vec<_> = ready
+            .iter()
+            .filter(|(_, table, _)| self.replacement_rules().awaited(table, &ready).is_none())
+            .collect();
         if self.replacement_rules().replaces_tables() {
             eligible.sort_by_key(|(_, table, _)| table);
         }
         for parts in eligible.chunk_by(|(_, one, _), (_, next, _)| one == next) {
             let mut time = self.log.next_time(now);
             let to_item = |(stream, table, base): &&ReadyCopy| {
-                let item = Item::CopyShown { stream: *stream, table: table.clone(), base: *base, time };
+                let item =
+                    Item::CopyShown { stream: *stream, table: table.clone(), base: *base, time };
                 time = time.next();
                 item
             };

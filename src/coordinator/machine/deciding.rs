@@ -11,13 +11,19 @@ use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use std::collections::BTreeMap;
 
-/// For each stream, the transaction that last blocked a copy, and the position that was checked. It is checked first, to avoid scanning all transactions.
+/// For each stream, the transaction that last blocked a copy, and the position that was checked. It
+/// is checked first, to avoid scanning all transactions.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Blockers(BTreeMap<SourceTabletId, (OpId, TransactionId)>);
 
 impl Blockers {
     /// Whether every transaction that committed in the stream at or before the position is decided.
-    pub(super) fn is_decided_upto(&mut self, state: &State, stream: SourceTabletId, position: OpId) -> bool {
+    pub(super) fn is_decided_upto(
+        &mut self,
+        state: &State,
+        stream: SourceTabletId,
+        position: OpId,
+    ) -> bool {
         if self.0.get(&stream).is_some_and(|(at, id)| *at <= position && state.is_undecided(*id)) {
             return false;
         }
@@ -30,11 +36,18 @@ impl Blockers {
 }
 
 impl Coordinator {
-    /// Decides every transaction that is ready, advances safe time, and opens the replica to readers.
+    /// Decides every transaction that is ready, advances safe time, and opens the replica to
+    /// readers.
     pub(super) fn settle(&mut self, now: HybridTime) {
         let Self { log, groups, read_points, settings, .. } = self;
-        Decider { log, groups, read_points, has_gate: settings.gate, is_without_source: settings.is_without_source }
-            .settle(now);
+        Decider {
+            log,
+            groups,
+            read_points,
+            has_gate: settings.gate,
+            is_without_source: settings.is_without_source,
+        }
+        .settle(now);
         debug_assert_eq!(invariants::broken(self), None);
     }
 }
@@ -62,7 +75,8 @@ impl Decider<'_> {
             self.read_points.establish(ReadPoint { position: self.log.state().position, time });
         }
         let is_readable = self.may_serve_readers()
-            || (planted(Bug::ReadersBeforeFirstCut) && matches!(self.log.state().start, StartPhase::FirstCut { .. }));
+            || (planted(Bug::ReadersBeforeFirstCut)
+                && matches!(self.log.state().start, StartPhase::FirstCut { .. }));
         if is_readable {
             self.read_points.open_from(self.log.state().position);
         }
@@ -71,7 +85,9 @@ impl Decider<'_> {
     /// Decides a transaction, or records what it waits for.
     fn evaluate(&mut self, now: HybridTime, id: TransactionId) {
         let state = self.log.state();
-        let Some(transaction) = state.transactions.get(id).filter(|t| t.decision.is_none()) else { return };
+        let Some(transaction) = state.transactions.get(id).filter(|t| t.decision.is_none()) else {
+            return;
+        };
         if transaction.doomed && !planted(Bug::AbortIsCommit) {
             return self.abort(now, id);
         }
@@ -82,20 +98,24 @@ impl Decider<'_> {
                 Readiness::Lacks(member, missing) => self.await_other(member, missing),
             };
         }
-        let blocks =
-            |missing: &Missing| !transaction.doomed && (self.has_gate || !matches!(missing, Missing::Applying(_)));
+        let blocks = |missing: &Missing| {
+            !transaction.doomed && (self.has_gate || !matches!(missing, Missing::Applying(_)))
+        };
         match state.missing(transaction).filter(blocks) {
             None => self.decide(now, id, Outcome::Commit(self.commit_time(transaction, now))),
             Some(missing) => self.await_other(id, missing),
         }
     }
 
-    /// If a transaction is waiting for another one, registers it to be woken when the other changes.
+    /// If a transaction is waiting for another one, registers it to be woken when the other
+    /// changes.
     fn await_other(&mut self, id: TransactionId, missing: Missing) {
         let state = self.log.state();
         let other = match missing {
             Missing::EarlierWrite(earlier) => Some(earlier),
-            Missing::GidInUse(_) => state.transactions.get(id).and_then(|t| state.earlier_use(t)).map(|t| t.id),
+            Missing::GidInUse(_) => {
+                state.transactions.get(id).and_then(|t| state.earlier_use(t)).map(|t| t.id)
+            }
             _ => None,
         };
         if let Some(other) = other {
@@ -124,35 +144,47 @@ impl Decider<'_> {
         let Some(time) = all.map(|member| self.commit_time(member, now)).max() else { return };
         match members {
             [alone] => self.decide(now, *alone, Outcome::Commit(time)),
-            _ => self.log.add(now, Item::CommittedTogether { transactions: members.to_vec(), time }),
+            _ => {
+                self.log.add(now, Item::CommittedTogether { transactions: members.to_vec(), time })
+            }
         }
     }
 
-    /// With a common clock: returns the oldest undecided transaction, if it was only waiting for all earlier ones.
+    /// With a common clock: returns the oldest undecided transaction, if it was only waiting for
+    /// all earlier ones.
     fn next_to_fill(&self) -> Option<TransactionId> {
         let state = self.log.state();
-        let (_, id) = state.undecided.first().filter(|_| state.commit_order == CommitOrder::CommonClock)?;
+        let (_, id) =
+            state.undecided.first().filter(|_| state.commit_order == CommitOrder::CommonClock)?;
         let first = state.transactions.get(*id).filter(|first| first.filling_stream().is_some())?;
         state.missing(first).is_none().then_some(*id)
     }
 
-    /// Whether readers may be served: the start phase is complete, and every table has been copied once. Tables that are copied later are hidden individually.
+    /// Whether readers may be served: the start phase is complete, and every table has been copied
+    /// once. Tables that are copied later are hidden individually.
     fn may_serve_readers(&self) -> bool {
         self.log.state().start == StartPhase::Complete
             && (self.log.state().safe.is_some() || self.log.state().are_copies_visible())
     }
 
-    /// Returns the source's commit time if there is a common clock; otherwise a time after every time in the log, close to the source's.
+    /// Returns the source's commit time if there is a common clock; otherwise a time after every
+    /// time in the log, close to the source's.
     fn commit_time(&self, transaction: &Transaction, now: HybridTime) -> HybridTime {
         let source_time = transaction.commit.as_ref().map_or(now, |commit| commit.time);
         match self.log.state().commit_order {
             CommitOrder::CommonClock => source_time,
-            CommitOrder::Ordered | CommitOrder::Atomic if planted(Bug::TimesOfServers) => source_time,
-            CommitOrder::Ordered | CommitOrder::Atomic => self.log.state().last_time.next().max(source_time.min(now)),
+            CommitOrder::Ordered | CommitOrder::Atomic if planted(Bug::TimesOfServers) => {
+                source_time
+            }
+            CommitOrder::Ordered | CommitOrder::Atomic => {
+                self.log.state().last_time.next().max(source_time.min(now))
+            }
         }
     }
 
-    /// Returns the largest hybrid time at which a read is complete (rule "safe time"). Without a common clock this is the time of the last commit or, before the first commit, the time at which the start phase completed: later commits are assigned later times.
+    /// Returns the largest hybrid time at which a read is complete (rule "safe time"). Without a
+    /// common clock this is the time of the last commit or, before the first commit, the time at
+    /// which the start phase completed: later commits are assigned later times.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         if self.is_without_source && self.log.state().streams.is_empty() {
             return self.local_safe_time(now);
@@ -160,9 +192,12 @@ impl Decider<'_> {
         if self.log.state().commit_order != CommitOrder::CommonClock {
             let nothing_yet = self.log.state().last_time == HybridTime::MIN;
             let time = if nothing_yet { now } else { self.log.state().last_time };
-            return (self.may_serve_readers() && !self.log.state().streams.is_empty()).then_some(time);
+            return (self.may_serve_readers() && !self.log.state().streams.is_empty())
+                .then_some(time);
         }
-        if self.log.state().generation.is_joining() || !self.log.state().generation.doubted.is_empty() {
+        if self.log.state().generation.is_joining()
+            || !self.log.state().generation.doubted.is_empty()
+        {
             return None;
         }
         let mut live = self.log.state().streams.iter().filter(|stream| !stream.left).peekable();
@@ -179,10 +214,13 @@ impl Decider<'_> {
         Some(undecided.map_or(reported, |time| time.min(reported)))
     }
 
-    /// Returns safe time when there is no source. A downstream replica of the local tables needs one that advances even while nothing commits.
+    /// Returns safe time when there is no source. A downstream replica of the local tables needs
+    /// one that advances even while nothing commits.
     fn local_safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         let state = self.log.state();
-        let is_stale = |(_, safe): (_, HybridTime)| safe.seconds_behind(now) >= LOCAL_HORIZON_EVERY.as_secs_f64();
+        let is_stale = |(_, safe): (_, HybridTime)| {
+            safe.seconds_behind(now) >= LOCAL_HORIZON_EVERY.as_secs_f64()
+        };
         let idle = if state.safe.is_none_or(is_stale) { now } else { HybridTime::MIN };
         (state.local.created > 0).then(|| state.local.last().time.max(idle))
     }

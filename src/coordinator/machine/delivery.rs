@@ -1,11 +1,15 @@
-//! Delivery of decisions: every replica tablet is sent the decisions that concern it, in log order, until it has durably applied them.
+//! Delivery of decisions: every replica tablet is sent the decisions that concern it, in log order,
+//! until it has durably applied them.
 //!
-//! The state stores the outstanding work, one small [`WorkItem`] per decision, until every affected tablet has done it. Each tablet has a window of decisions in flight. A tablet that accepts none is held back, and catches up from the state when it accepts them again. So a stalled tablet costs only its window, however far the others advance (rule "bounded").
+//! The state stores the outstanding work, one small [`WorkItem`] per decision, until every affected
+//! tablet has done it. Each tablet has a window of decisions in flight. A tablet that accepts none
+//! is held back, and catches up from the state when it accepts them again. So a stalled tablet
+//! costs only its window, however far the others advance (rule "bounded").
 
 use super::pending_log::PendingLog;
 use super::{Coordinator, Output};
 use crate::coordinator::log::Item;
-use crate::coordinator::state::{Applied, Decided, WorkItem, State, Work};
+use crate::coordinator::state::{Applied, Decided, State, Work, WorkItem};
 use crate::planted::{Bug, planted};
 use crate::problem::Problem;
 use crate::record::{HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TransactionId};
@@ -14,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Tracks the decisions delivered to the replica tablets, and their results.
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub(super) struct Delivery {
-    /// Every decision up to and including this position was delivered to every affected tablet that is not held back.
+    /// Every decision up to and including this position was delivered to every affected tablet that
+    /// is not held back.
     through: LogPosition,
     tablets: BTreeMap<ReplicaTabletId, DeliveryWindow>,
     /// The maximum number of decisions in flight to one tablet.
@@ -26,7 +31,8 @@ pub(super) struct Delivery {
 struct DeliveryWindow {
     /// The positions of the decisions that were delivered but not yet durably applied.
     outstanding: VecDeque<LogPosition>,
-    /// Set while the tablet is held back: it has been sent only the decisions up to and including this position.
+    /// Set while the tablet is held back: it has been sent only the decisions up to and including
+    /// this position.
     held_back_at: Option<LogPosition>,
     /// The applied position that the tablet last reported, which may not be in the log yet.
     applied: LogPosition,
@@ -44,7 +50,9 @@ struct Refusal {
 }
 
 impl DeliveryWindow {
-    /// Delivers a work item to the tablet if it is affected. Skips work that the tablet has already reported as durable, as it may to a new leader: it would not report it again, and the window slot would never be freed.
+    /// Delivers a work item to the tablet if it is affected. Skips work that the tablet has already
+    /// reported as durable, as it may to a new leader: it would not report it again, and the window
+    /// slot would never be freed.
     fn deliver(
         &mut self,
         state: &State,
@@ -56,7 +64,10 @@ impl DeliveryWindow {
             && let Some(work) = state.work_for(*position, item, tablet)
         {
             self.outstanding.push_back(*position);
-            outputs.push_back(Output::Apply { tablet, decided: Decided { position: *position, work } });
+            outputs.push_back(Output::Apply {
+                tablet,
+                decided: Decided { position: *position, work },
+            });
         }
     }
 }
@@ -74,7 +85,10 @@ impl Delivery {
 
     /// Returns the first replica tablet that is held back because it accepts no decisions.
     pub(super) fn held_back(&self) -> Option<ReplicaTabletId> {
-        self.tablets.iter().find(|(_, window)| window.held_back_at.is_some()).map(|(tablet, _)| *tablet)
+        self.tablets
+            .iter()
+            .find(|(_, window)| window.held_back_at.is_some())
+            .map(|(tablet, _)| *tablet)
     }
 
     /// Records the tablets' progress in the log.
@@ -120,10 +134,15 @@ impl Delivery {
         }
     }
 
-    /// Delivers missed decisions to tablets that were held back and have since drained half of their window.
+    /// Delivers missed decisions to tablets that were held back and have since drained half of
+    /// their window.
     fn catch_up(&mut self, state: &State, outputs: &mut VecDeque<Output>) {
         for (&tablet, window) in &mut self.tablets {
-            let Some(mut reached) = window.held_back_at.filter(|_| window.outstanding.len() <= self.window_size / 2) else { continue };
+            let Some(mut reached) =
+                window.held_back_at.filter(|_| window.outstanding.len() <= self.window_size / 2)
+            else {
+                continue;
+            };
             for work in state.work.after(reached) {
                 let is_full = window.outstanding.len() >= self.window_size && work.0 > reached;
                 if is_full || work.0 > self.through {
@@ -143,7 +162,8 @@ fn deliverable_through(log: &PendingLog) -> LogPosition {
 }
 
 impl Coordinator {
-    /// Records a replica tablet's progress. An earlier rejection is cleared once the tablet has accepted that entry.
+    /// Records a replica tablet's progress. An earlier rejection is cleared once the tablet has
+    /// accepted that entry.
     pub fn handle_applied(&mut self, tablet: ReplicaTabletId, applied: Applied) {
         let window = self.delivery.tablets.entry(tablet).or_default();
         window.applied = applied.applied.max(window.applied);
@@ -152,7 +172,9 @@ impl Coordinator {
         window.refusal.take_if(|refusal| refusal.position <= applied.received);
     }
 
-    /// Records that a replica tablet rejects this entry's decisions, or only that of `transaction`, for a reason that a retry will not fix. The streams that carried them stop ([`Coordinator::must_stop`]) until the tablet has applied the entry.
+    /// Records that a replica tablet rejects this entry's decisions, or only that of `transaction`,
+    /// for a reason that a retry will not fix. The streams that carried them stop
+    /// ([`Coordinator::must_stop`]) until the tablet has applied the entry.
     pub fn handle_refused(
         &mut self,
         tablet: ReplicaTabletId,
@@ -164,20 +186,24 @@ impl Coordinator {
         let mut streams = BTreeSet::new();
         for (_, item) in state.work.at(position) {
             if transaction.is_none_or(|refused| item.transaction() == Some(refused)) {
-                streams.extend(state.work_for(position, item, tablet).iter().flat_map(Work::streams));
+                streams
+                    .extend(state.work_for(position, item, tablet).iter().flat_map(Work::streams));
             }
         }
-        self.delivery.tablets.entry(tablet).or_default().refusal = Some(Refusal { position, streams, cause });
+        self.delivery.tablets.entry(tablet).or_default().refusal =
+            Some(Refusal { position, streams, cause });
     }
 
-    /// Returns why a stream must stop: a replica tablet rejects what it carried, or its server was rewound.
+    /// Returns why a stream must stop: a replica tablet rejects what it carried, or its server was
+    /// rewound.
     #[must_use]
     pub fn must_stop(&self, stream: SourceTabletId) -> Option<Problem> {
         self.rewound(stream).or_else(|| self.refusal_of(stream).cloned())
     }
 
     pub(super) fn refusal_of(&self, stream: SourceTabletId) -> Option<&Problem> {
-        let mut refusals = self.delivery.tablets.values().filter_map(|window| window.refusal.as_ref());
+        let mut refusals =
+            self.delivery.tablets.values().filter_map(|window| window.refusal.as_ref());
         refusals.find(|refusal| refusal.streams.contains(&stream)).map(|refusal| &refusal.cause)
     }
 
@@ -185,15 +211,20 @@ impl Coordinator {
     #[must_use]
     pub fn delivered_through(&self, tablet: ReplicaTabletId) -> LogPosition {
         let window = self.delivery.tablets.get(&tablet);
-        window.and_then(|window| window.held_back_at).unwrap_or_else(|| deliverable_through(&self.log))
+        window
+            .and_then(|window| window.held_back_at)
+            .unwrap_or_else(|| deliverable_through(&self.log))
     }
 
-    /// Returns the first replica tablet that was sent an entry's decisions although its window was already full, and the number of decisions in flight to it.
+    /// Returns the first replica tablet that was sent an entry's decisions although its window was
+    /// already full, and the number of decisions in flight to it.
     pub(crate) fn overfull(&self) -> Option<(ReplicaTabletId, usize)> {
-        let in_flight = self.delivery.tablets.iter().map(|(tablet, window)| (*tablet, &window.outstanding));
+        let in_flight =
+            self.delivery.tablets.iter().map(|(tablet, window)| (*tablet, &window.outstanding));
         let mut overfull = in_flight.filter(|(_, outstanding)| {
             let newest = outstanding.back().copied().unwrap_or_default();
-            outstanding.partition_point(|position| *position < newest) >= self.delivery.window_size.max(1)
+            outstanding.partition_point(|position| *position < newest)
+                >= self.delivery.window_size.max(1)
         });
         overfull.next().map(|(tablet, outstanding)| (tablet, outstanding.len()))
     }

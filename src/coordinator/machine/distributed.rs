@@ -1,6 +1,10 @@
-//! Tables that a cluster distributes over its nodes ([`Distribution`]): their parts are hidden together, and made visible together.
+//! Tables that a cluster distributes over its nodes ([`Distribution`]): their parts are hidden
+//! together, and made visible together.
 //!
-//! A shard move transfers rows from one stream's part to another's, and no stream carries that as writes. Each stream then reports the table as a different relation, before it reports the move. Copies become visible once all were taken under the same placement, and every node that has shards has delivered exactly one. So no reader misses a shard or sees one twice.
+//! A shard move transfers rows from one stream's part to another's, and no stream carries that as
+//! writes. Each stream then reports the table as a different relation, before it reports the move.
+//! Copies become visible once all were taken under the same placement, and every node that has
+//! shards has delivered exactly one. So no reader misses a shard or sees one twice.
 
 use super::pending_log::PendingLog;
 use super::replacing::{self, ReadyCopy};
@@ -8,50 +12,82 @@ use crate::coordinator::log::{Distribution, Item, Scope};
 use crate::coordinator::state::{State, StreamRecord, TableCopy};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
-pub(super) fn distribution(state: &State, stream: SourceTabletId, table: &str) -> Option<Distribution> {
+pub(super) fn distribution(
+    state: &State,
+    stream: SourceTabletId,
+    table: &str,
+) -> Option<Distribution> {
     Scope::parse(state.scope(stream, table)).distribution()
 }
 
 pub(super) fn is_distributed(state: &State, table: &str) -> bool {
-    state.streams.iter().any(|record| !record.left && distribution(state, record.stream, table).is_some())
+    state
+        .streams
+        .iter()
+        .any(|record| !record.left && distribution(state, record.stream, table).is_some())
 }
 
 /// Hides a stream's part of a table, and the other parts that must not be visible without it.
-pub(super) fn hide(log: &mut PendingLog, now: HybridTime, stream: SourceTabletId, table: &str, is_removed: bool) {
-    let is_visible = log.state().table_copy(stream, table).is_some_and(|copy| copy.visible_base.is_some());
+pub(super) fn hide(
+    log: &mut PendingLog,
+    now: HybridTime,
+    stream: SourceTabletId,
+    table: &str,
+    is_removed: bool,
+) {
+    let is_visible =
+        log.state().table_copy(stream, table).is_some_and(|copy| copy.visible_base.is_some());
     let time = log.next_time(now);
     let hidden = |stream, gone| Item::CopyHidden { stream, table: table.to_owned(), time, gone };
     if !is_visible || !is_distributed(log.state(), table) {
         return log.add(now, hidden(stream, is_removed));
     }
     let mut items = vec![hidden(stream, is_removed)];
-    for (other, _) in
-        replacing::parts(log.state(), table).filter(|(other, copy)| other.stream != stream && copy.visible_base.is_some())
+    for (other, _) in replacing::parts(log.state(), table)
+        .filter(|(other, copy)| other.stream != stream && copy.visible_base.is_some())
     {
         // The next check of that stream's publication sets the position that it must reach first.
-        let request = Item::CopyAsked { stream: other.stream, table: table.to_owned(), after: OpId::MAX };
+        let request =
+            Item::CopyAsked { stream: other.stream, table: table.to_owned(), after: OpId::MAX };
         items.extend([hidden(other.stream, false), request]);
     }
     log.add_together(now, items);
 }
 
 /// Hides the tables that would lack shards without this stream.
-pub(super) fn hide_tables_with_shards_on(log: &mut PendingLog, now: HybridTime, stream: SourceTabletId) {
-    let has_shards =
-        |table: &String| distribution(log.state(), stream, table).is_some_and(|of| of.shard_groups.contains(&of.group));
+pub(super) fn hide_tables_with_shards_on(
+    log: &mut PendingLog,
+    now: HybridTime,
+    stream: SourceTabletId,
+) {
+    let has_shards = |table: &String| {
+        distribution(log.state(), stream, table)
+            .is_some_and(|of| of.shard_groups.contains(&of.group))
+    };
     let copies = log.state().stream(stream).map_or(&[][..], |record| &record.copies);
-    for table in copies.iter().map(|copy| copy.table.clone()).filter(has_shards).collect::<Vec<_>>() {
+    for table in copies.iter().map(|copy| copy.table.clone()).filter(has_shards).collect::<Vec<_>>()
+    {
         hide(log, now, stream, &table, false);
     }
 }
 
 /// Removes the distributed tables from `copies`, and makes the complete ones visible.
-pub(super) fn make_distributed_visible(log: &mut PendingLog, now: HybridTime, copies: &mut Vec<ReadyCopy>) {
-    let mut copies: Vec<_> = copies.extract_if(.., |(_, table, _)| is_distributed(log.state(), table)).collect();
+pub(super) fn make_distributed_visible(
+    log: &mut PendingLog,
+    now: HybridTime,
+    copies: &mut Vec<ReadyCopy>,
+) {
+    let mut copies: Vec<_> =
+        copies.extract_if(.., |(_, table, _)| is_distributed(log.state(), table)).collect();
     copies.sort_by(|(_, one, _), (_, other, _)| one.cmp(other));
     for parts in copies.chunk_by(|(_, one, _), (_, next, _)| one == next) {
-        let is_ready = |record: &StreamRecord, _: &TableCopy| parts.iter().any(|(of, ..)| *of == record.stream);
-        if parts.first().is_some_and(|(_, table, _)| why_incomplete(log.state(), table, is_ready).is_none()) {
+        let is_ready = |record: &StreamRecord, _: &TableCopy| {
+            parts.iter().any(|(of, ..)| *of == record.stream)
+        };
+        if parts
+            .first()
+            .is_some_and(|(_, table, _)| why_incomplete(log.state(), table, is_ready).is_none())
+        {
             let time = log.next_time(now);
             let to_item = |(stream, table, base)| Item::CopyShown { stream, table, base, time };
             log.add_together(now, parts.iter().cloned().map(to_item));
@@ -59,7 +95,8 @@ pub(super) fn make_distributed_visible(log: &mut PendingLog, now: HybridTime, co
     }
 }
 
-/// Returns a human-readable reason why the ready copies are not enough to make a distributed table visible.
+/// Returns a human-readable reason why the ready copies are not enough to make a distributed table
+/// visible.
 pub(super) fn why_incomplete(
     state: &State,
     table: &str,
@@ -68,31 +105,37 @@ pub(super) fn why_incomplete(
     let mut parts: Vec<(&str, Distribution)> = Vec::new();
     for (record, copy) in replacing::parts(state, table) {
         let name = record.name.as_str();
-        // A publication check from before a move may have arrived after the stream reported the move.
+        // A publication check from before a move may have arrived after the stream reported the
+        // move.
         let is_current = [0, copy.published.relation].contains(&copy.relation_version.0);
         if !(copy.is_complete() || is_current && is_ready(record, copy)) {
             return Some(replacing::waiting_message(table, name));
         }
-        let agrees = |own: &Distribution| parts.iter().all(|(_, other)| other.placement == own.placement);
+        let agrees =
+            |own: &Distribution| parts.iter().all(|(_, other)| other.placement == own.placement);
         let Some(own) = distribution(state, record.stream, table).filter(agrees) else {
             return Some(format!(
-                "{table} is shown once {name} agrees with the other servers on where its shards are; if that is no node of \
-                 the same Citus cluster, rename or exclude the table there"
+                "{table} is shown once {name} agrees with the other servers on where its shards \
+                 are; if that is no node of the same Citus cluster, rename or exclude the table \
+                 there"
             ));
         };
         if let Some((other, _)) = parts.iter().find(|(_, other)| other.group == own.group) {
             return Some(format!(
-                "{table} is not shown: {other} and {name} are both Citus group {}, and hold the same shards; remove one of \
-                 them from the source",
+                "{table} is not shown: {other} and {name} are both Citus group {}, and hold the \
+                 same shards; remove one of them from the source",
                 own.group
             ));
         }
         parts.push((name, own));
     }
     let (_, first) = parts.first()?;
-    let missing = first.shard_groups.iter().find(|group| parts.iter().all(|(_, part)| part.group != **group))?;
+    let missing = first
+        .shard_groups
+        .iter()
+        .find(|group| parts.iter().all(|(_, part)| part.group != **group))?;
     Some(format!(
-        "{table} is not shown: no source server has brought the shards of Citus group {missing}; add that node to the source \
-         (untorn check --connect names it)"
+        "{table} is not shown: no source server has brought the shards of Citus group {missing}; \
+         add that node to the source (untorn check --connect names it)"
     ))
 }

@@ -1,10 +1,15 @@
-//! The views behind `explain` and `status`, which report what something is waiting for (rule "say why").
+//! The views behind `explain` and `status`, which report what something is waiting for
+//! (rule "say why").
 
 use super::naming::find_by_name;
 use super::{Coordinator, distributed, replacing};
 use crate::coordinator::log::{CommitOrder, Outcome};
-use crate::coordinator::state::{Missing, CutEvent, State, StreamRecord, TableCopy, Transaction, TransactionStatus};
-use crate::record::{HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
+use crate::coordinator::state::{
+    CutEvent, Missing, State, StreamRecord, TableCopy, Transaction, TransactionStatus,
+};
+use crate::record::{
+    HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -165,11 +170,13 @@ pub struct CountsView {
     pub oldest_waiting: Option<HybridTime>,
 }
 
-/// The maximum number of links followed in a chain of waits. Waits form no cycles, but a chain may be long.
+/// The maximum number of links followed in a chain of waits. Waits form no cycles, but a chain may
+/// be long.
 const CHAIN_MAX: usize = 64;
 
 impl Coordinator {
-    /// Returns every transaction that matches the name: untorn's ID, the source's ID, `stream:xid`, or a marker's ID.
+    /// Returns every transaction that matches the name: untorn's ID, the source's ID, `stream:xid`,
+    /// or a marker's ID.
     #[must_use]
     pub fn explain(&self, name: &str) -> Vec<TransactionView> {
         find_by_name(self.state(), name).into_iter().map(|t| self.explain_one(t)).collect()
@@ -184,14 +191,21 @@ impl Coordinator {
     /// Returns the transactions that have waited longest to commit, oldest first.
     #[must_use]
     pub fn longest_waiting(&self, limit: usize) -> Vec<TransactionView> {
-        let waiting = self.state().transactions.iter().filter(|t| t.status() == TransactionStatus::WaitingToCommit);
+        let waiting = self
+            .state()
+            .transactions
+            .iter()
+            .filter(|t| t.status() == TransactionStatus::WaitingToCommit);
         let mut waiting: Vec<_> = waiting.map(|t| (t.since, t.id)).collect();
         if waiting.len() > limit {
             waiting.select_nth_unstable(limit);
             waiting.truncate(limit);
         }
         waiting.sort_unstable();
-        waiting.into_iter().filter_map(|(_, id)| Some(self.explain_one(self.state().transactions.get(id)?))).collect()
+        waiting
+            .into_iter()
+            .filter_map(|(_, id)| Some(self.explain_one(self.state().transactions.get(id)?)))
+            .collect()
     }
 
     fn explain_one(&self, transaction: &Transaction) -> TransactionView {
@@ -206,7 +220,8 @@ impl Coordinator {
         let mut streams: BTreeSet<SourceTabletId> = listed.iter().map(|i| i.stream).collect();
         streams.extend(transaction.branches.iter().filter(|b| !b.bystander).map(|b| b.stream));
         let involved = streams.into_iter().map(|stream| {
-            let parts = || transaction.branches.iter().filter(move |b| b.stream == stream && !b.bystander);
+            let parts =
+                || transaction.branches.iter().filter(move |b| b.stream == stream && !b.bystander);
             InvolvedView {
                 stream,
                 applying: parts().next().is_some() && parts().all(|b| b.applying),
@@ -227,7 +242,10 @@ impl Coordinator {
             commit_time: decided.or(commit.map(|c| c.time)),
             commit_known: commit.is_some(),
             involved: involved.collect(),
-            text: waits_for.map_or_else(|| "it waits for nothing".to_owned(), |wait| self.describe(transaction, wait)),
+            text: waits_for.map_or_else(
+                || "it waits for nothing".to_owned(),
+                |wait| self.describe(transaction, wait),
+            ),
             waits_for,
             blocked_count: count_blocked(state, transaction),
         }
@@ -242,8 +260,9 @@ impl Coordinator {
             if transaction.applied {
                 return None;
             }
-            let behind =
-                |tablet: &ReplicaTabletId| state.work.applied(*tablet).is_some_and(|at| at < decision.position);
+            let behind = |tablet: &ReplicaTabletId| {
+                state.work.applied(*tablet).is_some_and(|at| at < decision.position)
+            };
             return transaction.tablets().into_iter().find(behind).map(Wait::Apply);
         }
         let missing = match state.commit_laggard(transaction) {
@@ -251,7 +270,9 @@ impl Coordinator {
             None => self.root_cause(transaction, state.missing(transaction)?, CHAIN_MAX),
         };
         match missing.stream() {
-            Some(stream) if self.pullers.why_stopped(stream).is_some() => Some(Wait::StoppedStream(stream)),
+            Some(stream) if self.pullers.why_stopped(stream).is_some() => {
+                Some(Wait::StoppedStream(stream))
+            }
             Some(stream)
                 if matches!(missing, Missing::StartFence(_))
                     && state.stream(stream).is_some_and(|s| s.slot.is_none()) =>
@@ -266,14 +287,18 @@ impl Coordinator {
     fn root_cause(&self, transaction: &Transaction, missing: Missing, hops: usize) -> Missing {
         let state = self.state();
         let Missing::Cut(stream, Some(first)) = missing else { return missing };
-        let Some(blocker) = state.transactions.get(first).filter(|t| t.id != transaction.id) else { return missing };
+        let Some(blocker) = state.transactions.get(first).filter(|t| t.id != transaction.id) else {
+            return missing;
+        };
         if hops == 0 {
             return missing;
         }
         match state.missing(blocker).map(|missing| self.root_cause(blocker, missing, hops - 1)) {
-            Some(Missing::Discovery(Some(blocking)) | Missing::Cut(blocking, _) | Missing::Applying(blocking)) => {
-                Missing::Cut(blocking, Some(first))
-            }
+            Some(
+                Missing::Discovery(Some(blocking))
+                | Missing::Cut(blocking, _)
+                | Missing::Applying(blocking),
+            ) => Missing::Cut(blocking, Some(first)),
             _ => Missing::Cut(stream, Some(first)),
         }
     }
@@ -281,8 +306,9 @@ impl Coordinator {
     fn describe(&self, transaction: &Transaction, wait: Wait) -> String {
         let state = self.state();
         let name = |stream: SourceTabletId| state.stream_name(stream);
-        let other =
-            |id: TransactionId| state.transactions.get(id).map_or_else(|| id.to_string(), |t| t.source.to_string());
+        let other = |id: TransactionId| {
+            state.transactions.get(id).map_or_else(|| id.to_string(), |t| t.source.to_string())
+        };
         let lacking = |prefix: &str| {
             let marked = state.markers.open_of(self.groups.root(state, transaction.id));
             let suffix = if self.queries.has_unresponsive_server() {
@@ -290,73 +316,114 @@ impl Coordinator {
             } else {
                 ""
             };
-            marked.map_or_else(String::new, |marked| format!("{prefix}{}{suffix}", marked.describe_missing()))
+            marked.map_or_else(String::new, |marked| {
+                format!("{prefix}{}{suffix}", marked.describe_missing())
+            })
         };
         match wait {
             Wait::Log => "the transaction log is storing its decision".into(),
             Wait::Apply(tablet) => {
                 let name = self.map().name(tablet);
-                let before = |at: LogPosition| transaction.decision.is_some_and(|decision| decision.position < at);
+                let before = |at: LogPosition| {
+                    transaction.decision.is_some_and(|decision| decision.position < at)
+                };
                 match self.delivery.refusal(tablet) {
-                    None => format!("it is committed, and replica tablet {name} is still applying it"),
+                    None => {
+                        format!("it is committed, and replica tablet {name} is still applying it")
+                    }
                     Some((at, cause)) if before(at) => format!(
-                        "it is committed, and counts as applied when replica tablet {name} continues, which refuses a later transaction: {cause}"
+                        "it is committed, and counts as applied when replica tablet {name} \
+                         continues, which refuses a later transaction: {cause}"
                     ),
-                    Some((_, cause)) => format!("it is committed, but replica tablet {name} cannot continue: {cause}"),
+                    Some((_, cause)) => format!(
+                        "it is committed, but replica tablet {name} cannot continue: {cause}"
+                    ),
                 }
             }
             Wait::Copy(stream) => {
-                format!("the initial copy of {} still runs, and nothing is shown until it is complete", name(stream))
+                format!(
+                    "the initial copy of {} still runs, and nothing is shown until it is complete",
+                    name(stream)
+                )
             }
             Wait::StoppedStream(stream) => {
-                let cause = self.pullers.why_stopped(stream).map(ToString::to_string).unwrap_or_default();
+                let cause =
+                    self.pullers.why_stopped(stream).map(ToString::to_string).unwrap_or_default();
                 format!("the stream of {} has stopped: {cause}", name(stream))
             }
             Wait::Gate(missing) => match missing {
                 Missing::Commit(None) => "its Commit record has not arrived".into(),
                 Missing::Commit(Some(stream)) if state.commit_laggard(transaction).is_some() => {
                     format!(
-                        "its Commit record has not arrived; of the streams that may carry it, {} is farthest behind",
+                        "its Commit record has not arrived; of the streams that may carry it, {} \
+                         is farthest behind",
                         name(stream)
                     )
                 }
-                Missing::Commit(Some(stream)) if transaction.branches.iter().all(|b| b.applying || b.bystander) => {
+                Missing::Commit(Some(stream))
+                    if transaction.branches.iter().all(|b| b.applying || b.bystander) =>
+                {
                     format!(
-                        "all of its writes have arrived, but the source has not committed it ({} will carry its Commit record)",
+                        "all of its writes have arrived, but the source has not committed it ({} \
+                         will carry its Commit record)",
                         name(stream)
                     )
                 }
                 Missing::Commit(Some(stream)) => {
-                    format!("the source has not committed it, and {} is still sending its writes", name(stream))
+                    format!(
+                        "the source has not committed it, and {} is still sending its writes",
+                        name(stream)
+                    )
                 }
                 Missing::Applying(stream) => {
-                    let is_overdue = state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
+                    let is_overdue =
+                        state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
                     match self.overdue().filter(|_| is_overdue) {
                         Some((_, cause)) => cause.to_string(),
                         None => {
-                            format!("{} has not sent all of its writes: the Applying record is missing", name(stream))
+                            format!(
+                                "{} has not sent all of its writes: the Applying record is missing",
+                                name(stream)
+                            )
                         }
                     }
                 }
                 Missing::StartFence(None) => {
-                    "a server has no slot yet, and nothing is shown until every server has one".into()
+                    "a server has no slot yet, and nothing is shown until every server has one"
+                        .into()
                 }
                 Missing::StartFence(Some(stream)) => format!(
-                    "transactions that were prepared while the slots were created must end first: {} has not passed this start fence",
+                    "transactions that were prepared while the slots were created must end \
+                     first: {} has not passed this start fence",
                     name(stream)
                 ),
-                Missing::Discovery(None) => "untorn is asking the other servers whether they hold a part of it".into(),
+                Missing::Discovery(None) => {
+                    "untorn is asking the other servers whether they hold a part of it".into()
+                }
                 Missing::Discovery(Some(stream)) => {
-                    format!("{} may hold a part of it, and its stream has not come far enough to tell", name(stream))
+                    format!(
+                        "{} may hold a part of it, and its stream has not come far enough to tell",
+                        name(stream)
+                    )
                 }
                 Missing::GidInUse(stream) => {
-                    format!("an earlier transaction with the same gid has not ended on {}", name(stream))
+                    format!(
+                        "an earlier transaction with the same gid has not ended on {}",
+                        name(stream)
+                    )
                 }
                 Missing::Cut(stream, Some(first)) => {
-                    format!("it must not overtake transaction {}, which {} holds back", other(first), name(stream))
+                    format!(
+                        "it must not overtake transaction {}, which {} holds back",
+                        other(first),
+                        name(stream)
+                    )
                 }
                 Missing::Cut(stream, None) => {
-                    format!("the stream of {} has not come far enough for a consistent cut", name(stream))
+                    format!(
+                        "the stream of {} has not come far enough for a consistent cut",
+                        name(stream)
+                    )
                 }
                 Missing::EarlierWrite(earlier) => {
                     format!(
@@ -367,13 +434,18 @@ impl Coordinator {
                 }
                 Missing::Part => lacking(""),
                 Missing::OtherPart(part) => {
-                    format!("it is shown together with transaction {}, which waits{}", other(part), lacking(": "))
+                    format!(
+                        "it is shown together with transaction {}, which waits{}",
+                        other(part),
+                        lacking(": ")
+                    )
                 }
             },
         }
     }
 
-    /// Returns the stream that holds back safe time while a transaction is committed at the source but not yet visible.
+    /// Returns the stream that holds back safe time while a transaction is committed at the source
+    /// but not yet visible.
     #[must_use]
     pub fn safe_time_blocker(&self) -> Option<SourceTabletId> {
         let state = self.state();
@@ -401,8 +473,10 @@ impl Coordinator {
             copies: s.copies.clone(),
             copy_awaited: self.copy_awaited(s),
             has_joined: s.joining.is_none(),
-            has_slot: s.slot.is_some() && !(self.state().generation.is_joining() && s.copies.is_empty()),
-            lacks_safe_time: self.state().commit_order == CommitOrder::CommonClock && !s.has_safe_time,
+            has_slot: s.slot.is_some()
+                && !(self.state().generation.is_joining() && s.copies.is_empty()),
+            lacks_safe_time: self.state().commit_order == CommitOrder::CommonClock
+                && !s.has_safe_time,
         })
         .collect()
     }
@@ -412,14 +486,19 @@ impl Coordinator {
         let ready = stream.copies.iter().filter_map(|copy| Some((copy, copy.as_ready()?.0)));
         ready.into_iter().find_map(|(copy, base)| {
             if distributed::is_distributed(self.state(), &copy.table) {
-                return distributed::why_incomplete(self.state(), &copy.table, |_, copy| copy.as_ready().is_some());
+                return distributed::why_incomplete(self.state(), &copy.table, |_, copy| {
+                    copy.as_ready().is_some()
+                });
             }
-            let other = self.replacement_rules().awaited(&copy.table, &[(stream.stream, copy.table.clone(), base)])?;
+            let other = self
+                .replacement_rules()
+                .awaited(&copy.table, &[(stream.stream, copy.table.clone(), base)])?;
             Some(replacing::waiting_message(&copy.table, &other.name))
         })
     }
 
-    /// Returns when the oldest undecided transaction first appeared in the log, which bounds the age of provisional records.
+    /// Returns when the oldest undecided transaction first appeared in the log, which bounds the
+    /// age of provisional records.
     #[must_use]
     pub fn oldest_undecided(&self) -> Option<HybridTime> {
         self.state().transactions.iter().filter(|t| t.decision.is_none()).map(|t| t.since).min()
@@ -434,8 +513,11 @@ impl Coordinator {
                 TransactionStatus::Created | TransactionStatus::Pending => counts.pending += 1,
                 TransactionStatus::WaitingToCommit => {
                     counts.waiting_to_commit += 1;
-                    counts.oldest_waiting =
-                        Some(counts.oldest_waiting.map_or(transaction.since, |oldest| oldest.min(transaction.since)));
+                    counts.oldest_waiting = Some(
+                        counts
+                            .oldest_waiting
+                            .map_or(transaction.since, |oldest| oldest.min(transaction.since)),
+                    );
                 }
                 TransactionStatus::Committed => counts.committed_not_applied += 1,
                 TransactionStatus::Applied | TransactionStatus::Aborted => {}
@@ -444,32 +526,39 @@ impl Coordinator {
         counts
     }
 
-    /// Returns the time of the oldest commit that readers at safe time do not see. For a replica that is read directly, this includes commits that are not applied yet; other readers wait for those.
+    /// Returns the time of the oldest commit that readers at safe time do not see. For a replica
+    /// that is read directly, this includes commits that are not applied yet; other readers wait
+    /// for those.
     #[must_use]
     pub fn oldest_invisible(&self) -> Option<HybridTime> {
         let state = self.state();
         let undecided = state.undecided.first().map(|(time, _)| *time);
         let commit = |id: TransactionId| Some(state.transactions.get(id)?.commit.as_ref()?.time);
-        let unapplied = || state.work.all().iter().find_map(|(_, item)| item.transaction().and_then(commit));
+        let unapplied =
+            || state.work.all().iter().find_map(|(_, item)| item.transaction().and_then(commit));
         let unapplied = self.is_read_directly().then(unapplied).flatten();
         undecided.into_iter().chain(unapplied).min()
     }
 }
 
-/// Returns how many transactions this one blocks. With a common clock, these are the later commits, which safe time cannot reach before it; without one, the commits that follow it in its streams.
+/// Returns how many transactions this one blocks. With a common clock, these are the later commits,
+/// which safe time cannot reach before it; without one, the commits that follow it in its streams.
 fn count_blocked(state: &State, transaction: &Transaction) -> u64 {
     if transaction.decision.is_some() {
         return 0;
     }
     if state.commit_order == CommitOrder::CommonClock {
         let Some(commit) = &transaction.commit else { return 0 };
-        return state.undecided.range((commit.time, TransactionId(transaction.id.0 + 1))..).count() as u64;
+        return state.undecided.range((commit.time, TransactionId(transaction.id.0 + 1))..).count()
+            as u64;
     }
     let mut blocked = BTreeSet::new();
     for branch in &transaction.branches {
         let events = state.stream(branch.stream).into_iter().flat_map(|s| &s.cut_queue);
         let after = events.skip_while(|event| match event {
-            CutEvent::Prepare { transaction: id, .. } | CutEvent::Commit { transaction: id } => *id != transaction.id,
+            CutEvent::Prepare { transaction: id, .. } | CutEvent::Commit { transaction: id } => {
+                *id != transaction.id
+            }
         });
         blocked.extend(after.filter_map(|event| match event {
             CutEvent::Commit { transaction: id } if *id != transaction.id => Some(*id),
@@ -486,8 +575,8 @@ mod tests {
     #[test]
     fn every_cause_and_status_keeps_its_name() {
         use Cause::{
-            Apply, Applying, BackPressure, Commit, Copy, Cut, Discovery, EarlierWrite, GidInUse, Log, NotPolled,
-            StartFence, StoppedStream,
+            Apply, Applying, BackPressure, Commit, Copy, Cut, Discovery, EarlierWrite, GidInUse,
+            Log, NotPolled, StartFence, StoppedStream,
         };
         let causes = [
             Applying,
@@ -506,12 +595,14 @@ mod tests {
         ];
         assert_eq!(
             causes.map(|cause| cause.to_string()).join(" "),
-            "applying commit discovery start-fence cut earlier-write gid-in-use copy apply stopped-stream not-polled \
-             back-pressure log"
+            "applying commit discovery start-fence cut earlier-write gid-in-use copy apply \
+             stopped-stream not-polled back-pressure log"
         );
         use TransactionStatus::{Aborted, Applied, Committed, Created, Pending, WaitingToCommit};
         assert_eq!(
-            [Created, Pending, WaitingToCommit, Committed, Applied, Aborted].map(|status| status.to_string()).join(" "),
+            [Created, Pending, WaitingToCommit, Committed, Applied, Aborted]
+                .map(|status| status.to_string())
+                .join(" "),
             "CREATED PENDING WAITING_TO_COMMIT COMMITTED APPLIED ABORTED"
         );
     }

@@ -1,4 +1,5 @@
-//! Copies of a source with a common clock: subscribe, choose the copy's time, list the tables, make the copy visible. `state/generation.rs` has the rule and its reasons.
+//! Copies of a source with a common clock: subscribe, choose the copy's time, list the tables, make
+//! the copy visible. `state/generation.rs` has the rule and its reasons.
 
 use super::recopying::RecopiedTables;
 use super::{Coordinator, Subscription};
@@ -26,7 +27,12 @@ impl Coordinator {
         self.settle(now);
     }
 
-    pub(super) fn subscribe(&mut self, now: HybridTime, stream: SourceTabletId, subscription: Subscription) {
+    pub(super) fn subscribe(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        subscription: Subscription,
+    ) {
         let Subscription { start, since, identity } = subscription;
         let (state, generation) = (self.state(), &self.state().generation);
         let slot = Item::Slot { stream, start, identity };
@@ -49,7 +55,10 @@ impl Coordinator {
         (generation.is_joining() && generation.copy.is_none()).then(|| {
             match self.live().find(|record| record.slot.is_none()) {
                 Some(record) => format!("the copy begins when {} has subscribed", record.name),
-                None => "the copy begins when the replica tablets have applied what was decided before".to_owned(),
+                None => {
+                    "the copy begins when the replica tablets have applied what was decided before"
+                        .to_owned()
+                }
             }
         })
     }
@@ -59,28 +68,40 @@ impl Coordinator {
         let (state, generation) = (self.state(), &self.state().generation);
         let safe = state.safe.map_or(HybridTime::MIN, |(_, safe)| safe);
         match (&generation.copy, generation.joining) {
-            (None, Some(joining)) if state.transactions.is_empty() && self.live().all(|s| s.slot.is_some()) => {
+            (None, Some(joining))
+                if state.transactions.is_empty() && self.live().all(|s| s.slot.is_some()) =>
+            {
                 let time = joining.since.max(safe);
                 self.log.add(now, Item::Cdc(CdcItem::CopyNamed { time, tables: Vec::new() }));
             }
             _ if !generation.doubted.is_empty() => {}
-            (Some(copy), _) if self.live().all(|s| generation.to_copy(s).is_none() && s.safe_time >= copy.time) => {
+            (Some(copy), _)
+                if self
+                    .live()
+                    .all(|s| generation.to_copy(s).is_none() && s.safe_time >= copy.time) =>
+            {
                 let time = copy.time.max(safe);
-                self.log.add_together(now, [Item::Cdc(CdcItem::CopyShown { time }), Item::SafeTime { time }]);
+                self.log.add_together(
+                    now,
+                    [Item::Cdc(CdcItem::CopyShown { time }), Item::SafeTime { time }],
+                );
                 self.read_points.establish(ReadPoint { position: self.state().position, time });
             }
             _ => {}
         }
     }
 
-    /// Notifies the replica tablets of a table's copy before anything else from the stream, so that they retain the versions after its base.
+    /// Notifies the replica tablets of a table's copy before anything else from the stream, so that
+    /// they retain the versions after its base.
     pub(super) fn begin_source_copy(&mut self, now: HybridTime, stream: SourceTabletId) {
         let Some(copy) = &self.state().generation.copy else { return };
-        let items: Vec<_> = copy.tables.iter().map(|table| running(stream, table, copy.time)).collect();
+        let items: Vec<_> =
+            copy.tables.iter().map(|table| running(stream, table, copy.time)).collect();
         items.into_iter().for_each(|item| self.log.add(now, item));
     }
 
-    /// Records that the stream's tablet has these tables at `time`. Returns those that it must copy.
+    /// Records that the stream's tablet has these tables at `time`. Returns those that it must
+    /// copy.
     pub(super) fn list_tables(
         &mut self,
         now: HybridTime,
@@ -89,12 +110,16 @@ impl Coordinator {
         tables: &[String],
     ) -> Vec<String> {
         let (state, generation) = (self.state(), &self.state().generation);
-        let Some(copy) = generation.copy.as_ref().filter(|copy| copy.time == time) else { return Vec::new() };
+        let Some(copy) = generation.copy.as_ref().filter(|copy| copy.time == time) else {
+            return Vec::new();
+        };
         let present: BTreeSet<&String> = tables.iter().collect();
         let mut requested: BTreeSet<&String> = copy.tables.iter().collect();
         if generation.is_joining() {
             requested.extend(&present);
-            requested.extend(state.stream(stream).into_iter().flat_map(|s| &s.copies).map(|part| &part.table));
+            requested.extend(
+                state.stream(stream).into_iter().flat_map(|s| &s.copies).map(|part| &part.table),
+            );
         }
         let (mut items, mut to_copy) = (Vec::new(), Vec::new());
         for table in requested {
@@ -127,32 +152,48 @@ impl Coordinator {
             return Err(format!("there is no source tablet {name:?}"));
         }
         let known = state.tables.all().filter_map(|id| Some(state.tables.get(id)?.name.clone()));
-        let mut tables: Vec<String> = known.filter(|known| table.is_none_or(|name| matches_table(name, known))).collect();
+        let mut tables: Vec<String> =
+            known.filter(|known| table.is_none_or(|name| matches_table(name, known))).collect();
         // A skipped transaction may have committed after safe time.
         let is_intact = !state.generation.is_joining() && state.disputes.skipped().is_empty();
         match (table, state.safe.filter(|_| is_intact)) {
-            (Some(table), _) if tables.is_empty() => return Err(format!("no table {table} is replicated")),
+            (Some(table), _) if tables.is_empty() => {
+                return Err(format!("no table {table} is replicated"));
+            }
             (Some(_), Some((_, safe))) => self.start_table_copy(now, safe, tables.clone())?,
             _ => {
                 tables = vec!["every table".to_owned()];
                 self.begin_generation(now);
             }
         }
-        Ok(self.live().flat_map(|record| tables.iter().map(|table| (record.name.clone(), table.clone()))).collect())
+        Ok(self
+            .live()
+            .flat_map(|record| tables.iter().map(|table| (record.name.clone(), table.clone())))
+            .collect())
     }
 
-    fn start_table_copy(&mut self, now: HybridTime, time: HybridTime, mut tables: Vec<String>) -> Result<(), String> {
+    fn start_table_copy(
+        &mut self,
+        now: HybridTime,
+        time: HybridTime,
+        mut tables: Vec<String>,
+    ) -> Result<(), String> {
         if let Some(part) = self
             .live()
             .flat_map(|record| &record.copies)
             .find(|part| part.visible_base == Some(time) && tables.contains(&part.table))
         {
-            return Err(format!("{} is a copy of the source's newest safe time: nothing has come since", part.table));
+            return Err(format!(
+                "{} is a copy of the source's newest safe time: nothing has come since",
+                part.table
+            ));
         }
         tables.extend(self.state().generation.copy.iter().flat_map(|copy| copy.tables.clone()));
         tables.sort_unstable();
         tables.dedup();
-        let started = self.live().flat_map(|record| tables.iter().map(|table| running(record.stream, table, time)));
+        let started = self
+            .live()
+            .flat_map(|record| tables.iter().map(|table| running(record.stream, table, time)));
         let mut items: Vec<_> = started.collect();
         items.push(Item::Cdc(CdcItem::CopyNamed { time, tables }));
         self.log.add_together(now, items);
@@ -161,5 +202,9 @@ impl Coordinator {
 }
 
 fn running(stream: SourceTabletId, table: &str, base: HybridTime) -> Item {
-    Item::Copy { stream, table: table.to_owned(), state: CopyState::Running { base, snapshot: OpId::ZERO } }
+    Item::Copy {
+        stream,
+        table: table.to_owned(),
+        state: CopyState::Running { base, snapshot: OpId::ZERO },
+    }
 }

@@ -1,8 +1,14 @@
 //! Transactions that wait for each other are decided together (rule "markers").
 //!
-//! A transaction **needs** the earlier writers of its rows, and the other parts of its marked transactions. Parts commit at different times, so these dependencies can form cycles: T wrote a row before U on one server, and U before T on another. A **group** is a strongly connected component of the dependency graph. It is decided when every member's own gate is open, and all its dependencies are decided.
+//! A transaction **needs** the earlier writers of its rows, and the other parts of its marked
+//! transactions. Parts commit at different times, so these dependencies can form cycles: T wrote a
+//! row before U on one server, and U before T on another. A **group** is a strongly connected
+//! component of the dependency graph. It is decided when every member's own gate is open, and all
+//! its dependencies are decided.
 //!
-//! A group waits for one dependency at a time, so the waits form trees. A wait that would lead back to the group itself closes a cycle, and the groups on that cycle are merged. None of this is in the log: a new leader finds the same groups again.
+//! A group waits for one dependency at a time, so the waits form trees. A wait that would lead back
+//! to the group itself closes a cycle, and the groups on that cycle are merged. None of this is in
+//! the log: a new leader finds the same groups again.
 
 use crate::coordinator::state::{Branch, Missing, State};
 use crate::record::{BranchId, SourceTabletId, TransactionId};
@@ -40,7 +46,8 @@ struct WaitingGroup {
 #[derive(Clone, Copy, Debug, Hash, PartialEq)]
 struct AwaitedNeed {
     need: TransactionId,
-    /// The end of the chain of waits when it was last followed. Avoids walking long chains repeatedly.
+    /// The end of the chain of waits when it was last followed. Avoids walking long chains
+    /// repeatedly.
     root: TransactionId,
 }
 
@@ -51,7 +58,8 @@ impl Groups {
         if let Some(awaited) = self.awaited(state, name) {
             return Readiness::Needs(awaited.need);
         }
-        let alone = || WaitingGroup { members: smallvec![id], needs: Members::new(), awaited: None };
+        let alone =
+            || WaitingGroup { members: smallvec![id], needs: Members::new(), awaited: None };
         let mut group = self.waiting.remove(&name).unwrap_or_else(alone);
         let readiness = loop {
             let Some(need) = group.needs.pop() else {
@@ -99,7 +107,8 @@ impl Groups {
         self.waiting.get(&name)?.awaited.filter(|awaited| state.is_undecided(awaited.need))
     }
 
-    /// Takes one step towards the root. While the cached root is undecided, so is everything on the path to it.
+    /// Takes one step towards the root. While the cached root is undecided, so is everything on the
+    /// path to it.
     fn next(&self, state: &State, name: TransactionId) -> Option<TransactionId> {
         let AwaitedNeed { need, root } = self.awaited(state, name)?;
         Some(self.name(if state.is_undecided(root) { root } else { need }))
@@ -115,7 +124,8 @@ impl Groups {
         }
     }
 
-    /// Merges the groups on the path from a dependency back to this group. Returns the new name, which is that of the larger group.
+    /// Merges the groups on the path from a dependency back to this group. Returns the new name,
+    /// which is that of the larger group.
     fn merge_cycle(
         &mut self,
         mut name: TransactionId,
@@ -123,7 +133,9 @@ impl Groups {
         need: TransactionId,
     ) -> TransactionId {
         let mut next = Some(need);
-        while let Some((other_name, mut other)) = next.and_then(|next| self.waiting.remove_entry(&self.name(next))) {
+        while let Some((other_name, mut other)) =
+            next.and_then(|next| self.waiting.remove_entry(&self.name(next)))
+        {
             next = other.awaited.take().map(|awaited| awaited.need);
             if other.members.len() > group.members.len() {
                 std::mem::swap(group, &mut other);
@@ -142,11 +154,18 @@ impl Groups {
         Readiness::Ready(members)
     }
 
-    /// Returns a group's dependencies outside itself: at least one if there are any, and not many more than it has members.
-    fn needs(&self, state: &State, name: TransactionId, members: &[TransactionId]) -> Result<Members, Readiness> {
+    /// Returns a group's dependencies outside itself: at least one if there are any, and not many
+    /// more than it has members.
+    fn needs(
+        &self,
+        state: &State,
+        name: TransactionId,
+        members: &[TransactionId],
+    ) -> Result<Members, Readiness> {
         let is_outside = |id: &TransactionId| self.name(*id) != name;
         let mut needs = Members::new();
-        // Among the branches that wait for every earlier branch, the last one in each stream covers the others.
+        // Among the branches that wait for every earlier branch, the last one in each stream covers
+        // the others.
         let mut last: BTreeMap<SourceTabletId, &Branch> = BTreeMap::new();
         for member in members.iter().filter_map(|id| state.transactions.get(*id)) {
             if let Some(missing) = state.missing_except_decisions(member) {
@@ -154,7 +173,8 @@ impl Groups {
             }
             needs.extend(state.markers.other_parts(member.id).filter(is_outside));
             let branches = member.branches.iter().filter(|branch| !branch.inside_cut);
-            for (branch, &after) in branches.flat_map(|branch| branch.after().iter().map(move |after| (branch, after)))
+            for (branch, &after) in
+                branches.flat_map(|branch| branch.after().iter().map(move |after| (branch, after)))
             {
                 if after != BranchId::every_earlier(branch.stream) {
                     needs.extend(state.writers(after, branch).filter(is_outside));

@@ -11,10 +11,19 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// Handles a problem that stopped a stream. A rewind is stored as an incident, because a rewound server may soon look normal again.
-    pub fn handle_stream_problem(&mut self, now: HybridTime, stream: SourceTabletId, problem: &Problem) {
+    /// Handles a problem that stopped a stream. A rewind is stored as an incident, because a
+    /// rewound server may soon look normal again.
+    pub fn handle_stream_problem(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        problem: &Problem,
+    ) {
         if problem.kind == Kind::SourceRewound && self.rewound(stream).is_none() {
-            self.handle_incident(now, IncidentItem::Rewound { stream, message: problem.message.clone() });
+            self.handle_incident(
+                now,
+                IncidentItem::Rewound { stream, message: problem.message.clone() },
+            );
         }
     }
 
@@ -29,10 +38,12 @@ impl Coordinator {
         self.settings.config_file.as_deref()
     }
 
-    /// If the stream's server was rewound, returns the problem that keeps the stream stopped until an operator acts.
+    /// If the stream's server was rewound, returns the problem that keeps the stream stopped until
+    /// an operator acts.
     #[must_use]
     pub fn rewound(&self, stream: SourceTabletId) -> Option<Problem> {
-        let (message, name) = (self.state().incidents.rewound.get(&stream)?, self.state().stream_name(stream));
+        let (message, name) =
+            (self.state().incidents.rewound.get(&stream)?, self.state().stream_name(stream));
         let problem = Server::named(name).problem(Kind::SourceRewound, message);
         Some(problem.with_remedy("if the former server is back, `untorn retry` checks it again"))
     }
@@ -45,7 +56,8 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// Closes the incident for partially visible transactions if `name` is the latest of them, and returns whether it is.
+    /// Closes the incident for partially visible transactions if `name` is the latest of them, and
+    /// returns whether it is.
     pub fn handle_accept_partial(&mut self, now: HybridTime, name: &str) -> Promise<bool> {
         if self.state().incidents.partial.as_ref().is_none_or(|partial| partial.latest != name) {
             return Promise { after: self.durable(), value: false };
@@ -54,10 +66,13 @@ impl Coordinator {
         self.log.promise(true)
     }
 
-    /// Closes the open incidents of a table, or of all tables for `*`, at an operator's request. Returns the affected tables.
+    /// Closes the open incidents of a table, or of all tables for `*`, at an operator's request.
+    /// Returns the affected tables.
     pub fn handle_accept_table(&mut self, now: HybridTime, name: &str) -> Promise<Vec<String>> {
         let open = self.state().incidents.tables.iter().filter(|(_, incident)| incident.is_open);
-        let parts = open.map(|(part, _)| part.clone()).filter(|(_, table)| name == "*" || matches_table(name, table));
+        let parts = open
+            .map(|(part, _)| part.clone())
+            .filter(|(_, table)| name == "*" || matches_table(name, table));
         let mut tables = Vec::new();
         for (stream, table) in parts.collect::<Vec<_>>() {
             tables.push(table.clone());

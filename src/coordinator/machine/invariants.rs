@@ -1,11 +1,14 @@
-//! What must hold after every input, one function each. Debug assertions, property tests and the simulator share them.
+//! What must hold after every input, one function each. Debug assertions, property tests and the
+//! simulator share them.
 
 use super::Coordinator;
 use crate::coordinator::log::{CommitOrder, Outcome};
-use crate::coordinator::state::{WorkItem, State, Transaction};
+use crate::coordinator::state::{State, Transaction, WorkItem};
 use crate::record::TransactionId;
 
-/// Returns the number and description of the first violated invariant, if any. Checks only the cheap invariants, which debug builds assert after every input; [`all_broken`] examines every transaction.
+/// Returns the number and description of the first violated invariant, if any. Checks only the
+/// cheap invariants, which debug builds assert after every input; [`all_broken`] examines every
+/// transaction.
 #[must_use]
 pub fn broken(coordinator: &Coordinator) -> Option<String> {
     cheap(coordinator).into_iter().flatten().next()
@@ -15,7 +18,8 @@ pub fn broken(coordinator: &Coordinator) -> Option<String> {
 #[must_use]
 pub fn all_broken(coordinator: &Coordinator) -> Vec<String> {
     let state = coordinator.state();
-    let costly = [gate(state), undecided(state), evicted(state), indexes(state), latest(coordinator)];
+    let costly =
+        [gate(state), undecided(state), evicted(state), indexes(state), latest(coordinator)];
     cheap(coordinator).into_iter().chain(costly).flatten().collect()
 }
 
@@ -24,10 +28,12 @@ fn cheap(coordinator: &Coordinator) -> [Option<String>; 4] {
     [positions(state), safe_time(state), work(state), windows(coordinator)]
 }
 
-/// I1: `acknowledged <= checkpoint <= head` in every stream: rule "durable first" as the log sees it.
+/// I1: `acknowledged <= checkpoint <= head` in every stream: rule "durable first" as the log sees
+/// it.
 #[must_use]
 pub fn positions(state: &State) -> Option<String> {
-    let bad = state.streams.iter().find(|s| s.acknowledged > s.checkpoint || s.checkpoint > s.head)?;
+    let bad =
+        state.streams.iter().find(|s| s.acknowledged > s.checkpoint || s.checkpoint > s.head)?;
     Some(format!(
         "I1: stream {}: acknowledged {}, checkpoint {}, head {}",
         bad.name, bad.acknowledged, bad.checkpoint, bad.head
@@ -43,7 +49,8 @@ pub fn safe_time(state: &State) -> Option<String> {
         .then(|| format!("I2: safe time {safe} is not below {id}, undecided at {first}"))
 }
 
-/// I3: the tablets' work is in log order, after what all of them have applied, and its transactions are still in the state.
+/// I3: the tablets' work is in log order, after what all of them have applied, and its transactions
+/// are still in the state.
 #[must_use]
 pub fn work(state: &State) -> Option<String> {
     let (front, back) = (state.work.all().front()?, state.work.all().back()?);
@@ -51,17 +58,21 @@ pub fn work(state: &State) -> Option<String> {
         return Some(format!("I3: work from {} to {}, log at {}", front.0, back.0, state.position));
     }
     match &front.1 {
-        WorkItem::Decided(id) if state.transactions.get(*id).is_none_or(|t| t.decision.is_none()) => {
+        WorkItem::Decided(id)
+            if state.transactions.get(*id).is_none_or(|t| t.decision.is_none()) =>
+        {
             Some(format!("I3: the work of {id} is waited for, and it is not held as decided"))
         }
         _ => None,
     }
 }
 
-/// I4: no decision to commit without the Commit record and every involved Applying record (rule "gate").
+/// I4: no decision to commit without the Commit record and every involved Applying record
+/// (rule "gate").
 #[must_use]
 pub fn gate(state: &State) -> Option<String> {
-    let committed = |t: &&Transaction| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_)));
+    let committed =
+        |t: &&Transaction| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_)));
     let bad = state.transactions.iter().filter(committed).find(|t| {
         let Some(commit) = &t.commit else { return true };
         match &commit.listed {
@@ -78,17 +89,22 @@ pub fn gate(state: &State) -> Option<String> {
 /// I5: `undecided` contains exactly the transactions with a Commit record and no decision.
 #[must_use]
 pub fn undecided(state: &State) -> Option<String> {
-    let waiting = state.transactions.iter().filter(|t| t.decision.is_none() && t.commit.is_some()).count();
-    (waiting != state.undecided.len()).then(|| format!("I5: {waiting} wait, {} are noted", state.undecided.len()))
+    let waiting =
+        state.transactions.iter().filter(|t| t.decision.is_none() && t.commit.is_some()).count();
+    (waiting != state.undecided.len())
+        .then(|| format!("I5: {waiting} wait, {} are noted", state.undecided.len()))
 }
 
-/// I6: transactions that are finished, acknowledged and at or before safe time are evicted (rule "forgetting").
+/// I6: transactions that are finished, acknowledged and at or before safe time are evicted
+/// (rule "forgetting").
 #[must_use]
 pub fn evicted(state: &State) -> Option<String> {
     let retained = state.transactions.iter().find(|t| {
         let Some(decision) = t.decision else { return false };
         let below_safe = match (state.commit_order, decision.outcome) {
-            (CommitOrder::CommonClock, Outcome::Commit(time)) => state.safe.is_some_and(|(_, safe)| time <= safe),
+            (CommitOrder::CommonClock, Outcome::Commit(time)) => {
+                state.safe.is_some_and(|(_, safe)| time <= safe)
+            }
             _ => true,
         };
         t.applied && below_safe && state.is_acknowledged(t)
@@ -96,11 +112,14 @@ pub fn evicted(state: &State) -> Option<String> {
     Some(format!("I6: {} ({}) is finished and still held", retained.id, retained.source))
 }
 
-/// I7: secondary indexes refer only to transactions that are in the state and belong in that index. Otherwise they would grow forever.
+/// I7: secondary indexes refer only to transactions that are in the state and belong in that index.
+/// Otherwise they would grow forever.
 #[must_use]
 pub fn indexes(state: &State) -> Option<String> {
     let lookup = |id: &TransactionId| state.transactions.get(*id);
-    let bad = |what: &str, id: &TransactionId| Some(format!("I7: {what} {id}, which does not belong there"));
+    let bad = |what: &str, id: &TransactionId| {
+        Some(format!("I7: {what} {id}, which does not belong there"))
+    };
     let reused = state
         .reused
         .values()
@@ -112,7 +131,9 @@ pub fn indexes(state: &State) -> Option<String> {
     if let Some(id) = state.by_branch.values().find(|id| !state.is_undecided(**id)) {
         return bad("undecided branches name", id);
     }
-    if let Some((_, id)) = state.above_safe.iter().find(|(_, id)| lookup(id).is_none_or(|t| t.decision.is_none())) {
+    if let Some((_, id)) =
+        state.above_safe.iter().find(|(_, id)| lookup(id).is_none_or(|t| t.decision.is_none()))
+    {
         return bad("finished transactions above safe time name", id);
     }
     let mut parts = state.markers.undecided().flat_map(|marked| &marked.parts);
@@ -123,7 +144,8 @@ pub fn indexes(state: &State) -> Option<String> {
     stale.and_then(|id| bad("transactions that may not run any more name", id))
 }
 
-/// I8: the decisions in flight to a replica tablet exceed its window by at most those of one entry (rule "bounded").
+/// I8: the decisions in flight to a replica tablet exceed its window by at most those of one entry
+/// (rule "bounded").
 #[must_use]
 pub fn windows(coordinator: &Coordinator) -> Option<String> {
     let (tablet, outstanding) = coordinator.overfull()?;
@@ -135,10 +157,15 @@ pub fn windows(coordinator: &Coordinator) -> Option<String> {
 pub fn latest(coordinator: &Coordinator) -> Option<String> {
     let latest = coordinator.latest().filter(|_| !coordinator.is_between_generations());
     let latest = latest.filter(|latest| latest.position != coordinator.durable())?;
-    Some(format!("I9: latest is {}, and the log is durable up to {}", latest.position, coordinator.durable()))
+    Some(format!(
+        "I9: latest is {}, and the log is durable up to {}",
+        latest.position,
+        coordinator.durable()
+    ))
 }
 
-/// Describes leaked state: anything that remains although there are no transactions, everything is acknowledged to the source, and the tablets have applied everything.
+/// Describes leaked state: anything that remains although there are no transactions, everything is
+/// acknowledged to the source, and the tablets have applied everything.
 #[must_use]
 pub fn leaked(state: &State) -> Option<String> {
     let streams = || state.streams.iter().filter(|stream| !stream.left);

@@ -8,7 +8,8 @@ use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
 impl Coordinator {
-    /// Returns the streams that a configuration with these names would remove. With a common clock there are none.
+    /// Returns the streams that a configuration with these names would remove. With a common clock
+    /// there are none.
     #[must_use]
     pub fn unconfigured(&self, names: &[&str]) -> Vec<(SourceTabletId, String)> {
         if self.state().commit_order == CommitOrder::CommonClock {
@@ -18,7 +19,8 @@ impl Coordinator {
         self.state().streams.iter().filter(is_removed).map(|s| (s.stream, s.name.clone())).collect()
     }
 
-    /// Applies the configured list of streams: joins those that the log does not know, and removes those that are no longer listed. Returns the names of the removed streams.
+    /// Applies the configured list of streams: joins those that the log does not know, and removes
+    /// those that are no longer listed. Returns the names of the removed streams.
     pub fn handle_configured(&mut self, now: HybridTime, names: &[&str]) -> Vec<String> {
         let removed = self.unconfigured(names);
         for (stream, _) in &removed {
@@ -31,7 +33,9 @@ impl Coordinator {
         removed.into_iter().map(|(_, name)| name).collect()
     }
 
-    /// Makes a stream leave and join again under the same name, because its slot or server was replaced and it cannot resume. Its slot is recreated, and its tables are unreadable until they are visible again ([`crate::coordinator::State::unreadable`]).
+    /// Makes a stream leave and join again under the same name, because its slot or server was
+    /// replaced and it cannot resume. Its slot is recreated, and its tables are unreadable until
+    /// they are visible again ([`crate::coordinator::State::unreadable`]).
     pub(super) fn rejoin(&mut self, now: HybridTime, stream: SourceTabletId) {
         let name = self.state().stream_name(stream).to_owned();
         self.remove_stream(now, stream, !self.was_ever_visible(&name));
@@ -45,7 +49,8 @@ impl Coordinator {
         of_name.any(|stream| stream.copies.iter().any(was_visible))
     }
 
-    /// Makes a stream leave, and hides its rows from this entry on. `is_permanent` means that readers do not wait for its tables to return.
+    /// Makes a stream leave, and hides its rows from this entry on. `is_permanent` means that
+    /// readers do not wait for its tables to return.
     fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, is_permanent: bool) {
         distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
         let time = self.log.next_time(now);
@@ -56,18 +61,21 @@ impl Coordinator {
         self.log.add(now, Item::StreamLeft { stream });
     }
 
-    /// Advances joining streams: includes them in rounds once they are copied, and makes them visible once that is safe.
+    /// Advances joining streams: includes them in rounds once they are copied, and makes them
+    /// visible once that is safe.
     pub(super) fn admit_streams(&mut self, now: HybridTime) {
         if self.state().start != StartPhase::Complete {
             return;
         }
         let active = self.state().streams.iter().filter(|s| !s.left);
-        let joining_streams: Vec<_> = active.filter_map(|s| Some((s.stream, s.joining.clone()?))).collect();
+        let joining_streams: Vec<_> =
+            active.filter_map(|s| Some((s.stream, s.joining.clone()?))).collect();
         for (stream, joining) in joining_streams {
             let Some(record) = self.state().stream(stream) else { continue };
             match joining {
                 Joining::Copying => {
-                    let copied = record.copies.iter().all(|c| matches!(c.state, CopyState::Done { .. }));
+                    let copied =
+                        record.copies.iter().all(|c| matches!(c.state, CopyState::Done { .. }));
                     if record.slot.is_some() && copied {
                         self.log.add(now, Item::StreamCounted { stream });
                     }
@@ -82,10 +90,16 @@ impl Coordinator {
         }
     }
 
-    /// Whether a joining stream can be made visible atomically: its copies are finished, none waits for another stream's copy, and everything that committed before them is decided.
-    fn may_become_visible(&mut self, stream: SourceTabletId, mut upto: Vec<(SourceTabletId, OpId)>) -> bool {
+    /// Whether a joining stream can be made visible atomically: its copies are finished, none waits
+    /// for another stream's copy, and everything that committed before them is decided.
+    fn may_become_visible(
+        &mut self,
+        stream: SourceTabletId,
+        mut upto: Vec<(SourceTabletId, OpId)>,
+    ) -> bool {
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
-        // A copy may already be visible if a join was interrupted between two entries, which earlier versions allowed.
+        // A copy may already be visible if a join was interrupted between two entries, which
+        // earlier versions allowed.
         let is_copied = copies.iter().all(|copy| copy.as_ready().is_some() || copy.is_complete());
         let waits = copies.iter().any(|copy| {
             !distributed::is_distributed(self.state(), &copy.table)
@@ -98,18 +112,27 @@ impl Coordinator {
             && !waits
             && !self.first_copies_wait_for_parts()
             && (planted(Bug::JoinShownAtOnce)
-                || upto.all(|(stream, at)| self.blockers.is_decided_upto(self.log.state(), stream, at)))
+                || upto.all(|(stream, at)| {
+                    self.blockers.is_decided_upto(self.log.state(), stream, at)
+                }))
     }
 
     fn make_stream_visible(&mut self, now: HybridTime, stream: SourceTabletId) {
         let time = self.log.next_time(now);
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
         let to_item = |copy: &TableCopy| {
-            Some(Item::CopyShown { stream, table: copy.table.clone(), base: copy.as_ready()?.0, time })
+            Some(Item::CopyShown {
+                stream,
+                table: copy.table.clone(),
+                base: copy.as_ready()?.0,
+                time,
+            })
         };
         // Its part of a distributed table becomes visible later, together with the other parts.
-        let copies = copies.iter().filter(|copy| !distributed::is_distributed(self.state(), &copy.table));
-        let items: Vec<_> = copies.filter_map(to_item).chain([Item::StreamShown { stream, time }]).collect();
+        let copies =
+            copies.iter().filter(|copy| !distributed::is_distributed(self.state(), &copy.table));
+        let items: Vec<_> =
+            copies.filter_map(to_item).chain([Item::StreamShown { stream, time }]).collect();
         self.log.add_together(now, items);
     }
 }

@@ -1,12 +1,13 @@
-//! Decisions on local tables. Which transactions may commit is determined beforehand, by [`crate::local::LockTable`].
+//! Decisions on local tables. Which transactions may commit is determined beforehand, by
+//! [`crate::local::LockTable`].
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{Item, LocalItem};
 use crate::coordinator::state::ReadPoint;
 use crate::limits;
 use crate::record::{
-    HybridTime, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId, LogPosition, ReplicaTabletId, TableId,
-    split_table_name,
+    HybridTime, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId, LogPosition,
+    ReplicaTabletId, TableId, split_table_name,
 };
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ pub struct LocalSettings {
     pub max_clock_offset: Duration,
     /// The memory limit for all uncommitted writes, in bytes.
     pub memory: usize,
-    /// See [`limits::LOCAL_RECENT_BYTES`]. The simulator uses smaller values for this and for `record_bytes`.
+    /// See [`limits::LOCAL_RECENT_BYTES`]. The simulator uses smaller values for this and for
+    /// `record_bytes`.
     pub recent_bytes: usize,
     /// See [`limits::LOCAL_RECORD_BYTES`].
     pub record_bytes: usize,
@@ -77,26 +79,36 @@ impl Coordinator {
         Ok(self.log.promise(table))
     }
 
-    /// Returns an error message if a source table of this name would be in the schema of the local tables.
+    /// Returns an error message if a source table of this name would be in the schema of the local
+    /// tables.
     #[must_use]
     pub fn local_schema_conflict(&self, name: &str) -> Option<String> {
-        let local_table = self.state().local.tables.values().find(|own| have_same_schema(&own.name, name))?;
+        let local_table =
+            self.state().local.tables.values().find(|own| have_same_schema(&own.name, name))?;
         Some(format!(
-            "the source brings {name}, and its schema is that of the tables of one's own, such as {}: leave the table out at the \
-             source, or drop those and set local.schema to another name",
+            "the source brings {name}, and its schema is that of the tables of one's own, such \
+             as {}: leave the table out at the source, or drop those and set local.schema to \
+             another name",
             local_table.name
         ))
     }
 
-    /// Drops a local table, and returns the position and time of the drop, or `None` if it was already dropped. `earliest` is the time that the leader proposes.
-    pub fn handle_local_dropped(&mut self, now: HybridTime, earliest: HybridTime, table: TableId) -> Option<ReadPoint> {
+    /// Drops a local table, and returns the position and time of the drop, or `None` if it was
+    /// already dropped. `earliest` is the time that the leader proposes.
+    pub fn handle_local_dropped(
+        &mut self,
+        now: HybridTime,
+        earliest: HybridTime,
+        table: TableId,
+    ) -> Option<ReadPoint> {
         self.state().local.tables.get(&table)?;
         let tablets = self.map().tablets.iter().map(|tablet| tablet.id).collect();
         let time = self.local_time(earliest);
         Some(self.decide_local(now, LocalItem::Dropped { table, time, tablets }))
     }
 
-    /// Commits a transaction whose provisional records are durable. Returns the position and time of the commit.
+    /// Commits a transaction whose provisional records are durable. Returns the position and time
+    /// of the commit.
     pub fn handle_local_commit(
         &mut self,
         now: HybridTime,
@@ -104,7 +116,8 @@ impl Coordinator {
         transaction: LocalTransactionId,
         records: Vec<(ReplicaTabletId, u32)>,
     ) -> ReadPoint {
-        // A tablet applies a large transaction record by record, once it has received all earlier entries.
+        // A tablet applies a large transaction record by record, once it has received all earlier
+        // entries.
         if records.iter().any(|(_, records)| *records > 1) {
             self.log.close_entry();
         }
@@ -117,7 +130,8 @@ impl Coordinator {
         self.state().position
     }
 
-    /// Returns a time after every time in the log, including safe time, so that the result of a read at a given time never changes.
+    /// Returns a time after every time in the log, including safe time, so that the result of a
+    /// read at a given time never changes.
     fn local_time(&self, earliest: HybridTime) -> HybridTime {
         self.log.next_time(earliest).max(self.state().local.last().time.next())
     }

@@ -1,8 +1,13 @@
 //! Determines when a part of a marked transaction can no longer arrive in time (rule "markers").
 //!
-//! The leader's clock alone would abandon parts that are merely in a backlog, or in the WAL of an unreachable server. So the clock only determines when to take a round: `parts_within` after the first part arrived. Once every stream has passed that round, a part that has not arrived was not committed in time. The timer restarts while a server does not respond, and in a new leader.
+//! The leader's clock alone would abandon parts that are merely in a backlog, or in the WAL of an
+//! unreachable server. So the clock only determines when to take a round: `parts_within` after the
+//! first part arrived. Once every stream has passed that round, a part that has not arrived was not
+//! committed in time. The timer restarts while a server does not respond, and in a new leader.
 //!
-//! A server's first copy may contain a part whose marker no stream carries. So the copy becomes visible only once everything is decided up to such a round, taken `parts_within` after the server's slot was created.
+//! A server's first copy may contain a part whose marker no stream carries. So the copy becomes
+//! visible only once everything is decided up to such a round, taken `parts_within` after the
+//! server's slot was created.
 
 use super::Coordinator;
 use crate::coordinator::log::{CommitOrder, Fact, Item, Report};
@@ -17,7 +22,8 @@ const TICK_MAX: Duration = Duration::from_secs(1);
 
 type RoundPositions = Vec<(SourceTabletId, OpId)>;
 
-/// How many marked transactions and slots the log had recorded at one point in time. Neither count ever decreases.
+/// How many marked transactions and slots the log had recorded at one point in time. Neither count
+/// ever decreases.
 #[derive(Clone, Copy, Debug, Default, Hash, PartialEq)]
 struct ObservedCounts {
     marked: u64,
@@ -27,7 +33,9 @@ struct ObservedCounts {
 
 impl ObservedCounts {
     fn now(state: &State) -> Self {
-        let counts = |record: &&StreamRecord| record.slot.is_some() && record.joining != Some(Joining::Copying);
+        let counts = |record: &&StreamRecord| {
+            record.slot.is_some() && record.joining != Some(Joining::Copying)
+        };
         Self { marked: state.markers.total(), slots: state.streams.iter().filter(counts).count() }
     }
 }
@@ -43,7 +51,8 @@ pub(super) struct PartsTimer {
     due: ObservedCounts,
     /// The value of `due` when the round in flight was requested.
     requested: Option<ObservedCounts>,
-    /// The same for a completed round that some stream has not passed yet, with the round's positions.
+    /// The same for a completed round that some stream has not passed yet, with the round's
+    /// positions.
     completed: Option<(ObservedCounts, RoundPositions)>,
     /// A slot count, and the first round that was passed for that many slots.
     round_after_slots: (usize, RoundPositions),
@@ -53,19 +62,29 @@ pub(super) struct PartsTimer {
 
 impl PartsTimer {
     fn tick(&mut self, now: HybridTime, observed: ObservedCounts, within: Duration) {
-        let micros = self.last_tick.replace(now).map_or(0, |then| now.micros().saturating_sub(then.micros()));
+        let micros = self
+            .last_tick
+            .replace(now)
+            .map_or(0, |then| now.micros().saturating_sub(then.micros()));
         self.elapsed += Duration::from_micros(micros).min(TICK_MAX);
-        if !self.is_stopped && observed != self.recent.back().map_or(self.due, |(_, newest)| *newest) {
+        if !self.is_stopped
+            && observed != self.recent.back().map_or(self.due, |(_, newest)| *newest)
+        {
             self.recent.push_back((self.elapsed, observed));
         }
-        while let Some((_, expired)) = self.recent.pop_front_if(|(at, _)| self.elapsed - *at >= within) {
+        while let Some((_, expired)) =
+            self.recent.pop_front_if(|(at, _)| self.elapsed - *at >= within)
+        {
             self.due = expired;
         }
     }
 
     pub(super) fn needs_round(&self, state: &State) -> bool {
-        let lacks_parts = || state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
-        self.is_stopped || self.completed.is_none() && (self.due.slots > self.round_after_slots.0 || lacks_parts())
+        let lacks_parts =
+            || state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
+        self.is_stopped
+            || self.completed.is_none()
+                && (self.due.slots > self.round_after_slots.0 || lacks_parts())
     }
 
     pub(super) fn round_requested(&mut self, state: &State) {
@@ -85,10 +104,14 @@ impl PartsTimer {
         self.recent.clear();
     }
 
-    /// Once every stream has passed the completed round, returns the number up to which marked transactions have timed out.
+    /// Once every stream has passed the completed round, returns the number up to which marked
+    /// transactions have timed out.
     fn take_timed_out(&mut self, state: &State) -> Option<u64> {
-        let is_passed = |(stream, at): &(SourceTabletId, OpId)| state.head(*stream).is_none_or(|head| head >= *at);
-        let (observed, positions) = self.completed.take_if(|(_, positions)| positions.iter().all(is_passed))?;
+        let is_passed = |(stream, at): &(SourceTabletId, OpId)| {
+            state.head(*stream).is_none_or(|head| head >= *at)
+        };
+        let (observed, positions) =
+            self.completed.take_if(|(_, positions)| positions.iter().all(is_passed))?;
         if observed.slots > self.round_after_slots.0 {
             self.round_after_slots = (observed.slots, positions);
         }
@@ -108,15 +131,21 @@ impl Coordinator {
             return;
         }
         let (state, timer) = (self.log.state(), &mut self.queries.parts);
-        timer.tick(now, ObservedCounts::now(state), self.settings.parts_within.unwrap_or(PARTS_WITHIN));
-        if let Some(upto) =
-            timer.take_timed_out(state).filter(|upto| state.markers.oldest_open().is_some_and(|oldest| oldest <= *upto))
+        timer.tick(
+            now,
+            ObservedCounts::now(state),
+            self.settings.parts_within.unwrap_or(PARTS_WITHIN),
+        );
+        if let Some(upto) = timer
+            .take_timed_out(state)
+            .filter(|upto| state.markers.oldest_open().is_some_and(|oldest| oldest <= *upto))
         {
             self.log.add(now, Item::PartsGivenUp { upto });
         }
     }
 
-    /// Whether a server's first copy may contain a part of a marked transaction whose other parts are not decided.
+    /// Whether a server's first copy may contain a part of a marked transaction whose other parts
+    /// are not decided.
     pub(super) fn first_copies_wait_for_parts(&mut self) -> bool {
         if !self.expects_markers() {
             return false;
@@ -127,15 +156,18 @@ impl Coordinator {
             || !live.all(|(stream, at)| self.blockers.is_decided_upto(state, *stream, *at))
     }
 
-    /// Removes the markers from a report unless the commit order is atomic. In stream order, transactions whose parts commit in opposite orders could never be complete.
+    /// Removes the markers from a report unless the commit order is atomic. In stream order,
+    /// transactions whose parts commit in opposite orders could never be complete.
     pub(super) fn drop_ignored_markers(&mut self, report: &mut Report) {
         if self.state().commit_order == CommitOrder::Atomic {
             return;
         }
         for _ in report.facts.extract_if(.., |fact| matches!(fact, Fact::Marked { .. })) {
             let server = self.state().stream_name(report.stream);
-            let message =
-                format!("{server} sends markers, which have no effect; start over with replica.release = \"atomic\"");
+            let message = format!(
+                "{server} sends markers, which have no effect; start over with replica.release = \
+                 \"atomic\""
+            );
             self.log.agenda().marker_errors.push_back((MarkerError::Ignored, message));
         }
     }

@@ -1,4 +1,5 @@
-//! The state machine: it consumes inputs, and produces log entries and outputs. `coordinator/mod.rs` describes the protocol.
+//! The state machine: it consumes inputs, and produces log entries and outputs.
+//! `coordinator/mod.rs` describes the protocol.
 //!
 //! | subject | files |
 //! |---|---|
@@ -21,44 +22,44 @@
 //! | the log's next entries | `pending_log` |
 //! | actions for the runtime, and responses that wait for the log | `output` |
 
-mod delivery;
 mod backpressure;
 mod backup_cut;
 mod copy_requests;
 mod copying;
 mod deciding;
+mod delivery;
 mod distributed;
 mod explain;
 mod generations;
-mod skipping;
 mod groups;
 mod incidents;
 pub mod invariants;
 mod joining;
-mod omitted_changes;
+mod joint_commits;
 mod local;
 mod marked_parts;
 mod naming;
 mod notices;
+mod omitted_changes;
 mod opening;
 mod output;
 mod pending_log;
 mod pulling;
-mod source_queries;
 mod reading;
 mod recopying;
-mod joint_commits;
 mod replacing;
+mod skipping;
 mod source_positions;
+mod source_queries;
 mod tables;
 mod ticking;
 
 pub use backup_cut::{CutBounds, StreamCut};
 pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, Wait};
-pub use skipping::{SkipResult, dispute_remedies};
-pub use local::{LocalSettings, CreateTableError};
-pub use notices::{NewTablets, NoticeResult, Notice, StreamPhase, Subscription, StreamTerms};
+pub use local::{CreateTableError, LocalSettings};
+pub use notices::{NewTablets, Notice, NoticeResult, StreamPhase, StreamTerms, Subscription};
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
+pub use skipping::{SkipResult, dispute_remedies};
 pub use source_positions::SourcePositions;
 
 use crate::coordinator::log::{CommitOrder, Entry, TabletMap};
@@ -66,16 +67,16 @@ use crate::coordinator::state::{Refused, State};
 use crate::limits::{APPLY_WINDOW, TRANSACTIONS_HELD};
 use crate::record::codec::CodecError;
 use crate::record::{Epoch, LogPosition, SourceTabletId, TableId, TableSchema};
-use delivery::Delivery;
 use backpressure::{Backpressure, Laggards};
 use copy_requests::CopyRequests;
 use deciding::Blockers;
+use delivery::Delivery;
 use groups::Groups;
 use pending_log::PendingLog;
 use pulling::Pullers;
-use source_queries::SourceQueries;
 use reading::ReadPoints;
 use replacing::ReplacementRules;
+use source_queries::SourceQueries;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -84,19 +85,25 @@ use std::time::Duration;
 pub struct Settings {
     /// How transactions are decided.
     pub commit_order: CommitOrder,
-    /// The maximum difference between the source servers' clocks, in microseconds. Needed to distinguish uses of the same gid.
+    /// The maximum difference between the source servers' clocks, in microseconds. Needed to
+    /// distinguish uses of the same gid.
     pub clock_skew_micros: u64,
     /// How long to wait for the parts of a marked transaction, if configured.
     pub parts_within: Option<Duration>,
-    /// `false` only in `untorn demo --without-gate`, where the first Applying record opens the gate.
+    /// `false` only in `untorn demo --without-gate`, where the first Applying record opens the
+    /// gate.
     pub gate: bool,
-    /// The maximum number of decisions in flight to one replica tablet. Further decisions wait in the state.
+    /// The maximum number of decisions in flight to one replica tablet. Further decisions wait in
+    /// the state.
     pub apply_window: usize,
     /// The number of transactions in memory above which streams that run ahead must pause.
     pub max_transactions: usize,
-    /// Whether clients read the replica directly and see every row in it, as with a PostgreSQL server. In that case a stream's part of a table can be neither hidden nor distinguished from other streams' parts.
+    /// Whether clients read the replica directly and see every row in it, as with a PostgreSQL
+    /// server. In that case a stream's part of a table can be neither hidden nor distinguished from
+    /// other streams' parts.
     pub read_directly: bool,
-    /// Whether no source is configured, here or in another process. A log that once had a source keeps its commit order.
+    /// Whether no source is configured, here or in another process. A log that once had a source
+    /// keeps its commit order.
     pub is_without_source: bool,
     /// The log's location, for messages; empty if it has none.
     pub data_dir: String,
@@ -123,14 +130,21 @@ impl Default for Settings {
     }
 }
 
-/// The transaction leader's state machine. Inputs are `handle_*`, outputs are `poll_*`, and time is an argument. The runtime
+/// The transaction leader's state machine. Inputs are `handle_*`, outputs are `poll_*`, and time is
+/// an argument. The runtime
 ///
-/// 1. restores it: [`Coordinator::restore`], [`Coordinator::handle_replayed`] for each entry after the snapshot, then [`Coordinator::handle_opened`];
-/// 2. feeds it inputs; those that return a [`Promise`] get their response once [`Coordinator::durable`] has reached the promised position;
-/// 3. appends what [`Coordinator::poll_entry`] yields, one entry at a time and in order, and reports each with [`Coordinator::handle_durable`]; after a failed append (conflict, fenced) the machine must be discarded;
+/// 1. restores it: [`Coordinator::restore`], [`Coordinator::handle_replayed`] for each entry after
+///    the snapshot, then [`Coordinator::handle_opened`];
+/// 2. feeds it inputs; those that return a [`Promise`] get their response once
+///    [`Coordinator::durable`] has reached the promised position;
+/// 3. appends what [`Coordinator::poll_entry`] yields, one entry at a time and in order, and
+///    reports each with [`Coordinator::handle_durable`]; after a failed append (conflict, fenced)
+///    the machine must be discarded;
 /// 4. drains [`Coordinator::poll_output`] after every input.
 ///
-/// The state runs ahead of the log by the entries in flight, so an input is evaluated against all earlier inputs. Outputs and responses are delayed until the entry that they depend on is durable.
+/// The state runs ahead of the log by the entries in flight, so an input is evaluated against all
+/// earlier inputs. Outputs and responses are delayed until the entry that they depend on is
+/// durable.
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub struct Coordinator {
     settings: Settings,
@@ -151,9 +165,14 @@ impl Coordinator {
     ///
     /// # Errors
     /// The snapshot is corrupt or newer than this build.
-    pub fn restore(settings: Settings, snapshot: Option<(LogPosition, &[u8])>) -> Result<Self, CodecError> {
-        let state =
-            snapshot.map_or_else(|| Ok(State::default()), |(position, bytes)| State::restore(position, bytes))?;
+    pub fn restore(
+        settings: Settings,
+        snapshot: Option<(LogPosition, &[u8])>,
+    ) -> Result<Self, CodecError> {
+        let state = snapshot.map_or_else(
+            || Ok(State::default()),
+            |(position, bytes)| State::restore(position, bytes),
+        )?;
         Ok(Self {
             delivery: Delivery::new(settings.apply_window),
             backpressure: Backpressure::new(settings.max_transactions),
@@ -195,10 +214,12 @@ impl Coordinator {
         self.outputs.pop_front().or_else(|| self.queries.next_query(&mut self.log))
     }
 
-    /// If the stream must pause because it is too far ahead, returns what it is waiting for: a replica tablet that accepts no decisions, or a lagging stream.
+    /// If the stream must pause because it is too far ahead, returns what it is waiting for: a
+    /// replica tablet that accepts no decisions, or a lagging stream.
     #[must_use]
     pub fn must_pause(&self, stream: SourceTabletId) -> Option<&str> {
-        let laggards = Laggards { state: self.state(), delivery: &self.delivery, queries: &self.queries };
+        let laggards =
+            Laggards { state: self.state(), delivery: &self.delivery, queries: &self.queries };
         self.backpressure.must_pause(laggards, stream)
     }
 
@@ -208,7 +229,8 @@ impl Coordinator {
         self.log.durable()
     }
 
-    /// Closes the open entry, and returns the last entry's position and the encoded state at that position. The result is a valid snapshot once that position is durable.
+    /// Closes the open entry, and returns the last entry's position and the encoded state at that
+    /// position. The result is a valid snapshot once that position is durable.
     pub fn snapshot(&mut self) -> Result<(LogPosition, Vec<u8>), CodecError> {
         self.log.close_entry();
         Ok((self.state().position, self.state().snapshot()?))
@@ -225,7 +247,8 @@ impl Coordinator {
         &self.state().map
     }
 
-    /// Returns the tables whose schemas changed since the last call (all tables on the first call), each with every version of its schema. The current version is last.
+    /// Returns the tables whose schemas changed since the last call (all tables on the first call),
+    /// each with every version of its schema. The current version is last.
     pub fn take_changed_schemas(&mut self) -> Vec<(TableId, Vec<TableSchema>)> {
         let changed = self.log.agenda().take_changed_tables();
         let state = self.state();

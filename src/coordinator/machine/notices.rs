@@ -1,4 +1,5 @@
-//! Notices from a CDC service other than its records, and the terms that the log sets for its streams in return.
+//! Notices from a CDC service other than its records, and the terms that the log sets for its
+//! streams in return.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{Adoption, CdcItem, CommitOrder, Item};
@@ -10,13 +11,16 @@ use serde::{Deserialize, Serialize};
 /// A puller's notification to the transaction leader about its CDC service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Notice {
-    /// Where the stream starts (`None` if its tablet no longer contains rows), and the store's tablets, if the service lists them.
+    /// Where the stream starts (`None` if its tablet no longer contains rows), and the store's
+    /// tablets, if the service lists them.
     Subscribed(Option<Subscription>, NewTablets),
     /// The service announced tablets whose logs are read from the beginning, under this identity.
     Children(String, NewTablets),
-    /// The stream continues under this identity. `is_first` is set if it is the stream's first identity that names a history.
+    /// The stream continues under this identity. `is_first` is set if it is the stream's first
+    /// identity that names a history.
     Identity { identity: String, is_first: bool },
-    /// The service has responded to this puller, and still has everything that was consumed from it.
+    /// The service has responded to this puller, and still has everything that was consumed from
+    /// it.
     Confirmed,
     /// The stream's tablet has these tables at the copy's time.
     Tables(HybridTime, Vec<String>),
@@ -66,7 +70,8 @@ pub struct StreamTerms {
     /// Transactions whose Commit record a later one may correct.
     pub disputed: Vec<SourceTransactionId>,
     pub skipped: Vec<SourceTransactionId>,
-    /// If set, safe time waits for [`Notice::Confirmed`] from a puller with a later epoch than this.
+    /// If set, safe time waits for [`Notice::Confirmed`] from a puller with a later epoch than
+    /// this.
     pub doubted: Option<Epoch>,
 }
 
@@ -74,13 +79,15 @@ impl StreamTerms {
     /// Whether this puller must reopen the stream.
     #[must_use]
     pub fn must_reopen(&self, puller: Epoch) -> bool {
-        matches!(self.phase, StreamPhase::Finished | StreamPhase::Replaced) || self.doubted >= Some(puller)
+        matches!(self.phase, StreamPhase::Finished | StreamPhase::Replaced)
+            || self.doubted >= Some(puller)
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum StreamPhase {
-    /// The stream is not pulled until the copy's time is chosen. The text describes what that waits for.
+    /// The stream is not pulled until the copy's time is chosen. The text describes what that waits
+    /// for.
     Waiting(String),
     #[default]
     Running,
@@ -105,61 +112,78 @@ impl Coordinator {
     ) -> Result<Promise<NoticeResult>, Refused> {
         self.check_puller(stream, puller)?;
         if self.state().commit_order != CommitOrder::CommonClock {
-            return Err(Refused::Inconsistent("this log reads PostgreSQL servers, and no CDC service".into()));
+            return Err(Refused::Inconsistent(
+                "this log reads PostgreSQL servers, and no CDC service".into(),
+            ));
         }
         let mut result = NoticeResult::default();
         match notice {
             Notice::Subscribed(subscription, tablets) => {
                 let all = self.adopt(now, tablets, None)?.into_iter().map(|(_, stream)| stream);
-                let successors: Vec<_> =
-                    all.filter(|other| self.state().head(*other).is_some() && *other != stream).collect();
+                let successors: Vec<_> = all
+                    .filter(|other| self.state().head(*other).is_some() && *other != stream)
+                    .collect();
                 match subscription {
                     Some(subscription) => self.subscribe(now, stream, subscription),
                     None if successors.is_empty() => {
                         return Err(Refused::Inconsistent(
-                            "the CDC service names only tablets that have ended in `all_tablets`; correct it there"
+                            "the CDC service names only tablets that have ended in \
+                             `all_tablets`; correct it there"
                                 .into(),
                         ));
                     }
                     None => self.log.add(now, Item::Cdc(CdcItem::Retired { stream, successors })),
                 }
             }
-            Notice::Children(identity, tablets) => result.streams = self.adopt(now, tablets, Some(&identity))?,
+            Notice::Children(identity, tablets) => {
+                result.streams = self.adopt(now, tablets, Some(&identity))?
+            }
             Notice::Identity { identity, is_first } => {
                 // A new tablet in the same history as the others does not indicate a failover.
-                let is_doubted =
-                    |other: &&StreamRecord| other.stream != stream && !(is_first && other.identity == identity);
+                let is_doubted = |other: &&StreamRecord| {
+                    other.stream != stream && !(is_first && other.identity == identity)
+                };
                 let streams = self.live().filter(is_doubted).map(|other| other.stream).collect();
                 let slot = Item::Slot { stream, start: OpId::ZERO, identity };
                 self.log.add_together(now, [Item::Cdc(CdcItem::Doubted { streams }), slot]);
             }
             Notice::Confirmed => {
-                if self.state().generation.doubted.get(&stream).is_some_and(|doubted| *doubted < puller) {
+                if self
+                    .state()
+                    .generation
+                    .doubted
+                    .get(&stream)
+                    .is_some_and(|doubted| *doubted < puller)
+                {
                     self.log.add(now, Item::Cdc(CdcItem::Confirmed { stream }));
                     self.settle(now);
                 }
             }
-            Notice::Tables(time, tables) => result.tables = self.list_tables(now, stream, time, &tables),
+            Notice::Tables(time, tables) => {
+                result.tables = self.list_tables(now, stream, time, &tables)
+            }
             Notice::RowsChanged => self.begin_generation(now),
         }
         self.make_copies_visible(now);
         Ok(self.log.promise(result))
     }
 
-    /// Joins the streams that are new. Children are read from their first record under `identity`; other streams subscribe.
+    /// Joins the streams that are new. Children are read from their first record under `identity`;
+    /// other streams subscribe.
     fn adopt(
         &mut self,
         now: HybridTime,
         NewTablets { names, root }: NewTablets,
         identity: Option<&str>,
     ) -> Result<Vec<(String, SourceTabletId)>, Refused> {
-        let mut known: std::collections::BTreeMap<_, _> = self.state().current_streams().into_iter().collect();
+        let mut known: std::collections::BTreeMap<_, _> =
+            self.state().current_streams().into_iter().collect();
         let live = self.state().streams.iter().filter(|record| !record.left).count();
         let new = names.iter().filter(|name| !known.contains_key(*name)).count();
         if live + new > STREAMS_MAX {
             return Err(Refused::Inconsistent(format!(
-                "the CDC service names {new} new tablets beside {live}, and untorn reads {STREAMS_MAX} at most; let the service \
-                 carry several tablets in one stream"
+                "the CDC service names {new} new tablets beside {live}, and untorn reads \
+                 {STREAMS_MAX} at most; let the service carry several tablets in one stream"
             )));
         }
         let mut stream_id = |name: &String| {
@@ -170,7 +194,11 @@ impl Coordinator {
                     Item::StreamJoined { stream, name: name.clone(), at: HybridTime::MIN },
                     Item::Cdc(CdcItem::Adopted { name: name.clone(), adoption }),
                 ];
-                let slot = identity.map(|identity| Item::Slot { stream, start: OpId::ZERO, identity: identity.into() });
+                let slot = identity.map(|identity| Item::Slot {
+                    stream,
+                    start: OpId::ZERO,
+                    identity: identity.into(),
+                });
                 self.log.add_together(now, joined.into_iter().chain(slot));
                 self.begin_source_copy(now, stream);
                 stream
@@ -183,18 +211,29 @@ impl Coordinator {
     #[must_use]
     pub fn terms(&self, stream: SourceTabletId) -> StreamTerms {
         let state = self.state();
-        let Some(record) = state.stream(stream).filter(|_| state.commit_order == CommitOrder::CommonClock) else {
+        let Some(record) =
+            state.stream(stream).filter(|_| state.commit_order == CommitOrder::CommonClock)
+        else {
             return StreamTerms::default();
         };
-        let adopted = state.adopted.iter().filter(|(_, adoption)| adoption.root == record.name).map(|(name, _)| name);
-        let has_work = |name: &&String| state.stream_named(name).is_some_and(|record| !self.is_finished(record));
+        let adopted = state
+            .adopted
+            .iter()
+            .filter(|(_, adoption)| adoption.root == record.name)
+            .map(|(name, _)| name);
+        let has_work = |name: &&String| {
+            state.stream_named(name).is_some_and(|record| !self.is_finished(record))
+        };
         let disputes = state.disputes.all().filter(|dispute| dispute.stream == stream);
         StreamTerms {
             phase: self.phase(record),
             copied_at: state.generation.copied_at,
             safe_time: record.safe_time,
             to_copy: state.generation.to_copy(record),
-            is_child: state.adopted.get(&record.name).is_some_and(|adoption| adoption.child == Some(stream)),
+            is_child: state
+                .adopted
+                .get(&record.name)
+                .is_some_and(|adoption| adoption.child == Some(stream)),
             adopted: adopted.filter(has_work).cloned().collect(),
             disputed: disputes.map(|dispute| dispute.transaction.clone()).collect(),
             skipped: state.disputes.skipped().iter().cloned().collect(),
@@ -203,7 +242,8 @@ impl Coordinator {
     }
 
     fn is_finished(&self, record: &StreamRecord) -> bool {
-        record.left && (record.acknowledged >= record.checkpoint || !self.state().is_current(record))
+        record.left
+            && (record.acknowledged >= record.checkpoint || !self.state().is_current(record))
     }
 
     fn phase(&self, record: &StreamRecord) -> StreamPhase {

@@ -1,8 +1,13 @@
-//! Changes that cannot be replicated, because the source does not send the data that they need or cannot decode them.
+//! Changes that cannot be replicated, because the source does not send the data that they need or
+//! cannot decode them.
 //!
-//! The stream stops at such a change with an explicit error. Once a copy of the table is requested, changes before the copy's snapshot may be omitted, because the copy contains them, and the stream continues. The table is hidden until that copy is visible: otherwise a transaction that changed both it and other tables would be partially visible.
+//! The stream stops at such a change with an explicit error. Once a copy of the table is requested,
+//! changes before the copy's snapshot may be omitted, because the copy contains them, and the
+//! stream continues. The table is hidden until that copy is visible: otherwise a transaction that
+//! changed both it and other tables would be partially visible.
 //!
-//! A replica tablet may also lack a row that a change needs: rows of an attached partition, or rows admitted by a wider filter, were never sent. In that case the table is recopied automatically.
+//! A replica tablet may also lack a row that a change needs: rows of an attached partition, or rows
+//! admitted by a wider filter, were never sent. In that case the table is recopied automatically.
 
 use super::{Coordinator, Promise, distributed};
 use crate::coordinator::log::{CdcItem, CopyState, Item};
@@ -10,10 +15,13 @@ use crate::coordinator::state::Refused;
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TableId};
 
 impl Coordinator {
-    /// Checks whether a transaction that ends at `end`, or is only prepared, may continue without its changes to a table. With `auto_copy`, a copy is requested if none contains the changes, so that no operator action is needed.
+    /// Checks whether a transaction that ends at `end`, or is only prepared, may continue without
+    /// its changes to a table. With `auto_copy`, a copy is requested if none contains the changes,
+    /// so that no operator action is needed.
     ///
     /// # Errors
-    /// The puller is fenced; [`Refused::Inconsistent`] if no copy contains the changes; or the copy's snapshot is not known yet.
+    /// The puller is fenced; [`Refused::Inconsistent`] if no copy contains the changes; or the
+    /// copy's snapshot is not known yet.
     pub fn handle_omitted_changes(
         &mut self,
         now: HybridTime,
@@ -25,9 +33,12 @@ impl Coordinator {
         self.check_puller(stream, puller)?;
         let copy = self.state().table_copy(stream, table);
         match copy.map(|copy| copy.state) {
-            // The snapshot has not been taken yet, and will wait for every transaction that is prepared by then.
+            // The snapshot has not been taken yet, and will wait for every transaction that is
+            // prepared by then.
             Some(CopyState::Pending) => {}
-            Some(CopyState::Running { .. }) => return Err(Refused::CopyInProgress(table.to_owned())),
+            Some(CopyState::Running { .. }) => {
+                return Err(Refused::CopyInProgress(table.to_owned()));
+            }
             Some(CopyState::Done { snapshot, .. }) if end.is_some_and(|end| end <= snapshot) => {}
             Some(_) if auto_copy => {
                 let after = copy.map_or(OpId::ZERO, |copy| copy.after);
@@ -36,10 +47,15 @@ impl Coordinator {
                 self.settle(now);
                 return Ok(self.log.promise(()));
             }
-            _ => return Err(Refused::Inconsistent(format!("changes of {table} cannot be told, and no copy has them"))),
+            _ => {
+                return Err(Refused::Inconsistent(format!(
+                    "changes of {table} cannot be told, and no copy has them"
+                )));
+            }
         }
         if let Some(copy) = copy.filter(|copy| copy.visible_base.is_some() && !copy.is_complete()) {
-            // Hiding a part discards all of its older data, including a copy that is waiting to become visible.
+            // Hiding a part discards all of its older data, including a copy that is waiting to
+            // become visible.
             if copy.state == CopyState::Pending {
                 distributed::hide(&mut self.log, now, stream, table, false);
             } else {
@@ -51,7 +67,10 @@ impl Coordinator {
         Ok(self.log.promise(()))
     }
 
-    /// Handles a replica tablet that lacks a row which the stream changes. A copy of the table will contain the row, and is requested unless one is in progress. Until then the table is hidden, except on a server that is read directly, where its other rows continue to be replicated. Returns the log position that records this: the tablet need not have the writes before it.
+    /// Handles a replica tablet that lacks a row which the stream changes. A copy of the table will
+    /// contain the row, and is requested unless one is in progress. Until then the table is hidden,
+    /// except on a server that is read directly, where its other rows continue to be replicated.
+    /// Returns the log position that records this: the tablet need not have the writes before it.
     pub fn handle_missing_row(
         &mut self,
         now: HybridTime,

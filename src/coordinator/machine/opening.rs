@@ -1,4 +1,5 @@
-//! Opening a replayed log: checking that the configuration matches it, and adding the first items of the new epoch.
+//! Opening a replayed log: checking that the configuration matches it, and adding the first items
+//! of the new epoch.
 
 use super::Coordinator;
 use crate::coordinator::log::{CommitOrder, Item, MappedTablet, TabletMap};
@@ -6,10 +7,12 @@ use crate::coordinator::state::ReadPoint;
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId};
 
 impl Coordinator {
-    /// Starts deciding, after the log has been replayed and acquired under this epoch. `tablets` gives each tablet's name and, if the map is partitioned by key range, its first key.
+    /// Starts deciding, after the log has been replayed and acquired under this epoch. `tablets`
+    /// gives each tablet's name and, if the map is partitioned by key range, its first key.
     ///
     /// # Errors
-    /// The log was created with a different commit order or set of replica tablets. The message says which, and how to fix it.
+    /// The log was created with a different commit order or set of replica tablets. The message
+    /// says which, and how to fix it.
     pub fn handle_opened(
         &mut self,
         now: HybridTime,
@@ -47,23 +50,30 @@ impl Coordinator {
         self.state().commit_order != self.settings.commit_order && !self.settings.is_without_source
     }
 
-    /// Describes each mismatch between the configuration and the replayed log, and how to fix it: a different commit order, or a different set of replica tablets.
+    /// Describes each mismatch between the configuration and the replayed log, and how to fix it: a
+    /// different commit order, or a different set of replica tablets.
     #[must_use]
     pub fn config_mismatches(&self, tablets: &[(String, Option<Vec<u8>>)]) -> Vec<String> {
         let mut mismatches = Vec::new();
         if self.is_commit_order_changed() && !self.state().streams.is_empty() {
             mismatches.push(format!(
-                "this log was made for {}, and the configuration has {}: set source.kind and replica.release as they were, or begin with an empty data_dir and log (tables of one's own are lost by that)",
+                "this log was made for {}, and the configuration has {}: set source.kind and \
+                 replica.release as they were, or begin with an empty data_dir and log (tables \
+                 of one's own are lost by that)",
                 as_configured(self.state().commit_order),
                 as_configured(self.settings.commit_order)
             ));
         }
-        let known: Vec<_> = self.state().map.tablets.iter().map(|t| (t.name.clone(), t.from_key.clone())).collect();
+        let known: Vec<_> =
+            self.state().map.tablets.iter().map(|t| (t.name.clone(), t.from_key.clone())).collect();
         if !known.is_empty() && known != tablets {
-            let names =
-                |all: &[(String, Option<Vec<u8>>)]| all.iter().map(|t| t.0.clone()).collect::<Vec<_>>().join(", ");
+            let names = |all: &[(String, Option<Vec<u8>>)]| {
+                all.iter().map(|t| t.0.clone()).collect::<Vec<_>>().join(", ")
+            };
             mismatches.push(format!(
-                "the log's map has {} replica tablets ({}), the configuration has {} ({}): rows would be routed elsewhere; set replica.tablet_count or [[replica.tablets]] as they were",
+                "the log's map has {} replica tablets ({}), the configuration has {} ({}): rows \
+                 would be routed elsewhere; set replica.tablet_count or [[replica.tablets]] as \
+                 they were",
                 known.len(),
                 names(&known),
                 tablets.len(),
@@ -90,8 +100,11 @@ mod tests {
     #[test]
     fn a_log_that_never_had_a_source_accepts_any() {
         let now = HybridTime::from_micros(1);
-        let with =
-            |commit_order, is_without_source| Settings { commit_order, is_without_source, ..Settings::default() };
+        let with = |commit_order, is_without_source| Settings {
+            commit_order,
+            is_without_source,
+            ..Settings::default()
+        };
         let mut log = Vec::new();
         let mut open = |settings: Settings, stream: Option<&str>| {
             let mut machine = Coordinator::restore(settings, None).unwrap();
@@ -105,7 +118,15 @@ mod tests {
         };
         assert_eq!(open(with(CommitOrder::CommonClock, true), None), Ok(CommitOrder::CommonClock));
         assert_eq!(open(with(CommitOrder::Ordered, false), Some("a")), Ok(CommitOrder::Ordered));
-        assert_eq!(open(with(CommitOrder::CommonClock, true), None), Ok(CommitOrder::Ordered), "it is only looked at");
-        assert!(open(with(CommitOrder::CommonClock, false), None).unwrap_err().contains("release = \"ordered\""));
+        assert_eq!(
+            open(with(CommitOrder::CommonClock, true), None),
+            Ok(CommitOrder::Ordered),
+            "it is only looked at"
+        );
+        assert!(
+            open(with(CommitOrder::CommonClock, false), None)
+                .unwrap_err()
+                .contains("release = \"ordered\"")
+        );
     }
 }

@@ -2,9 +2,13 @@
 
 use super::StreamTerms;
 use crate::coordinator::state::Decided;
-use crate::record::{Epoch, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
+use crate::record::{
+    Epoch, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 
-/// An action for the runtime. An output is yielded only once everything that it depends on is durable, so it may run immediately. Outputs for one tablet are in log order. After a crash, every output that may not have run is yielded again.
+/// An action for the runtime. An output is yielded only once everything that it depends on is
+/// durable, so it may run immediately. Outputs for one tablet are in log order. After a crash,
+/// every output that may not have run is yielded again.
 #[derive(Clone, PartialEq, Debug, Hash)]
 pub enum Output {
     /// Deliver a decision to a replica tablet.
@@ -13,21 +17,26 @@ pub enum Output {
         /// The decision and its position.
         decided: Decided,
     },
-    /// Read these servers' flush positions, then call `handle_round` with this `begun_after`. At most one round is in flight.
+    /// Read these servers' flush positions, then call `handle_round` with this `begun_after`. At
+    /// most one round is in flight.
     TakeRound {
         /// The last closed entry at the time of the request.
         begun_after: LogPosition,
         /// The streams whose servers to query.
         streams: Vec<SourceTabletId>,
     },
-    /// Every slot exists: read each server's flush position, then its prepared transactions, then the flush position again, and call `handle_fence`.
+    /// Every slot exists: read each server's flush position, then its prepared transactions, then
+    /// the flush position again, and call `handle_fence`.
     TakeFence {
         /// The streams whose servers to query.
         streams: Vec<SourceTabletId>,
     },
-    /// Check transactions from the fence's list that have not ended in the stream. If they are no longer prepared on the server, read its flush position afterwards and call `handle_fence_resolved`.
+    /// Check transactions from the fence's list that have not ended in the stream. If they are no
+    /// longer prepared on the server, read its flush position afterwards and call
+    /// `handle_fence_resolved`.
     CheckPrepared { stream: SourceTabletId, transactions: Vec<SourceTransactionId> },
-    /// Ask the source whether these transactions are running, and report a `NotRunning` fact once the stream has passed the position that the source returns.
+    /// Ask the source whether these transactions are running, and report a `NotRunning` fact once
+    /// the stream has passed the position that the source returns.
     CheckRunning {
         /// The stream that would carry their Commit record.
         stream: SourceTabletId,
@@ -61,7 +70,8 @@ pub struct StreamOpening {
     pub open_branches: Vec<OpenBranchView>,
     /// The slot's start position, once it exists.
     pub slot: Option<OpId>,
-    /// The identity of the stream's server. Until the slot exists, the identity from the previous generation, if any.
+    /// The identity of the stream's server. Until the slot exists, the identity from the previous
+    /// generation, if any.
     pub identity: String,
     pub terms: StreamTerms,
 }
@@ -71,7 +81,8 @@ pub struct StreamOpening {
 pub struct OpenBranchView {
     /// The transaction's ID as the stream reported it.
     pub transaction: SourceTransactionId,
-    /// The name under which the source will end the branch, if it differs from the transaction's ID.
+    /// The name under which the source will end the branch, if it differs from the transaction's
+    /// ID.
     pub label: Option<String>,
     pub opened: OpId,
     /// How many of its Write records were reported.

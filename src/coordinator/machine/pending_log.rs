@@ -1,4 +1,5 @@
-//! The entries to be appended to the log next. Adding an item is the only way to change the state; the change takes effect externally only once the runtime has appended the entry.
+//! The entries to be appended to the log next. Adding an item is the only way to change the state;
+//! the change takes effect externally only once the runtime has appended the entry.
 
 use super::Promise;
 use crate::coordinator::log::{Entry, Fact, Involvement, Item, LocalItem};
@@ -22,7 +23,13 @@ pub(super) struct PendingLog {
 
 impl PendingLog {
     pub(super) fn new(state: State) -> Self {
-        Self { durable: state.position, state, closed: VecDeque::new(), open: Entry::default(), open_bytes: 0 }
+        Self {
+            durable: state.position,
+            state,
+            closed: VecDeque::new(),
+            open: Entry::default(),
+            open_bytes: 0,
+        }
     }
 
     pub(super) fn state(&self) -> &State {
@@ -51,10 +58,13 @@ impl PendingLog {
         let next = self.state.position.next();
         if entry.position != next {
             let found = entry.position;
-            return Err(CodecError::Damaged(format!("the log's entry {next} says that it is entry {found}")));
+            return Err(CodecError::Damaged(format!(
+                "the log's entry {next} says that it is entry {found}"
+            )));
         }
         self.state.apply_entry(entry);
-        // Candidates are either decided by later entries, or evaluated again when the replay is finished.
+        // Candidates are either decided by later entries, or evaluated again when the replay is
+        // finished.
         self.state.agenda = Agenda::default();
         self.durable = entry.position;
         Ok(())
@@ -71,7 +81,8 @@ impl PendingLog {
         self.close_entry_if_full();
     }
 
-    /// Adds items that must be in one entry, however large it becomes, so that no reader sees the state between them.
+    /// Adds items that must be in one entry, however large it becomes, so that no reader sees the
+    /// state between them.
     pub(super) fn add_together(&mut self, now: HybridTime, items: impl IntoIterator<Item = Item>) {
         self.close_entry();
         items.into_iter().for_each(|item| self.put(now, item));
@@ -87,7 +98,12 @@ impl PendingLog {
     fn put(&mut self, now: HybridTime, item: Item) {
         if self.open.items.is_empty() {
             let position = self.state.position.next();
-            self.open = Entry { epoch: self.state.epoch, position, time: now.max(self.state.time), items: Vec::new() };
+            self.open = Entry {
+                epoch: self.state.epoch,
+                position,
+                time: now.max(self.state.time),
+                items: Vec::new(),
+            };
             self.open_bytes = 0;
             self.state.begin_entry(position, now);
         }
@@ -128,7 +144,10 @@ fn estimated_bytes(item: &Item) -> usize {
             let listed = |fact: &Fact| match fact {
                 Fact::Commit { involved: Involvement::Listed(listed), .. } => listed.len() * 8,
                 Fact::NotRunning { transactions } => transactions.len() * 24,
-                Fact::Marked { marker: Marker::Part { id: text, .. } | Marker::Unreadable(text), .. } => text.len(),
+                Fact::Marked {
+                    marker: Marker::Part { id: text, .. } | Marker::Unreadable(text),
+                    ..
+                } => text.len(),
                 _ => 0,
             };
             40 + report.facts.iter().map(|fact| 40 + listed(fact)).sum::<usize>()
@@ -143,7 +162,10 @@ fn estimated_bytes(item: &Item) -> usize {
         Item::CommittedTogether { transactions, .. } => 16 + transactions.len() * 8,
         Item::Local(LocalItem::Committed { records, .. }) => 32 + records.len() * 4,
         Item::Local(LocalItem::Created(table)) => {
-            let columns = table.columns.iter().map(|column| 96 + column.default.as_ref().map_or(0, String::len));
+            let columns = table
+                .columns
+                .iter()
+                .map(|column| 96 + column.default.as_ref().map_or(0, String::len));
             160 + columns.sum::<usize>()
         }
         _ => 24,

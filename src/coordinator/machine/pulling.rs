@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 /// Information from pullers that is not in the log.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Pullers {
-    /// The position that each stream has reached, including reports that were not worth a log entry.
+    /// The position that each stream has reached, including reports that were not worth a log
+    /// entry.
     heads: BTreeMap<SourceTabletId, OpId>,
     /// Streams whose pullers stopped, and why.
     stopped: BTreeMap<SourceTabletId, Problem>,
@@ -26,9 +27,21 @@ impl Pullers {
     /// Logs the heads that were not worth an entry so far, because something now waits for them.
     pub(super) fn flush_heads(&self, log: &mut PendingLog, now: HybridTime) {
         for (&stream, &head) in &self.heads {
-            let Some(record) = log.state().stream(stream).filter(|record| record.head < head) else { continue };
-            let (puller, at, acknowledged) = (record.puller, record.checkpoint, record.acknowledged);
-            let report = Report { stream, puller, follows: at, upto: at, head, acknowledged, ..Report::default() };
+            let Some(record) = log.state().stream(stream).filter(|record| record.head < head)
+            else {
+                continue;
+            };
+            let (puller, at, acknowledged) =
+                (record.puller, record.checkpoint, record.acknowledged);
+            let report = Report {
+                stream,
+                puller,
+                follows: at,
+                upto: at,
+                head,
+                acknowledged,
+                ..Report::default()
+            };
             log.add(now, Item::Report(report));
         }
     }
@@ -47,7 +60,9 @@ impl Coordinator {
         stream
     }
 
-    /// Checks whether this log may have created a slot that was found before the stream's puller requested one. That is possible once a puller has opened a stream of that name, because slots are created after that and before the log records them.
+    /// Checks whether this log may have created a slot that was found before the stream's puller
+    /// requested one. That is possible once a puller has opened a stream of that name, because
+    /// slots are created after that and before the log records them.
     ///
     /// # Errors
     /// [`Refused::ForeignSlot`] if it cannot have.
@@ -73,16 +88,25 @@ impl Coordinator {
     ///
     /// # Errors
     /// The stream is unknown, or has left.
-    pub fn handle_open_stream(&mut self, now: HybridTime, name: &str) -> Result<Promise<StreamOpening>, Refused> {
-        let Some(record) = self.state().stream_named(name).filter(|record| !record.is_removed()) else {
+    pub fn handle_open_stream(
+        &mut self,
+        now: HybridTime,
+        name: &str,
+    ) -> Result<Promise<StreamOpening>, Refused> {
+        let Some(record) = self.state().stream_named(name).filter(|record| !record.is_removed())
+        else {
             return Err(Refused::UnknownStream(name.to_owned()));
         };
         let (stream, puller) = (record.stream, Epoch(record.puller.0 + 1));
         self.pullers.stopped.remove(&stream);
         self.log.add(now, Item::PullerOpened { stream, epoch: puller });
         let state = self.log.state();
-        let branches = state.transactions.iter().flat_map(|t| t.branches.iter().map(move |branch| (t, branch)));
-        let open = branches.filter(|(_, branch)| branch.stream == stream && !branch.ended && !branch.bystander);
+        let branches = state
+            .transactions
+            .iter()
+            .flat_map(|t| t.branches.iter().map(move |branch| (t, branch)));
+        let open = branches
+            .filter(|(_, branch)| branch.stream == stream && !branch.ended && !branch.bystander);
         let open = open.map(|(transaction, branch)| OpenBranchView {
             transaction: transaction.source.clone(),
             label: branch.label().map(str::to_owned),
@@ -90,20 +114,25 @@ impl Coordinator {
             records: branch.records,
             applying: branch.applying,
         });
-        let evicted = state.open_names.get(&stream).into_iter().flatten().map(|name| OpenBranchView {
-            transaction: name.transaction.clone(),
-            label: None,
-            opened: name.opened,
-            records: 0,
-            applying: false,
-        });
+        let evicted =
+            state.open_names.get(&stream).into_iter().flatten().map(|name| OpenBranchView {
+                transaction: name.transaction.clone(),
+                label: None,
+                opened: name.opened,
+                records: 0,
+                applying: false,
+            });
         let mut open_branches: Vec<_> = open.chain(evicted).collect();
         open_branches.sort_by_key(|branch| branch.opened);
-        // If an evicted branch has arrived again since, the entry from its transaction is the one to keep.
+        // If an evicted branch has arrived again since, the entry from its transaction is the one
+        // to keep.
         open_branches.dedup_by_key(|branch| branch.opened);
         let record = &state.streams[stream.0 as usize];
-        let before = state.streams[..state.generation.first.0 as usize].iter().filter(|before| before.name == name);
-        let identified = before.chain([record]).rfind(|record| !record.identity.is_empty()).unwrap_or(record);
+        let before = state.streams[..state.generation.first.0 as usize]
+            .iter()
+            .filter(|before| before.name == name);
+        let identified =
+            before.chain([record]).rfind(|record| !record.identity.is_empty()).unwrap_or(record);
         let opening = StreamOpening {
             stream,
             puller,
@@ -120,7 +149,11 @@ impl Coordinator {
     }
 
     /// Handles a puller's report. The promise's value is the checkpoint.
-    pub fn handle_report(&mut self, now: HybridTime, mut report: Report) -> Result<Promise<OpId>, Refused> {
+    pub fn handle_report(
+        &mut self,
+        now: HybridTime,
+        mut report: Report,
+    ) -> Result<Promise<OpId>, Refused> {
         let record = self.log.state().check_report(&report)?;
         let upto = report.upto;
         let head = self.pullers.heads.entry(report.stream).or_default();
@@ -128,12 +161,14 @@ impl Coordinator {
         report.head = *head;
         if report.acknowledged > upto {
             return Err(Refused::Inconsistent(format!(
-                "stream {} says that it acknowledged {} to its source, and its checkpoint is {upto}",
+                "stream {} says that it acknowledged {} to its source, and its checkpoint is \
+                 {upto}",
                 record.name, report.acknowledged
             )));
         }
-        let is_empty =
-            report.facts.is_empty() && upto == report.follows && report.acknowledged <= record.acknowledged;
+        let is_empty = report.facts.is_empty()
+            && upto == report.follows
+            && report.acknowledged <= record.acknowledged;
         if is_empty && !self.waits_for_head(report.stream, record.head) {
             // The checkpoint that the report repeats may be in an entry that is still in flight.
             return Ok(self.log.promise(upto));
@@ -146,35 +181,56 @@ impl Coordinator {
 
     /// Whether anything waits for this stream to advance beyond `head`.
     fn waits_for_head(&self, stream: SourceTabletId, head: OpId) -> bool {
-        let is_behind = |positions: &[(SourceTabletId, OpId)]| positions.iter().any(|(s, at)| *s == stream && head < *at);
+        let is_behind = |positions: &[(SourceTabletId, OpId)]| {
+            positions.iter().any(|(s, at)| *s == stream && head < *at)
+        };
         match &self.state().start {
             StartPhase::Slots => false,
             StartPhase::Fenced(fence) => fence.waits_for_head(stream, head),
             StartPhase::FirstCut { .. } | StartPhase::Complete => {
-                // Positions increase from round to round, so a stream that has passed the last round has passed all of them.
-                self.state().discovery.rounds.back().is_some_and(|round| is_behind(&round.positions))
+                // Positions increase from round to round, so a stream that has passed the last
+                // round has passed all of them.
+                self.state()
+                    .discovery
+                    .rounds
+                    .back()
+                    .is_some_and(|round| is_behind(&round.positions))
                     || self.copies_wait_for(stream, head)
             }
         }
     }
 
-    /// Whether a copy, or a joining stream, waits for this stream to advance before it can start or become visible.
+    /// Whether a copy, or a joining stream, waits for this stream to advance before it can start or
+    /// become visible.
     fn copies_wait_for(&self, stream: SourceTabletId, head: OpId) -> bool {
-        let mut fences = self.state().streams.iter().filter(|s| !s.left).filter_map(StreamRecord::open_fence);
+        let mut fences =
+            self.state().streams.iter().filter(|s| !s.left).filter_map(StreamRecord::open_fence);
         let waits = fences.any(|fence| fence.waits_for_head(stream, head));
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
-        let blocks_start = |copy: &TableCopy| copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after;
-        waits || copies.iter().any(|copy| blocks_start(copy) || copy.as_ready().is_some_and(|(_, snapshot)| head < snapshot))
+        let blocks_start = |copy: &TableCopy| {
+            copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after
+        };
+        waits
+            || copies.iter().any(|copy| {
+                blocks_start(copy) || copy.as_ready().is_some_and(|(_, snapshot)| head < snapshot)
+            })
     }
 
-    /// Returns the position that a stream is known to have reached, whether or not it was logged. Everything that the stream carries up to that position has been reported.
+    /// Returns the position that a stream is known to have reached, whether or not it was logged.
+    /// Everything that the stream carries up to that position has been reported.
     #[must_use]
     pub fn head(&self, name: &str) -> Option<OpId> {
         let record = self.state().stream_named(name)?;
-        Some(self.pullers.heads.get(&record.stream).map_or(record.head, |reported| record.head.max(*reported)))
+        Some(
+            self.pullers
+                .heads
+                .get(&record.stream)
+                .map_or(record.head, |reported| record.head.max(*reported)),
+        )
     }
 
-    /// Records that the stream's puller stopped (or resumed), so that `explain` can report it for waiting transactions.
+    /// Records that the stream's puller stopped (or resumed), so that `explain` can report it for
+    /// waiting transactions.
     pub fn handle_stream_stopped(&mut self, stream: SourceTabletId, cause: Option<Problem>) {
         match cause {
             Some(cause) => self.pullers.stopped.insert(stream, cause),
@@ -198,9 +254,10 @@ mod tests {
         let refused = machine.check_slot_owner("shard-a", "slot \"a\"").unwrap_err().to_string();
         assert_eq!(
             refused,
-            "shard-a: slot \"a\" was not made by this untorn: its data in /data is new; the slot probably belongs to the data of \
-             another folder: start untorn where its data is. Only if nobody needs the slot, drop it: untorn source drop --config \
-             FILE --server shard-a"
+            "shard-a: slot \"a\" was not made by this untorn: its data in /data is new; the slot \
+             probably belongs to the data of another folder: start untorn where its data is. \
+             Only if nobody needs the slot, drop it: untorn source drop --config FILE --server \
+             shard-a"
         );
         machine.handle_open_stream(now, "shard-a").unwrap();
         assert_eq!(machine.check_slot_owner("shard-a", "slot \"a\""), Ok(()));

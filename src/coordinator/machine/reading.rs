@@ -48,14 +48,20 @@ impl Coordinator {
     pub fn latest(&self) -> Option<ReadPoint> {
         if self.is_between_generations() {
             let generation = &self.state().generation;
-            let is_overtaken = self.durable() < generation.visible_at && generation.visible_at < generation.started_at;
-            let is_intact = self.read_points.safe.is_some() && !generation.is_write_lost && !is_overtaken;
-            return is_intact
-                .then_some(ReadPoint { position: generation.started_at.min(self.durable()), time: HybridTime::MAX });
+            let is_overtaken = self.durable() < generation.visible_at
+                && generation.visible_at < generation.started_at;
+            let is_intact =
+                self.read_points.safe.is_some() && !generation.is_write_lost && !is_overtaken;
+            return is_intact.then_some(ReadPoint {
+                position: generation.started_at.min(self.durable()),
+                time: HybridTime::MAX,
+            });
         }
         let is_open = self.read_points.readable_from.is_some_and(|from| from <= self.durable());
-        let position = if planted(Bug::LatestBeforeDurable) { self.state().position } else { self.durable() };
-        (self.state().streams.is_empty() || is_open).then_some(ReadPoint { position, time: HybridTime::MAX })
+        let position =
+            if planted(Bug::LatestBeforeDurable) { self.state().position } else { self.durable() };
+        (self.state().streams.is_empty() || is_open)
+            .then_some(ReadPoint { position, time: HybridTime::MAX })
     }
 
     /// Whether new decisions apply on top of a copy that is not visible yet.
@@ -63,19 +69,27 @@ impl Coordinator {
         self.state().generation.is_joining() || self.state().generation.visible_at > self.durable()
     }
 
-    /// Returns the `safe` read point, once a safe time is durable. Without streams it equals `latest`.
+    /// Returns the `safe` read point, once a safe time is durable. Without streams it equals
+    /// `latest`.
     #[must_use]
     pub fn safe(&self) -> Option<ReadPoint> {
-        if self.state().streams.iter().all(|stream| stream.left) { self.latest() } else { self.read_points.safe }
+        if self.state().streams.iter().all(|stream| stream.left) {
+            self.latest()
+        } else {
+            self.read_points.safe
+        }
     }
 
-    /// Returns the newest known safe point that depends only on decisions already delivered to the tablet.
+    /// Returns the newest known safe point that depends only on decisions already delivered to the
+    /// tablet.
     #[must_use]
     pub fn delivered_safe(&self, tablet: ReplicaTabletId) -> Option<ReadPoint> {
         let through = self.delivered_through(tablet);
-        let newest = if self.state().streams.is_empty() { self.read_points.safe } else { self.safe() };
+        let newest =
+            if self.state().streams.is_empty() { self.read_points.safe } else { self.safe() };
         let mut known = [newest, self.read_points.first_safe].into_iter().flatten();
-        // Without streams every time is safe to read, but that must not be sent to a tablet, which treats a safe time as permanent.
+        // Without streams every time is safe to read, but that must not be sent to a tablet, which
+        // treats a safe time as permanent.
         known.find(|safe| safe.position <= through).filter(|safe| safe.time < HybridTime::MAX)
     }
 }

@@ -9,7 +9,9 @@ use crate::record::{HybridTime, OpId, SourceTabletId, matches_table};
 pub(super) type RecopiedTables = Vec<(String, String)>;
 
 impl Coordinator {
-    /// Requests new copies of a stream, of a table, or of one stream's part of a table, and returns the affected parts. A stopped stream joins again with a new slot, which is how it recovers from a lost slot.
+    /// Requests new copies of a stream, of a table, or of one stream's part of a table, and returns
+    /// the affected parts. A stopped stream joins again with a new slot, which is how it recovers
+    /// from a lost slot.
     ///
     /// # Errors
     /// There is no such stream or table.
@@ -22,49 +24,78 @@ impl Coordinator {
         if self.state().commit_order == CommitOrder::CommonClock {
             return self.recopy_source(now, stream, table).map(|tables| self.log.promise(tables));
         }
-        let live = self.state().streams.iter().filter(|s| !s.left && stream.is_none_or(|name| name == s.name));
-        let is_stopped = |stream| self.pullers.why_stopped(stream).is_some() || self.rewound(stream).is_some();
-        let stopped = |s: &&StreamRecord| stream.is_some() && table.is_none() && is_stopped(s.stream);
+        let live = self
+            .state()
+            .streams
+            .iter()
+            .filter(|s| !s.left && stream.is_none_or(|name| name == s.name));
+        let is_stopped =
+            |stream| self.pullers.why_stopped(stream).is_some() || self.rewound(stream).is_some();
+        let stopped =
+            |s: &&StreamRecord| stream.is_some() && table.is_none() && is_stopped(s.stream);
         if let Some(to_rejoin) = live.clone().find(stopped).map(|record| record.stream) {
             return self.rejoin_stopped(now, to_rejoin);
         }
         let copies = live.flat_map(|s| s.copies.iter().map(move |copy| (s, copy)));
-        let requested = copies.filter(|(_, copy)| table.is_none_or(|name| matches_table(name, &copy.table)));
-        let mut requested: Vec<_> = requested.map(|(s, copy)| (s.stream, s.name.clone(), copy.table.clone())).collect();
+        let requested =
+            copies.filter(|(_, copy)| table.is_none_or(|name| matches_table(name, &copy.table)));
+        let mut requested: Vec<_> =
+            requested.map(|(s, copy)| (s.stream, s.name.clone(), copy.table.clone())).collect();
         if requested.is_empty() {
             let at = |stream: &str| format!(" of source tablet {stream:?}");
             return Err(match table {
                 Some(table) => {
-                    let names =
-                        self.state().streams.iter().filter(|s| !s.left).flat_map(|s| &s.copies).map(|copy| &copy.table);
+                    let names = self
+                        .state()
+                        .streams
+                        .iter()
+                        .filter(|s| !s.left)
+                        .flat_map(|s| &s.copies)
+                        .map(|copy| &copy.table);
                     let similar = names
                         .filter(|name| *name != table)
                         .find(|name| name.rsplit('.').next() == table.rsplit('.').next());
                     let hint = similar.map(|name| format!("; there is {name}")).unwrap_or_default();
-                    format!("no table {table}{} is replicated{hint}", stream.map_or_else(String::new, at))
+                    format!(
+                        "no table {table}{} is replicated{hint}",
+                        stream.map_or_else(String::new, at)
+                    )
                 }
-                None => format!("there is no source tablet {:?}, or it has no tables", stream.unwrap_or_default()),
+                None => format!(
+                    "there is no source tablet {:?}, or it has no tables",
+                    stream.unwrap_or_default()
+                ),
             });
         }
         let other_parts = |(stream, _, table): &(SourceTabletId, String, String)| {
             let others = self.replacement_rules().copied_with(*stream, table).into_iter();
-            others.map(|other| (other, self.state().stream_name(other).to_owned(), table.clone())).collect::<Vec<_>>()
+            others
+                .map(|other| (other, self.state().stream_name(other).to_owned(), table.clone()))
+                .collect::<Vec<_>>()
         };
         let others: Vec<_> = requested.iter().flat_map(other_parts).collect();
         requested.extend(others);
         requested.sort_unstable();
         requested.dedup();
         for (stream, _, table) in &requested {
-            // A pending or running copy is also requested again, because some of its rows may have been read before the event that prompted this request.
-            let after = self.state().table_copy(*stream, table).map_or(OpId::ZERO, |copy| copy.after);
+            // A pending or running copy is also requested again, because some of its rows may have
+            // been read before the event that prompted this request.
+            let after =
+                self.state().table_copy(*stream, table).map_or(OpId::ZERO, |copy| copy.after);
             self.copy_requests().request_copy(now, *stream, table, after, false);
         }
         self.settle(now);
-        Ok(self.log.promise(requested.into_iter().map(|(_, stream, table)| (stream, table)).collect()))
+        Ok(self
+            .log
+            .promise(requested.into_iter().map(|(_, stream, table)| (stream, table)).collect()))
     }
 
     /// Rejoins a stopped stream, with a new slot.
-    fn rejoin_stopped(&mut self, now: HybridTime, stream: SourceTabletId) -> Result<Promise<RecopiedTables>, String> {
+    fn rejoin_stopped(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+    ) -> Result<Promise<RecopiedTables>, String> {
         let name = self.state().stream_name(stream).to_owned();
         if let Some(cause) = self.refusal_of(stream) {
             // Its slot still exists, so it resumes from its checkpoint once the cause is fixed.
@@ -73,8 +104,9 @@ impl Coordinator {
         let was_visible = self.was_ever_visible(&name);
         if self.settings.read_directly && self.state().safe.is_some() && was_visible {
             return Err(format!(
-                "the replica is a PostgreSQL server, whose readers would see parts of transactions while source tablet {name:?} \
-                 joins anew; start over as `untorn status` says"
+                "the replica is a PostgreSQL server, whose readers would see parts of \
+                 transactions while source tablet {name:?} joins anew; start over as `untorn \
+                 status` says"
             ));
         }
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);

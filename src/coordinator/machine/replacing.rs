@@ -1,9 +1,13 @@
 //! Copies of tables that clients read directly ([`super::Settings::read_directly`]).
 //!
-//! The rows that several streams wrote to such a table are stored side by side, and cannot be told apart. So a copy replaces the whole table, and the copies of one table depend on each other:
+//! The rows that several streams wrote to such a table are stored side by side, and cannot be told
+//! apart. So a copy replaces the whole table, and the copies of one table depend on each other:
 //!
-//! - when one stream's part of a table needs a copy, every other part that is present is copied too;
-//! - none becomes visible until all copies that replace existing rows are ready, and then all become visible in one entry. So a part that is copied for the first time is not discarded by another part's copy, and does not block it either.
+//! - when one stream's part of a table needs a copy, every other part that is present is copied
+//!   too;
+//! - none becomes visible until all copies that replace existing rows are ready, and then all
+//!   become visible in one entry. So a part that is copied for the first time is not discarded by
+//!   another part's copy, and does not block it either.
 
 use crate::coordinator::state::{State, StreamRecord, TableCopy, TableEvent};
 use crate::record::{HybridTime, LogPosition, SourceTabletId};
@@ -21,8 +25,12 @@ pub(super) fn waiting_message(table: &str, other: &str) -> String {
     format!("{table} is shown once {other} has copied its part of it, too")
 }
 
-/// Returns the fully joined streams that have a part of the table, each with the state of that part.
-pub(super) fn parts<'a>(state: &'a State, table: &str) -> impl Iterator<Item = (&'a StreamRecord, &'a TableCopy)> {
+/// Returns the fully joined streams that have a part of the table, each with the state of that
+/// part.
+pub(super) fn parts<'a>(
+    state: &'a State,
+    table: &str,
+) -> impl Iterator<Item = (&'a StreamRecord, &'a TableCopy)> {
     let live = state.streams.iter().filter(|stream| !stream.left && stream.joining.is_none());
     live.filter_map(move |stream| Some((stream, state.table_copy(stream.stream, table)?)))
 }
@@ -35,23 +43,32 @@ pub(super) struct ReplacementRules<'a> {
 }
 
 impl<'a> ReplacementRules<'a> {
-    /// Whether a copy replaces the whole table. Not before the first cut: there are no readers yet, and all tables become visible with that cut.
+    /// Whether a copy replaces the whole table. Not before the first cut: there are no readers yet,
+    /// and all tables become visible with that cut.
     pub(super) fn replaces_tables(&self) -> bool {
         self.read_directly && self.state.safe.is_some()
     }
 
-    /// Returns the streams whose parts must be copied together with this stream's, and are not being copied already. Empty if this part has no rows at the replica yet.
+    /// Returns the streams whose parts must be copied together with this stream's, and are not
+    /// being copied already. Empty if this part has no rows at the replica yet.
     pub(super) fn copied_with(&self, stream: SourceTabletId, table: &str) -> Vec<SourceTabletId> {
         // The rows of a part that has left the publication also stay in place.
         let has_rows = self.state.table_copy(stream, table).is_some_and(was_visible)
             || self.state.incidents.event(stream, table) == Some(&TableEvent::Left);
-        let others = parts(self.state, table).filter(|(other, copy)| other.stream != stream && copy.is_complete());
-        if has_rows && self.replaces_tables() { others.map(|(other, _)| other.stream).collect() } else { Vec::new() }
+        let others = parts(self.state, table)
+            .filter(|(other, copy)| other.stream != stream && copy.is_complete());
+        if has_rows && self.replaces_tables() {
+            others.map(|(other, _)| other.stream).collect()
+        } else {
+            Vec::new()
+        }
     }
 
-    /// Returns a stream whose copy of the table all others must wait for: it replaces existing rows, and is not in `ready`.
+    /// Returns a stream whose copy of the table all others must wait for: it replaces existing
+    /// rows, and is not in `ready`.
     pub(super) fn awaited(&self, table: &str, ready: &[ReadyCopy]) -> Option<&'a StreamRecord> {
-        let is_ready = |stream| ready.iter().any(|(known, of, _)| (*known, of.as_str()) == (stream, table));
+        let is_ready =
+            |stream| ready.iter().any(|(known, of, _)| (*known, of.as_str()) == (stream, table));
         let awaited = |(stream, copy): &(&StreamRecord, &TableCopy)| {
             was_visible(copy) && !copy.is_complete() && !is_ready(stream.stream)
         };

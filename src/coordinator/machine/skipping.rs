@@ -1,4 +1,5 @@
-//! Transactions of a CDC service that cannot be accepted as sent. `state/disputes.rs` describes the remedies.
+//! Transactions of a CDC service that cannot be accepted as sent. `state/disputes.rs` describes the
+//! remedies.
 
 use super::naming::find_by_name;
 use super::{Coordinator, Promise};
@@ -20,22 +21,34 @@ pub struct SkipResult {
 /// Describes the remedies for a transaction that its service does not correct.
 #[must_use]
 pub fn dispute_remedies(stream: &str, transaction: &SourceTransactionId) -> String {
-    let (recopy, skip) = (command("recopy --server", stream), command("skip", &transaction.to_string()));
+    let (recopy, skip) =
+        (command("recopy --server", stream), command("skip", &transaction.to_string()));
     format!("copy the source again (`{recopy}`), or give the transaction up (`{skip}`)")
 }
 
 impl Coordinator {
-    /// Records that a report was rejected for this cause. Returns the problem to report to operators.
-    pub fn handle_disputed(&mut self, now: HybridTime, cause: &str, dispute: Dispute) -> Promise<Problem> {
+    /// Records that a report was rejected for this cause. Returns the problem to report to
+    /// operators.
+    pub fn handle_disputed(
+        &mut self,
+        now: HybridTime,
+        cause: &str,
+        dispute: Dispute,
+    ) -> Promise<Problem> {
         let stream = self.state().stream_name(dispute.stream);
         let remedies = if self.is_committed(&dispute.transaction) {
             format!(
-                "it is committed already; let the service take the record back, or copy the source again (`untorn recopy --server {stream}`)"
+                "it is committed already; let the service take the record back, or copy the \
+                 source again (`untorn recopy --server {stream}`)"
             )
         } else {
-            format!("let the service correct the record, {}", dispute_remedies(stream, &dispute.transaction))
+            format!(
+                "let the service correct the record, {}",
+                dispute_remedies(stream, &dispute.transaction)
+            )
         };
-        let problem = Problem::new(Kind::SourceError, format!("{cause} (at {})", dispute.at)).with_remedy(remedies);
+        let problem = Problem::new(Kind::SourceError, format!("{cause} (at {})", dispute.at))
+            .with_remedy(remedies);
         if self.state().disputes.find(dispute.stream, &dispute.transaction).is_none() {
             self.log.add(now, Item::Cdc(CdcItem::Disputed(dispute)));
         }
@@ -48,20 +61,27 @@ impl Coordinator {
         let (transaction, stream) = self.state().overdue()?;
         let (record, source) = (self.state().stream(stream)?, &transaction.source);
         let cause = format!(
-            "stream {} has promised by SafeTime (at or below {}) that all of transaction {source} has come, but writes or its \
-             Applying record are missing",
+            "stream {} has promised by SafeTime (at or below {}) that all of transaction \
+             {source} has come, but writes or its Applying record are missing",
             record.name, record.checkpoint
         );
-        let remedy =
-            format!("let the service send them or correct the Commit record, {}", dispute_remedies(&record.name, source));
+        let remedy = format!(
+            "let the service send them or correct the Commit record, {}",
+            dispute_remedies(&record.name, source)
+        );
         Some((stream, Problem::new(Kind::SourceError, cause).with_remedy(remedy)))
     }
 
-    /// Skips a transaction that blocks a stream or safe time, at an operator's request. Returns `None` if no transaction of this name does.
+    /// Skips a transaction that blocks a stream or safe time, at an operator's request. Returns
+    /// `None` if no transaction of this name does.
     pub fn handle_skip(&mut self, now: HybridTime, name: &str) -> Promise<Option<SkipResult>> {
-        let mut candidates: Vec<_> = find_by_name(self.state(), name).into_iter().map(|found| found.source.clone()).collect();
+        let mut candidates: Vec<_> = find_by_name(self.state(), name)
+            .into_iter()
+            .map(|found| found.source.clone())
+            .collect();
         if !candidates.iter().any(|source| self.is_blocking(source)) {
-            // The name may be the ID itself or its bytes in hex, and only the stream's puller has seen which.
+            // The name may be the ID itself or its bytes in hex, and only the stream's puller has
+            // seen which.
             candidates = SourceTransactionId::named(name).collect();
         }
         candidates.retain(|source| self.is_blocking(source));
@@ -70,7 +90,9 @@ impl Coordinator {
             omitted: self.describe_omitted(source),
             source: source.clone(),
         });
-        candidates.into_iter().for_each(|transaction| self.log.add(now, Item::Cdc(CdcItem::GivenUp { transaction })));
+        candidates
+            .into_iter()
+            .for_each(|transaction| self.log.add(now, Item::Cdc(CdcItem::GivenUp { transaction })));
         self.settle(now);
         self.log.promise(skipped)
     }
@@ -94,26 +116,41 @@ impl Coordinator {
     fn stopped_at(&self, source: &SourceTransactionId) -> impl Iterator<Item = SourceTabletId> {
         let name = Some(source.to_string());
         let streams = self.state().streams.iter().map(|record| record.stream);
-        streams.filter(move |stream| self.pullers.why_stopped(*stream).is_some_and(|cause| cause.transaction == name))
+        streams.filter(move |stream| {
+            self.pullers.why_stopped(*stream).is_some_and(|cause| cause.transaction == name)
+        })
     }
 
     fn describe_omitted(&self, source: &SourceTransactionId) -> Vec<String> {
         let state = self.state();
         let known = state.known(source).filter(|known| known.decision.is_none());
-        let listed = known.and_then(|known| known.commit.as_ref()?.listed.as_deref()).unwrap_or_default();
-        let unreported = self.stopped_at(source).filter(|stream| state.disputes.find(*stream, source).is_none());
+        let listed =
+            known.and_then(|known| known.commit.as_ref()?.listed.as_deref()).unwrap_or_default();
+        let unreported =
+            self.stopped_at(source).filter(|stream| state.disputes.find(*stream, source).is_none());
         let named = listed.iter().map(|involved| involved.stream).chain(unreported);
-        let checkpoint = |stream| state.stream(stream).map(|record| record.checkpoint).unwrap_or_default();
-        let mut parts: BTreeMap<_, _> = named.map(|s| (s, format!("its writes after {}", checkpoint(s)))).collect();
-        let writes = |count: u64| format!("{count} {}", if count == 1 { "write" } else { "writes" });
-        for branch in known.iter().flat_map(|known| &known.branches).filter(|branch| branch.records > 0) {
-            parts.insert(branch.stream, format!("{} from {} on", writes(branch.records), branch.opened));
+        let checkpoint =
+            |stream| state.stream(stream).map(|record| record.checkpoint).unwrap_or_default();
+        let mut parts: BTreeMap<_, _> =
+            named.map(|s| (s, format!("its writes after {}", checkpoint(s)))).collect();
+        let writes =
+            |count: u64| format!("{count} {}", if count == 1 { "write" } else { "writes" });
+        for branch in
+            known.iter().flat_map(|known| &known.branches).filter(|branch| branch.records > 0)
+        {
+            parts.insert(
+                branch.stream,
+                format!("{} from {} on", writes(branch.records), branch.opened),
+            );
         }
         for dispute in state.disputes.all().filter(|dispute| dispute.transaction == *source) {
             if let Some(stored) = dispute.stored {
                 parts.insert(dispute.stream, format!("{} before {}", writes(stored), dispute.at));
             }
         }
-        parts.into_iter().map(|(stream, what)| format!("{}: {what}", state.stream_name(stream))).collect()
+        parts
+            .into_iter()
+            .map(|(stream, what)| format!("{}: {what}", state.stream_name(stream)))
+            .collect()
     }
 }

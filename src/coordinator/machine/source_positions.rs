@@ -1,31 +1,40 @@
-//! The position up to which each PostgreSQL server's WAL is visible. It tracks the stream rather than its rows, so it also advances past commits that wrote nothing replicated.
+//! The position up to which each PostgreSQL server's WAL is visible. It tracks the stream rather
+//! than its rows, so it also advances past commits that wrote nothing replicated.
 
 use super::Coordinator;
 use crate::coordinator::state::{ReadPoint, StreamRecord};
 use std::collections::BTreeMap;
 
-/// A WAL position per server: every commit that ends at or before it is visible. 0 for a server that is still joining.
+/// A WAL position per server: every commit that ends at or before it is visible. 0 for a server
+/// that is still joining.
 pub type SourcePositions = BTreeMap<String, u64>;
 
 impl Coordinator {
-    /// Returns the positions, and the safe point from which they are valid, which may not be durable yet. Scans every undecided commit.
+    /// Returns the positions, and the safe point from which they are valid, which may not be
+    /// durable yet. Scans every undecided commit.
     #[must_use]
     pub fn source_positions(&self) -> Option<(ReadPoint, SourcePositions)> {
         let state = self.state();
         let (position, time) = state.safe.filter(|(_, time)| *time >= state.last_time)?;
         let reached = |record: &StreamRecord| {
-            let head = self.head(&record.name).filter(|_| record.joining.is_none()).unwrap_or_default();
+            let head =
+                self.head(&record.name).filter(|_| record.joining.is_none()).unwrap_or_default();
             // In the middle of a term, the commit that ends the term has not arrived yet.
             if head.index == u64::MAX { head.term } else { head.term.saturating_sub(1) }
         };
         let mut visible: Vec<u64> = state.streams.iter().map(reached).collect();
         let undecided = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
-        for branch in undecided.flat_map(|transaction| &transaction.branches).filter(|branch| branch.ended) {
+        for branch in
+            undecided.flat_map(|transaction| &transaction.branches).filter(|branch| branch.ended)
+        {
             if let Some(limit) = visible.get_mut(branch.stream.0 as usize) {
                 *limit = branch.last_position.term.saturating_sub(1).min(*limit);
             }
         }
         let live = state.streams.iter().zip(visible).filter(|(record, _)| !record.left);
-        Some((ReadPoint { position, time }, live.map(|(record, lsn)| (record.name.clone(), lsn)).collect()))
+        Some((
+            ReadPoint { position, time },
+            live.map(|(record, lsn)| (record.name.clone(), lsn)).collect(),
+        ))
     }
 }

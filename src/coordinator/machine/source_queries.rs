@@ -1,4 +1,6 @@
-//! Queries to the source servers: rounds, the start fence, prepared and running transactions, and nudges. At most one query of each kind is in flight; a failed one is retried at the next tick. No decision waits for the clock.
+//! Queries to the source servers: rounds, the start fence, prepared and running transactions, and
+//! nudges. At most one query of each kind is in flight; a failed one is retried at the next tick.
+//! No decision waits for the clock.
 
 use super::marked_parts::PartsTimer;
 use super::pending_log::PendingLog;
@@ -6,7 +8,9 @@ use super::{Coordinator, Output};
 use crate::coordinator::log::{CommitOrder, Fence, Item};
 use crate::coordinator::state::{StartPhase, State, Transaction};
 use crate::limits::{NUDGE_AFTER_MS, ORPHAN_CHECK_AFTER_MS, ORPHAN_CHECK_MAX};
-use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, SourceTransactionId, TransactionId};
+use crate::record::{
+    HybridTime, LogPosition, OpId, SourceTabletId, SourceTransactionId, TransactionId,
+};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The state of the queries to the source servers.
@@ -31,7 +35,8 @@ impl SourceQueries {
         self.has_unresponsive_server
     }
 
-    /// Invalidates the round in flight, because a server that may have responded to it has been replaced.
+    /// Invalidates the round in flight, because a server that may have responded to it has been
+    /// replaced.
     pub(super) fn invalidate_round(&mut self) {
         if self.round == QueryState::InFlight {
             self.round = QueryState::Outdated;
@@ -48,7 +53,12 @@ impl SourceQueries {
     }
 
     /// Issues the periodic queries that are due.
-    pub(super) fn issue_due(&mut self, state: &State, now: HybridTime, outputs: &mut VecDeque<Output>) {
+    pub(super) fn issue_due(
+        &mut self,
+        state: &State,
+        now: HybridTime,
+        outputs: &mut VecDeque<Output>,
+    ) {
         if millis_since(self.nudged_at, now) >= NUDGE_AFTER_MS
             && let Some(stream) = state.lagging_stream()
         {
@@ -68,7 +78,8 @@ impl SourceQueries {
         }
     }
 
-    /// Returns a request for a round or the start fence, if one is needed and not already in flight.
+    /// Returns a request for a round or the start fence, if one is needed and not already in
+    /// flight.
     pub(super) fn next_query(&mut self, log: &mut PendingLog) -> Option<Output> {
         let state = log.state();
         if (!state.discovery.unproved.is_empty() || self.parts.needs_round(state))
@@ -77,15 +88,24 @@ impl SourceQueries {
         {
             self.round = QueryState::InFlight;
             self.parts.round_requested(state);
-            // Commits that arrive from now on go into a later entry, because this round does not prove them.
+            // Commits that arrive from now on go into a later entry, because this round does not
+            // prove them.
             log.close_entry();
             let state = log.state();
-            return Some(Output::TakeRound { begun_after: state.position, streams: state.counted_streams().collect() });
+            return Some(Output::TakeRound {
+                begun_after: state.position,
+                streams: state.counted_streams().collect(),
+            });
         }
         let mut live = state.streams.iter().filter(|stream| !stream.left).peekable();
-        let is_ready_to_start = state.start == StartPhase::Slots && live.peek().is_some() && live.all(|s| s.slot.is_some());
-        // Every round that excludes the joining stream started before this point: one still in flight now lists too few streams.
-        if self.fence == QueryState::Idle && (is_ready_to_start || !state.awaiting_fence().is_empty()) {
+        let is_ready_to_start = state.start == StartPhase::Slots
+            && live.peek().is_some()
+            && live.all(|s| s.slot.is_some());
+        // Every round that excludes the joining stream started before this point: one still in
+        // flight now lists too few streams.
+        if self.fence == QueryState::Idle
+            && (is_ready_to_start || !state.awaiting_fence().is_empty())
+        {
             self.fence = QueryState::InFlight;
             return Some(Output::TakeFence { streams: state.counted_streams().collect() });
         }
@@ -107,11 +127,13 @@ enum QueryState {
 }
 
 impl Coordinator {
-    /// Handles the result of `TakeFence`. `None` means that a server did not respond; the query will be retried.
+    /// Handles the result of `TakeFence`. `None` means that a server did not respond; the query
+    /// will be retried.
     pub fn handle_fence(&mut self, now: HybridTime, fence: Option<Fence>) {
         self.queries.has_unresponsive_server = fence.is_none();
-        let Some(fence) = fence.and_then(|fence| Some(Fence { positions: self.counted_positions(fence.positions)?, ..fence }))
-        else {
+        let Some(fence) = fence.and_then(|fence| {
+            Some(Fence { positions: self.counted_positions(fence.positions)?, ..fence })
+        }) else {
             self.queries.fence = QueryState::Failed;
             return;
         };
@@ -126,14 +148,22 @@ impl Coordinator {
         self.settle(now);
     }
 
-    /// Returns the positions of the streams that rounds include, or `None` if one is missing, because its server could have a branch.
-    fn counted_positions(&self, mut positions: Vec<(SourceTabletId, OpId)>) -> Option<Vec<(SourceTabletId, OpId)>> {
+    /// Returns the positions of the streams that rounds include, or `None` if one is missing,
+    /// because its server could have a branch.
+    fn counted_positions(
+        &self,
+        mut positions: Vec<(SourceTabletId, OpId)>,
+    ) -> Option<Vec<(SourceTabletId, OpId)>> {
         let counted: Vec<_> = self.state().counted_streams().collect();
         positions.retain(|(stream, _)| counted.contains(stream));
-        counted.iter().all(|stream| positions.iter().any(|(named, _)| named == stream)).then_some(positions)
+        counted
+            .iter()
+            .all(|stream| positions.iter().any(|(named, _)| named == stream))
+            .then_some(positions)
     }
 
-    /// Handles the result of `CheckPrepared`: the transactions that are no longer prepared, and a flush position read afterwards.
+    /// Handles the result of `CheckPrepared`: the transactions that are no longer prepared, and a
+    /// flush position read afterwards.
     pub fn handle_fence_resolved(
         &mut self,
         now: HybridTime,
@@ -149,7 +179,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles the result of `TakeRound`. No positions means that a server did not respond; the query will be retried.
+    /// Handles the result of `TakeRound`. No positions means that a server did not respond; the
+    /// query will be retried.
     pub fn handle_round(
         &mut self,
         now: HybridTime,
@@ -158,7 +189,8 @@ impl Coordinator {
     ) {
         self.queries.has_unresponsive_server = positions.is_none();
         let positions = positions.filter(|_| self.queries.round != QueryState::Outdated);
-        let Some(positions) = positions.and_then(|positions| self.counted_positions(positions)) else {
+        let Some(positions) = positions.and_then(|positions| self.counted_positions(positions))
+        else {
             self.queries.round = QueryState::Failed;
             self.queries.parts.round_failed();
             return;
@@ -171,19 +203,26 @@ impl Coordinator {
     }
 }
 
-/// Queries transactions that have been open for a long time without a Commit record (rule "aborts are facts"). Age only triggers the query; it never aborts.
+/// Queries transactions that have been open for a long time without a Commit record
+/// (rule "aborts are facts"). Age only triggers the query; it never aborts.
 fn check_orphans(state: &State, now: HybridTime, outputs: &mut VecDeque<Output>) {
     let old = |t: &&Transaction| {
-        t.commit.is_none() && t.decision.is_none() && millis_since(t.since, now) >= ORPHAN_CHECK_AFTER_MS
+        t.commit.is_none()
+            && t.decision.is_none()
+            && millis_since(t.since, now) >= ORPHAN_CHECK_AFTER_MS
     };
-    let mut by_stream: BTreeMap<SourceTabletId, Vec<(TransactionId, SourceTransactionId)>> = BTreeMap::new();
+    let mut by_stream: BTreeMap<SourceTabletId, Vec<(TransactionId, SourceTransactionId)>> =
+        BTreeMap::new();
     for transaction in state.transactions.iter().filter(old) {
-        // Without a Created record it is unknown which stream would carry the Commit record, so all are queried.
+        // Without a Created record it is unknown which stream would carry the Commit record, so all
+        // are queried.
         let passed = state.not_running.get(&transaction.id);
         let carrier = state.carrier(transaction);
         let carries = |stream: SourceTabletId| carrier.is_none_or(|carrier| carrier == stream);
         let live = state.streams.iter().filter(|s| !s.left).map(|s| s.stream);
-        for stream in live.filter(|s| carries(*s) && !passed.is_some_and(|passed| passed.contains(s))) {
+        for stream in
+            live.filter(|s| carries(*s) && !passed.is_some_and(|passed| passed.contains(s)))
+        {
             by_stream.entry(stream).or_default().push((transaction.id, transaction.source.clone()));
         }
     }

@@ -1,7 +1,10 @@
-//! Table definitions from streams and publications: which changes require a copy, and which hide the rows until it is finished.
+//! Table definitions from streams and publications: which changes require a copy, and which hide
+//! the rows until it is finished.
 
 use super::{Coordinator, Promise, distributed};
-use crate::coordinator::log::{CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, Scope, RelationInfo};
+use crate::coordinator::log::{
+    CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, RelationInfo, Scope,
+};
 use crate::coordinator::state::{Refused, TableCopy};
 use crate::planted::{Bug, planted};
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
@@ -16,7 +19,10 @@ struct CopyRequirement {
 }
 
 impl Coordinator {
-    /// Registers a table's schema. `relation_info` identifies the stream that is about to send changes to it, and its description of the table. The table is hidden before the first change if that stream has no copy of it yet, if it is a different relation than before, or if its rows are identified differently.
+    /// Registers a table's schema. `relation_info` identifies the stream that is about to send
+    /// changes to it, and its description of the table. The table is hidden before the first change
+    /// if that stream has no copy of it yet, if it is a different relation than before, or if its
+    /// rows are identified differently.
     pub fn handle_table(
         &mut self,
         now: HybridTime,
@@ -33,25 +39,42 @@ impl Coordinator {
             None => (tables.next_id(), 1, false),
         };
         if !is_known {
-            self.log.add(now, Item::Table { table, name: name.to_owned(), version, columns: columns.clone() });
+            self.log.add(
+                now,
+                Item::Table { table, name: name.to_owned(), version, columns: columns.clone() },
+            );
         }
-        if let Some((_, info)) = relation_info.as_ref().filter(|_| self.state().commit_order == CommitOrder::CommonClock) {
+        if let Some((_, info)) =
+            relation_info.as_ref().filter(|_| self.state().commit_order == CommitOrder::CommonClock)
+        {
             self.update_newest_columns(now, table, (info.relation, version), is_known);
         }
-        let promise = self.log.promise(TableSchema { table, name: name.to_owned(), version, columns });
-        // The last message of a stream that has left may arrive late: no copier would make the copy that it requests.
-        let is_relevant =
-            |(stream, _): &(SourceTabletId, RelationInfo)| self.copies_per_stream() && self.state().active_stream(*stream).is_ok();
+        let promise =
+            self.log.promise(TableSchema { table, name: name.to_owned(), version, columns });
+        // The last message of a stream that has left may arrive late: no copier would make the copy
+        // that it requests.
+        let is_relevant = |(stream, _): &(SourceTabletId, RelationInfo)| {
+            self.copies_per_stream() && self.state().active_stream(*stream).is_ok()
+        };
         match relation_info.filter(is_relevant) {
-            Some((stream, info)) if self.handle_relation_info(now, stream, name, (table, version), &info) => {
+            Some((stream, info))
+                if self.handle_relation_info(now, stream, name, (table, version), &info) =>
+            {
                 self.log.promise(promise.value)
             }
             _ => promise,
         }
     }
 
-    /// A CDC service's table has the columns of its highest version, in whatever order versions arrive, even if it had those columns before.
-    fn update_newest_columns(&mut self, now: HybridTime, table: TableId, reported: (u32, u32), is_known: bool) {
+    /// A CDC service's table has the columns of its highest version, in whatever order versions
+    /// arrive, even if it had those columns before.
+    fn update_newest_columns(
+        &mut self,
+        now: HybridTime,
+        table: TableId,
+        reported: (u32, u32),
+        is_known: bool,
+    ) {
         let newest = self.state().tables.source_versions.get(&table).copied();
         let (source_version, version) = match newest {
             // Most tables only ever have their first version.
@@ -62,7 +85,9 @@ impl Coordinator {
         self.log.add(now, Item::Cdc(CdcItem::Columns { table, source_version, version }));
     }
 
-    /// Records that the stream is about to send changes to a table. Returns whether that requests a copy. If not, the caller need not wait for the log, because the stream repeats the information after a crash.
+    /// Records that the stream is about to send changes to a table. Returns whether that requests a
+    /// copy. If not, the caller need not wait for the log, because the stream repeats the
+    /// information after a crash.
     fn handle_relation_info(
         &mut self,
         now: HybridTime,
@@ -73,9 +98,12 @@ impl Coordinator {
     ) -> bool {
         let copy = self.state().table_copy(stream, name);
         let is_content_changed = copy.is_some_and(|copy| {
-            // On a server that is read directly, existing rows are located by the columns that they actually have.
+            // On a server that is read directly, existing rows are located by the columns that they
+            // actually have.
             let is_content = !self.replacement_rules().replaces_tables() || !copy.is_complete();
-            is_content && copy.published.changes_row_content(content) && !planted(Bug::ContentForgotten)
+            is_content
+                && copy.published.changes_row_content(content)
+                && !planted(Bug::ContentForgotten)
         });
         let before = copy.map(|copy| copy.relation_version);
         if before == Some((*relation, version)) && !is_content_changed {
@@ -90,7 +118,9 @@ impl Coordinator {
             None => true,
             Some((0, _)) if copied != 0 && copied != *relation => true,
             // The rows were copied, with the key that the publication reported.
-            Some((0, _)) => self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version)),
+            Some((0, _)) => {
+                self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version))
+            }
             Some((known, as_version)) => known != *relation || keys(as_version) != keys(version),
         };
         let needs_copy = is_different_table || is_content_changed;
@@ -104,22 +134,40 @@ impl Coordinator {
             self.copy_requests().request_copy(now, stream, name, OpId::MAX, must_hide);
         }
         self.add_columns(now, stream, name, content);
-        self.log.add(now, Item::Spoken { stream, table: name.to_owned(), relation: *relation, version });
+        self.log.add(
+            now,
+            Item::Spoken { stream, table: name.to_owned(), relation: *relation, version },
+        );
         needs_copy
     }
 
-    /// Requests copies of a relation's former names when the stream sends its changes under a new name. If it is renamed back before the next publication check, the table of the old name would otherwise lack those changes.
-    fn copy_former_names(&mut self, now: HybridTime, stream: SourceTabletId, name: &str, relation: u32) {
+    /// Requests copies of a relation's former names when the stream sends its changes under a new
+    /// name. If it is renamed back before the next publication check, the table of the old name
+    /// would otherwise lack those changes.
+    fn copy_former_names(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        name: &str,
+        relation: u32,
+    ) {
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
-        let former = copies.iter().filter(|copy| copy.published.relation == relation && copy.table != name);
+        let former =
+            copies.iter().filter(|copy| copy.published.relation == relation && copy.table != name);
         for table in former.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
             self.copy_requests().request_other_parts(now, stream, &table);
             self.copy_requests().request_copy(now, stream, &table, OpId::MAX, false);
         }
     }
 
-    /// Records that every source now has these columns, so that readers get them without waiting for the table's next change.
-    pub fn handle_current_columns(&mut self, now: HybridTime, name: &str, columns: Vec<Column>) -> Promise<()> {
+    /// Records that every source now has these columns, so that readers get them without waiting
+    /// for the table's next change.
+    pub fn handle_current_columns(
+        &mut self,
+        now: HybridTime,
+        name: &str,
+        columns: Vec<Column>,
+    ) -> Promise<()> {
         let TableSchema { table, version, .. } = self.handle_table(now, name, columns, None).value;
         self.log.add(now, Item::CurrentColumns { table, version });
         self.log.promise(())
@@ -133,12 +181,21 @@ impl Coordinator {
         found.map(|column| column.map(|column| column.name.as_str())).collect()
     }
 
-    /// Records the columns that rows without a key are about to contain, because one of them may be dropped before the next publication check. A column that has values in older rows is left to that check, which requests a copy.
-    fn add_columns(&mut self, now: HybridTime, stream: SourceTabletId, name: &str, content: &[PublishedColumn]) {
+    /// Records the columns that rows without a key are about to contain, because one of them may be
+    /// dropped before the next publication check. A column that has values in older rows is left to
+    /// that check, which requests a copy.
+    fn add_columns(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        name: &str,
+        content: &[PublishedColumn],
+    ) {
         let Some(copy) = self.state().table_copy(stream, name) else { return };
         let mut table = copy.published.clone();
-        let is_new =
-            |column: &&PublishedColumn| !column.filled && table.columns.iter().all(|known| known.name != column.name);
+        let is_new = |column: &&PublishedColumn| {
+            !column.filled && table.columns.iter().all(|known| known.name != column.name)
+        };
         let new: Vec<_> = content.iter().filter(is_new).cloned().collect();
         if !new.is_empty() && !table.columns.is_empty() {
             table.columns.extend(new);
@@ -146,7 +203,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles the contents of the stream's publication, read before its server had flushed `flushed`. Returns the tables that may be copied now.
+    /// Handles the contents of the stream's publication, read before its server had flushed
+    /// `flushed`. Returns the tables that may be copied now.
     ///
     /// # Errors
     /// The puller is fenced.
@@ -176,8 +234,9 @@ impl Coordinator {
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
         let waiting = copies.iter().filter(|copy| !matches!(copy.state, CopyState::Done { .. }));
         let waiting: Vec<_> = waiting.map(|copy| (copy.table.clone(), copy.after)).collect();
-        let may_begin =
-            waiting.into_iter().filter(|(_, after)| self.blockers.is_decided_upto(self.log.state(), stream, *after));
+        let may_begin = waiting
+            .into_iter()
+            .filter(|(_, after)| self.blockers.is_decided_upto(self.log.state(), stream, *after));
         let may_begin = may_begin.map(|(table, _)| table).collect();
         Ok(self.log.promise(may_begin))
     }
@@ -191,17 +250,31 @@ impl Coordinator {
     ) {
         let known = self.state().table_copy(stream, &table.name);
         let scope = Scope::parse(self.state().scope(stream, &table.name));
-        let required = known.map_or(CopyRequirement { needs_copy: true, must_hide: true }, |copy| copy_requirement(copy, &scope, table));
+        let required = known
+            .map_or(CopyRequirement { needs_copy: true, must_hide: true }, |copy| {
+                copy_requirement(copy, &scope, table)
+            });
         let mut described = PublishedTable { scope: String::new(), ..table.clone() };
-        if let Some(copy) = known.filter(|copy| !required.needs_copy && copy.state != CopyState::Pending) {
-            // A dropped column is remembered while existing rows contain it: rows without a key are identified by it, and another column of the same name may be added.
-            let is_dropped = |known: &&PublishedColumn| table.columns.iter().all(|column| column.number != known.number);
+        if let Some(copy) =
+            known.filter(|copy| !required.needs_copy && copy.state != CopyState::Pending)
+        {
+            // A dropped column is remembered while existing rows contain it: rows without a key are
+            // identified by it, and another column of the same name may be added.
+            let is_dropped = |known: &&PublishedColumn| {
+                table.columns.iter().all(|column| column.number != known.number)
+            };
             described.columns.extend(copy.published.columns.iter().filter(is_dropped).cloned());
         }
         let is_changed = known.is_none_or(|copy| copy.published != described);
         if required.needs_copy {
             self.copy_requests().request_other_parts(now, stream, &table.name);
-            self.copy_requests().request_copy(now, stream, &table.name, flushed, required.must_hide);
+            self.copy_requests().request_copy(
+                now,
+                stream,
+                &table.name,
+                flushed,
+                required.must_hide,
+            );
         }
         if is_changed {
             self.log.add(now, Item::Published { stream, table: described });
@@ -213,10 +286,14 @@ impl Coordinator {
 /// Compares the publication's current description of a table with the known one.
 fn copy_requirement(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> CopyRequirement {
     let now = Scope::parse(&table.scope);
-    let is_different_table = copy.published.relation != 0 && copy.published.relation != table.relation;
+    let is_different_table =
+        copy.published.relation != 0 && copy.published.relation != table.relation;
     // If the stream reported the table first, the position that it must reach is not set yet.
     let lacks_position = !matches!(copy.state, CopyState::Done { .. }) && copy.after == OpId::MAX;
-    let needs_copy = is_different_table || lacks_position || scope.lacks(&now) || copy.published.needs_copy_for(&table.columns);
+    let needs_copy = is_different_table
+        || lacks_position
+        || scope.lacks(&now)
+        || copy.published.needs_copy_for(&table.columns);
     CopyRequirement { needs_copy, must_hide: is_different_table || scope.is_rekeyed(&now) }
 }
 
@@ -232,22 +309,31 @@ mod tests {
         let settings = Settings { commit_order: CommitOrder::Ordered, ..Settings::default() };
         let mut machine = Coordinator::restore(settings, None).unwrap();
         machine.handle_opened(now, Epoch(1), "leader", &[]).unwrap();
-        let column = |name: &str| Column { name: name.into(), type_name: "text".into(), key: name == "id" };
+        let column =
+            |name: &str| Column { name: name.into(), type_name: "text".into(), key: name == "id" };
         let registered = [vec![column("id")], vec![column("id"), column("later")]]
             .map(|columns| machine.handle_table(now, "public.t", columns, None).value);
         assert_eq!(registered.each_ref().map(|schema| schema.version), [1, 2]);
-        let changed_schemas =
-            |machine: &mut Coordinator| machine.take_changed_schemas().into_iter().flat_map(|(_, versions)| versions).collect();
+        let changed_schemas = |machine: &mut Coordinator| {
+            machine.take_changed_schemas().into_iter().flat_map(|(_, versions)| versions).collect()
+        };
         let of_table: Vec<TableSchema> = changed_schemas(&mut machine);
         assert_eq!(of_table, registered);
-        // Servers that rename a column and rename it back return to an old version. Readers use the last version, which is that of the most advanced server.
-        let last = |machine: &Coordinator| machine.state().tables.schemas(TableId(0)).last().map(|schema| schema.version);
+        // Servers that rename a column and rename it back return to an old version. Readers use the
+        // last version, which is that of the most advanced server.
+        let last = |machine: &Coordinator| {
+            machine.state().tables.schemas(TableId(0)).last().map(|schema| schema.version)
+        };
         let [a, b] = ["a", "b"].map(|name| {
             let stream = machine.handle_stream_joined(now, name);
-            machine.log.add(now, Item::CopyAsked { stream, table: "public.t".into(), after: OpId::MAX });
+            machine
+                .log
+                .add(now, Item::CopyAsked { stream, table: "public.t".into(), after: OpId::MAX });
             stream
         });
-        for (stream, version, expected) in [(a, 1, 1), (a, 2, 2), (b, 1, 2), (a, 1, 1), (b, 2, 2), (b, 1, 1)] {
+        for (stream, version, expected) in
+            [(a, 1, 1), (a, 2, 2), (b, 1, 2), (a, 1, 1), (b, 2, 2), (b, 1, 1)]
+        {
             let info = RelationInfo { relation: 7, content: Vec::new() };
             let columns = registered[version - 1].columns.clone();
             machine.handle_table(now, "public.t", columns, Some((stream, info)));
@@ -258,7 +344,8 @@ mod tests {
         machine.handle_table(now, "public.t", registered[0].columns.clone(), None);
         assert_eq!(machine.take_changed_schemas(), []);
         let (position, snapshot) = machine.snapshot().unwrap();
-        let mut restored = Coordinator::restore(Settings::default(), Some((position, &snapshot))).unwrap();
+        let mut restored =
+            Coordinator::restore(Settings::default(), Some((position, &snapshot))).unwrap();
         assert_eq!((last(&restored), changed_schemas(&mut restored).len()), (Some(1), 2));
     }
 }

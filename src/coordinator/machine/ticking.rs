@@ -5,7 +5,8 @@ use super::backpressure::Laggards;
 use crate::record::HybridTime;
 
 impl Coordinator {
-    /// Runs the periodic work; called about every 100 ms. Needed for nudges, orphans, missing parts and failed queries, and to log the tablets' progress when there is no other input.
+    /// Runs the periodic work; called about every 100 ms. Needed for nudges, orphans, missing parts
+    /// and failed queries, and to log the tablets' progress when there is no other input.
     pub fn handle_tick(&mut self, now: HybridTime) {
         self.queries.retry();
         self.delivery.add_applied(&mut self.log, now);

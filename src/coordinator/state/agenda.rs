@@ -6,14 +6,17 @@ use crate::record::{TableId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
-/// Transient work lists. They are not part of the state: after a restore, every open transaction is evaluated, which rebuilds them. Ignored when states are compared.
+/// Transient work lists. They are not part of the state: after a restore, every open transaction is
+/// evaluated, which rebuilds them. Ignored when states are compared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Agenda {
     /// Transactions whose gate may have opened.
     candidates: VecDeque<TransactionId>,
-    /// For each transaction, those that wait for its earlier write (`release = "atomic"`) or its earlier use of an ID.
+    /// For each transaction, those that wait for its earlier write (`release = "atomic"`) or its
+    /// earlier use of an ID.
     waiters: BTreeMap<TransactionId, BTreeSet<TransactionId>>,
-    /// Tables whose schema has changed since the set was last taken; `None` until it is first taken.
+    /// Tables whose schema has changed since the set was last taken; `None` until it is first
+    /// taken.
     changed_tables: Option<BTreeSet<TableId>>,
     /// Evicted transactions that a backup cut needs.
     pub(crate) evicted: EvictedTransactions,

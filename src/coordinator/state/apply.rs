@@ -1,13 +1,17 @@
-//! Applying log items to the state. This never fails, whatever the log contains, because an item that could do harm is rejected before it is appended (`check`).
+//! Applying log items to the state. This never fails, whatever the log contains, because an item
+//! that could do harm is rejected before it is appended (`check`).
 
 use super::{
-    Branch, CommitRecord, Decision, Joining, OpenFence, WorkItem, CutEvent, StartPhase, State, StreamRecord, TableEvent,
-    TableSwitch, UnprovedCommit,
+    Branch, CommitRecord, CutEvent, Decision, Joining, OpenFence, StartPhase, State, StreamRecord,
+    TableEvent, TableSwitch, UnprovedCommit, WorkItem,
 };
-use crate::coordinator::log::{ApplyingFact, CommitOrder, CopyState, Entry, Fact, Involvement, Item, Outcome, Report};
+use crate::coordinator::log::{
+    ApplyingFact, CommitOrder, CopyState, Entry, Fact, Involvement, Item, Outcome, Report,
+};
 use crate::planted::{Bug, planted};
 use crate::record::{
-    BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TransactionId,
+    BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+    TransactionId,
 };
 use smallvec::SmallVec;
 
@@ -20,10 +24,12 @@ impl State {
         }
     }
 
-    /// Records that a stream now sends a table with another version of its columns. That version becomes current, unless the stream merely lags behind another.
+    /// Records that a stream now sends a table with another version of its columns. That version
+    /// becomes current, unless the stream merely lags behind another.
     fn apply_columns(&mut self, name: &str, before: u32, version: u32) {
         let Some((table, _)) = self.tables.find(name) else { return };
-        let mut copies = self.streams.iter().flat_map(|stream| &stream.copies).filter(|copy| copy.table == name);
+        let mut copies =
+            self.streams.iter().flat_map(|stream| &stream.copies).filter(|copy| copy.table == name);
         let is_first = before == 0 && copies.all(|copy| copy.relation_version.1 <= version);
         self.tables.observe_version(table, version, is_first || version < before);
         self.agenda.schema_changed(table);
@@ -44,19 +50,31 @@ impl State {
             }
             Item::Created { release: commit_order } => {
                 self.commit_order = *commit_order;
-                // The safe time of a log without a source does not apply to a source that is added now.
+                // The safe time of a log without a source does not apply to a source that is added
+                // now.
                 self.safe = None;
                 self.last_time = self.last_time.max(self.local.last().time);
-                self.start = if *commit_order == CommitOrder::CommonClock { StartPhase::Complete } else { StartPhase::Slots };
+                self.start = if *commit_order == CommitOrder::CommonClock {
+                    StartPhase::Complete
+                } else {
+                    StartPhase::Slots
+                };
             }
             Item::Map(map) => {
                 self.work.add_tablets(map.tablets.iter().map(|tablet| tablet.id));
                 self.map = map.clone();
             }
             Item::StreamJoined { stream, name, at } => {
-                debug_assert_eq!(stream.0 as usize, self.streams.len(), "streams are numbered in the order they join");
+                debug_assert_eq!(
+                    stream.0 as usize,
+                    self.streams.len(),
+                    "streams are numbered in the order they join"
+                );
                 let joining = self.joins_late().then_some(Joining::Copying);
-                self.streams.push(StreamRecord { joining, ..StreamRecord::new(*stream, name.clone(), *at) });
+                self.streams.push(StreamRecord {
+                    joining,
+                    ..StreamRecord::new(*stream, name.clone(), *at)
+                });
             }
             Item::StreamLeft { stream } => self.apply_left(*stream),
             Item::PullerOpened { stream, epoch } => {
@@ -69,8 +87,10 @@ impl State {
                 self.agenda.schema_changed(*table);
             }
             Item::Slot { stream, start, identity } => {
-                if let Some(head) =
-                    self.stream(*stream).filter(|record| record.is_taken_over_by(identity)).map(|record| record.head)
+                if let Some(head) = self
+                    .stream(*stream)
+                    .filter(|record| record.is_taken_over_by(identity))
+                    .map(|record| record.head)
                 {
                     self.discovery.withdraw_beyond(*stream, head);
                 }
@@ -90,7 +110,8 @@ impl State {
                 }
             }
             Item::Published { stream, table } => {
-                // Not on a copy request, because a lagging stream also requests copies of tables that have since left the publication.
+                // Not on a copy request, because a lagging stream also requests copies of tables
+                // that have since left the publication.
                 self.incidents.end(*stream, &table.name, |event| *event == TableEvent::Left);
                 if let Some(copy) = self.table_copy_mut(*stream, &table.name) {
                     copy.published = table.clone();
@@ -112,8 +133,12 @@ impl State {
                 }
                 self.apply_columns(table, before, *version);
             }
-            Item::CopyHidden { stream, table, time, gone } => self.apply_hidden(*stream, table, *time, *gone),
-            Item::CopyShown { stream, table, base, time } => self.apply_copy_visible(*stream, table, *base, *time),
+            Item::CopyHidden { stream, table, time, gone } => {
+                self.apply_hidden(*stream, table, *time, *gone)
+            }
+            Item::CopyShown { stream, table, base, time } => {
+                self.apply_copy_visible(*stream, table, *base, *time)
+            }
             Item::StreamCounted { stream } => {
                 if let Some(record) = self.stream_mut(*stream) {
                     record.joining = Some(Joining::Counted);
@@ -126,7 +151,8 @@ impl State {
                 self.advance_start();
             }
             Item::FenceResolved { stream, transactions, position } => {
-                self.open_fences_mut().for_each(|fence| fence.resolve_at(*stream, transactions, *position));
+                self.open_fences_mut()
+                    .for_each(|fence| fence.resolve_at(*stream, transactions, *position));
                 self.advance_start();
                 self.advance_joins();
             }
@@ -140,7 +166,9 @@ impl State {
                     self.work.push(self.position, WorkItem::Decided(*transaction));
                 }
             }
-            Item::CommittedTogether { transactions, time } => self.apply_committed_together(transactions, *time),
+            Item::CommittedTogether { transactions, time } => {
+                self.apply_committed_together(transactions, *time)
+            }
             Item::PartsGivenUp { upto } => self.apply_parts_abandoned(*upto),
             Item::Applied { tablet, through } => self.apply_tablet_progress(*tablet, *through),
             Item::Released { tablet, release, .. } => {
@@ -175,14 +203,21 @@ impl State {
         }
     }
 
-    fn apply_hidden(&mut self, stream: SourceTabletId, table: &str, time: HybridTime, is_removed: bool) {
+    fn apply_hidden(
+        &mut self,
+        stream: SourceTabletId,
+        table: &str,
+        time: HybridTime,
+        is_removed: bool,
+    ) {
         let table_id = self.tables.get_or_assign_id(table);
         self.last_time = self.last_time.max(time);
         self.push_switch(stream, table_id, TableSwitch::Hidden { time });
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.visible_base = None;
         }
-        let was_visible = self.table_copy(stream, table).is_some_and(|copy| copy.visible_at > LogPosition(0));
+        let was_visible =
+            self.table_copy(stream, table).is_some_and(|copy| copy.visible_at > LogPosition(0));
         if is_removed && was_visible && self.commit_order != CommitOrder::CommonClock {
             self.incidents.record(stream, table, TableEvent::Left, self.position);
         }
@@ -219,9 +254,11 @@ impl State {
     fn apply_skipped(&mut self, report: &Report, fact: &Fact) {
         let Fact::Branch { transaction, opened, tablets, .. } = fact else { return };
         let branch = BranchId { stream: report.stream, opened: *opened };
-        // A transaction that was committed before it was skipped stays intact: its decision reaches every tablet first.
+        // A transaction that was committed before it was skipped stays intact: its decision reaches
+        // every tablet first.
         if !tablets.is_empty() {
-            self.work.push(self.position, WorkItem::Discarded { branch, tablets: tablets[..].into() });
+            self.work
+                .push(self.position, WorkItem::Discarded { branch, tablets: tablets[..].into() });
         }
         self.doom_by_source(transaction);
     }
@@ -233,7 +270,9 @@ impl State {
                 let id = self.find_or_create(transaction);
                 self.record_position(id, stream, None, *at);
                 let found = self.transactions.get_mut(id);
-                if let Some(branch) = found.and_then(|t| t.branches.iter_mut().find(|b| b.stream == stream)) {
+                if let Some(branch) =
+                    found.and_then(|t| t.branches.iter_mut().find(|b| b.stream == stream))
+                {
                     branch.carrier = true;
                 }
             }
@@ -244,7 +283,14 @@ impl State {
                 }
             }
             Fact::Branch { transaction, opened, records, tablets, after, applying } => {
-                self.apply_branch(report, transaction, *opened, *records, (tablets, after), applying.as_ref());
+                self.apply_branch(
+                    report,
+                    transaction,
+                    *opened,
+                    *records,
+                    (tablets, after),
+                    applying.as_ref(),
+                );
             }
             Fact::Commit { transaction, branch, at, time, involved } => {
                 self.apply_commit(stream, transaction, *branch, *at, *time, involved);
@@ -266,13 +312,19 @@ impl State {
                 self.drop_branch_names(stream, *time);
             }
             Fact::NotRunning { transactions } => {
-                for id in transactions.iter().filter_map(|t| self.transactions.find(t)).collect::<Vec<_>>() {
+                for id in transactions
+                    .iter()
+                    .filter_map(|t| self.transactions.find(t))
+                    .collect::<Vec<_>>()
+                {
                     self.apply_not_running(stream, id);
                 }
             }
             Fact::LastCommit(commit) => drop(self.incidents.last_commits.insert(stream, *commit)),
             Fact::Split { children, at: _ } => self.apply_split(stream, children),
-            Fact::Marked { transaction, at, marker } => self.apply_marked(stream, transaction, *at, marker),
+            Fact::Marked { transaction, at, marker } => {
+                self.apply_marked(stream, transaction, *at, marker)
+            }
         }
     }
 
@@ -290,23 +342,29 @@ impl State {
         let prepared_at = applying.map_or(HybridTime::MIN, |a| a.prepared_at);
         let known = self.transactions.find(source).and_then(|id| self.transactions.get(id));
         let received = records + known.map_or(0, |t| t.carried_by(stream).records);
-        let is_miscounted = common_clock && applying.and_then(|a| a.records).is_some_and(|all| all != received);
+        let is_miscounted =
+            common_clock && applying.and_then(|a| a.records).is_some_and(|all| all != received);
         if is_miscounted && records == 0 && known.is_none() {
-            // An Applying record whose writes were not received is ignored. It repeats a record of an evicted transaction (rule "any order"); if it does not, the transaction waits for this stream, and is never partially visible.
+            // An Applying record whose writes were not received is ignored. It repeats a record of
+            // an evicted transaction (rule "any order"); if it does not, the transaction waits for
+            // this stream, and is never partially visible.
             return;
         }
         let id = if common_clock {
             self.find_or_create(source)
         } else {
-            self.find_by_branch(source, stream, opened)
-                .unwrap_or_else(|| self.assign_branch(source, BranchId { stream, opened }, prepared_at, None))
+            self.find_by_branch(source, stream, opened).unwrap_or_else(|| {
+                self.assign_branch(source, BranchId { stream, opened }, prepared_at, None)
+            })
         };
         let (commit_order, position) = (self.commit_order, self.position);
         let Some(found) = self.transactions.get_mut(id) else { return };
         let decision = found.decision;
-        let complete = found.branches.iter().find(|b| b.stream == stream && b.applying && common_clock);
+        let complete =
+            found.branches.iter().find(|b| b.stream == stream && b.applying && common_clock);
         if let Some(opened) = complete.map(|branch| branch.opened) {
-            // A repeated Applying record, perhaps from a puller that does not know where the branch opened.
+            // A repeated Applying record, perhaps from a puller that does not know where the branch
+            // opened.
             self.record_position(id, stream, Some(opened), applying.map_or(report.upto, |a| a.at));
             return;
         }
@@ -325,8 +383,12 @@ impl State {
             }
             _ if tablets.is_empty() => {}
             None => {}
-            Some(Outcome::Abort) => self.work.push(position, WorkItem::Discarded { branch: branch_id, tablets: all_tablets }),
-            Some(Outcome::Commit(_)) => self.work.push(position, WorkItem::Late { transaction: id, branch: branch_id }),
+            Some(Outcome::Abort) => self
+                .work
+                .push(position, WorkItem::Discarded { branch: branch_id, tablets: all_tablets }),
+            Some(Outcome::Commit(_)) => {
+                self.work.push(position, WorkItem::Late { transaction: id, branch: branch_id })
+            }
         }
         self.record_position(id, stream, Some(opened), at);
         if is_complete {
@@ -344,7 +406,8 @@ impl State {
         }
         self.agenda.push(id);
         // The first records of a large branch arrived without the time of its PREPARE.
-        let committed_at = self.transactions.get(id).and_then(|t| t.commit.as_ref()).map(|commit| commit.time);
+        let committed_at =
+            self.transactions.get(id).and_then(|t| t.commit.as_ref()).map(|commit| commit.time);
         if let Some(committed_at) = committed_at {
             self.split_off_later_use(id, committed_at, None);
         }
@@ -361,7 +424,9 @@ impl State {
     ) {
         let id = match branch {
             Some(opened) => self.find_by_branch(source, stream, opened),
-            None if self.is_repeated_commit(source, time) => return self.disputes.record_repeat(source, time),
+            None if self.is_repeated_commit(source, time) => {
+                return self.disputes.record_repeat(source, time);
+            }
             None => Some(self.find_or_create(source)),
         };
         let Some(id) = id else { return };
@@ -372,8 +437,12 @@ impl State {
         if let Some(branch) = branch.and_then(|opened| found.branch_mut(stream, opened)) {
             branch.ended = true;
             was_prepared = branch.opened.term != at.term || branch.prepared_at != HybridTime::MIN;
-            // A PREPARE at the position of its COMMIT PREPARED was sent late: it was prepared before the slot existed, and so precedes everything in the stream. Ordering it by its position would create a cycle of waits.
-            branch.inside_cut |= was_prepared && *involved == Involvement::Discovered && branch.opened.term == at.term;
+            // A PREPARE at the position of its COMMIT PREPARED was sent late: it was prepared
+            // before the slot existed, and so precedes everything in the stream. Ordering it by its
+            // position would create a cycle of waits.
+            branch.inside_cut |= was_prepared
+                && *involved == Involvement::Discovered
+                && branch.opened.term == at.term;
         }
         if *involved == Involvement::Discovered {
             self.split_off_later_use(id, time, branch.map(|opened| BranchId { stream, opened }));
@@ -384,7 +453,12 @@ impl State {
             found.commit = Some(CommitRecord { time, listed, discovered });
             self.undecided.insert((time, id));
             if *involved == Involvement::Discovered {
-                self.discovery.add_commit(UnprovedCommit { transaction: id, stream, at, logged_at: self.position });
+                self.discovery.add_commit(UnprovedCommit {
+                    transaction: id,
+                    stream,
+                    at,
+                    logged_at: self.position,
+                });
                 self.pass_rounds();
             }
         } else if let (Some(commit), None, Some(_)) = (&mut found.commit, found.decision, &listed) {
@@ -404,7 +478,13 @@ impl State {
         self.evict_if_finished(id);
     }
 
-    fn apply_rolled_back(&mut self, stream: SourceTabletId, source: &SourceTransactionId, opened: OpId, at: OpId) {
+    fn apply_rolled_back(
+        &mut self,
+        stream: SourceTabletId,
+        source: &SourceTransactionId,
+        opened: OpId,
+        at: OpId,
+    ) {
         self.open_fences_mut().for_each(|fence| fence.resolve(stream, source, at));
         let Some(id) = self.find_by_branch(source, stream, opened) else { return };
         self.record_position(id, stream, Some(opened), at);
@@ -415,18 +495,23 @@ impl State {
             self.doom(id);
             return;
         }
-        // The "Rolled back" rule in `uses`: the branch leaves its transaction, which continues with the other branches.
+        // The "Rolled back" rule in `uses`: the branch leaves its transaction, which continues with
+        // the other branches.
         let index = found.branches.iter().position(|b| b.stream == stream && b.opened == opened);
         if let Some(index) = index.filter(|_| !planted(Bug::RolledBackBranchStays)) {
             let branch = found.branches.remove(index);
             self.by_branch.remove(&branch.id());
-            self.work.push(position, WorkItem::Discarded { branch: branch.id(), tablets: branch.tablets });
+            self.work.push(
+                position,
+                WorkItem::Discarded { branch: branch.id(), tablets: branch.tablets },
+            );
         }
         self.agenda.push(id);
         self.wake_waiters(id);
     }
 
-    /// Records that the Commit record can no longer arrive on this stream. If no other stream could carry it, the transaction is aborted (rule "aborts are facts").
+    /// Records that the Commit record can no longer arrive on this stream. If no other stream could
+    /// carry it, the transaction is aborted (rule "aborts are facts").
     fn apply_not_running(&mut self, stream: SourceTabletId, id: TransactionId) {
         let Some(found) = self.transactions.get(id) else { return };
         if found.commit.is_some() || found.decision.is_some() {
@@ -482,7 +567,9 @@ impl State {
         if matches!(outcome, Outcome::Commit(_)) {
             self.split_off_joining_branches(id);
         }
-        let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) else { return false };
+        let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) else {
+            return false;
+        };
         found.decision = Some(Decision { outcome, position });
         let time = found.commit.as_ref().map(|c| c.time);
         let in_first_cut = found.in_first_cut;
@@ -497,7 +584,9 @@ impl State {
         let wrote = found.branches.iter().any(|branch| !branch.tablets.is_empty());
         match commit_order {
             CommitOrder::CommonClock => {}
-            CommitOrder::Ordered => streams.iter().for_each(|branch| self.advance_cut(branch.stream)),
+            CommitOrder::Ordered => {
+                streams.iter().for_each(|branch| self.advance_cut(branch.stream))
+            }
             CommitOrder::Atomic => {
                 for branch in &streams {
                     self.by_branch.remove(branch);
@@ -524,7 +613,8 @@ impl State {
             return;
         }
         let streams = &self.streams;
-        let head = |s: SourceTabletId| streams.get(s.0 as usize).filter(|r| !r.left).map(|r| r.head);
+        let head =
+            |s: SourceTabletId| streams.get(s.0 as usize).filter(|r| !r.left).map(|r| r.head);
         for id in self.discovery.take_passed(head) {
             self.mark_discovered(id);
         }
@@ -541,7 +631,9 @@ impl State {
     pub(super) fn advance_start(&mut self) {
         let StartPhase::Fenced(fence) = &mut self.start else { return };
         let streams = &self.streams;
-        let head = |s: SourceTabletId| streams.get(s.0 as usize).filter(|r| !r.left).map_or(OpId::MAX, |r| r.head);
+        let head = |s: SourceTabletId| {
+            streams.get(s.0 as usize).filter(|r| !r.left).map_or(OpId::MAX, |r| r.head)
+        };
         if !fence.is_passed(head, Bug::FenceWithoutPrepared) && !planted(Bug::FenceAtOnce) {
             return;
         }
@@ -550,8 +642,13 @@ impl State {
         for &id in &waiting {
             let Some(found) = self.transactions.get_mut(id) else { continue };
             found.in_first_cut = true;
-            // A transaction that committed before the prepared transactions were listed needs no round: all of its branches were prepared by then, so each is in the list or ended before the fence. One that committed later may have a branch after another stream's fence position.
-            let before = |branch: &Branch| branch.ended && branch.last_position <= fence.before_of(branch.stream);
+            // A transaction that committed before the prepared transactions were listed needs no
+            // round: all of its branches were prepared by then, so each is in the list or ended
+            // before the fence. One that committed later may have a branch after another stream's
+            // fence position.
+            let before = |branch: &Branch| {
+                branch.ended && branch.last_position <= fence.before_of(branch.stream)
+            };
             let before_list = found.branches.iter().any(before);
             if let Some(commit) = found.commit.as_mut() {
                 commit.discovered |= before_list;

@@ -1,6 +1,6 @@
 //! Applying markers to the state.
 
-use super::{MarkedPart, MarkerError, WorkItem, State};
+use super::{MarkedPart, MarkerError, State, WorkItem};
 use crate::coordinator::log::Outcome;
 use crate::record::{HybridTime, Marker, OpId, SourceTabletId, SourceTransactionId, TransactionId};
 
@@ -12,14 +12,19 @@ impl State {
         at: OpId,
         marker: &Marker,
     ) {
-        let Some(transaction) = self.transactions.find(source).filter(|id| self.is_undecided(*id)) else { return };
+        let Some(transaction) = self.transactions.find(source).filter(|id| self.is_undecided(*id))
+        else {
+            return;
+        };
         if self.markers.total() == 0 {
             // From now on, waits between transactions may form cycles.
             self.wake_all();
         }
         let part = MarkedPart { number: 0, transaction, stream, at };
         if let Some((error, message)) = self.markers.add_part(marker, part, &mut self.agenda) {
-            self.agenda.marker_errors.push_back((error, format!("transaction {source}: {message}")));
+            self.agenda
+                .marker_errors
+                .push_back((error, format!("transaction {source}: {message}")));
         }
     }
 
@@ -29,16 +34,25 @@ impl State {
             if self.safe.is_none() || marked.id.is_none() {
                 continue;
             }
-            let parts = marked.parts.iter().filter_map(|part| self.transactions.get(part.transaction));
+            let parts =
+                marked.parts.iter().filter_map(|part| self.transactions.get(part.transaction));
             let visible = Vec::from_iter(parts.map(|part| part.source.to_string())).join(", ");
-            let message = format!("{}, which is given up; readers see the rest: {visible}", marked.describe_missing());
+            let message = format!(
+                "{}, which is given up; readers see the rest: {visible}",
+                marked.describe_missing()
+            );
             self.incidents.record_partial(marked.id.clone().unwrap_or_default(), message.clone());
             self.agenda.marker_errors.push_back((MarkerError::GivenUp, message));
         }
     }
 
-    pub(super) fn apply_committed_together(&mut self, transactions: &[TransactionId], time: HybridTime) {
-        let wrote = transactions.iter().copied().filter(|id| self.decide(*id, Outcome::Commit(time)));
+    pub(super) fn apply_committed_together(
+        &mut self,
+        transactions: &[TransactionId],
+        time: HybridTime,
+    ) {
+        let wrote =
+            transactions.iter().copied().filter(|id| self.decide(*id, Outcome::Commit(time)));
         let wrote: Box<[TransactionId]> = wrote.collect();
         if !wrote.is_empty() {
             self.work.push(self.position, WorkItem::Together(wrote));

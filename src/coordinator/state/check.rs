@@ -1,4 +1,6 @@
-//! Validation of reports (rules "gate", "any order", "aborts are facts", "safe time"). An invalid report is rejected as a whole, so that its stream stops before the inconsistency rather than after it.
+//! Validation of reports (rules "gate", "any order", "aborts are facts", "safe time"). An invalid
+//! report is rejected as a whole, so that its stream stops before the inconsistency rather than
+//! after it.
 
 use super::counts::{Counts, Tally, lists};
 use super::{Carried, Refused, State, StreamRecord, Transaction};
@@ -13,7 +15,8 @@ type CommitContent<'a> = (HybridTime, Option<&'a [InvolvedStream]>);
 /// The effect of the report's own facts that precede the one being checked.
 #[derive(Default)]
 struct ReportSoFar<'r> {
-    /// Keyed by transaction and opening position. With a common clock a transaction has one branch per stream, so the position is `None`.
+    /// Keyed by transaction and opening position. With a common clock a transaction has one branch
+    /// per stream, so the position is `None`.
     branches: FxHashMap<(&'r SourceTransactionId, Option<OpId>), ReportedBranch>,
     commits: FxHashMap<&'r SourceTransactionId, (HybridTime, Option<Vec<InvolvedStream>>)>,
     aborted: Vec<&'r SourceTransactionId>,
@@ -57,26 +60,40 @@ impl State {
         }
         if report.upto < report.follows {
             return Err(Refused::Inconsistent(format!(
-                "stream {} went back from {} to {}; its server was replaced or restored: check it, then copy this source tablet again",
+                "stream {} went back from {} to {}; its server was replaced or restored: check \
+                 it, then copy this source tablet again",
                 stream.name, report.follows, report.upto
             )));
         }
         let mut so_far = ReportSoFar::default();
         for fact in report.facts.iter().filter(|fact| !self.disputes.is_skipped(fact)) {
-            self.check_fact(report, fact, &mut so_far).map_err(|cause| match self.dispute(report, fact) {
-                Some(dispute) => Refused::Disputed(cause, Box::new(dispute)),
-                None => Refused::Inconsistent(cause),
+            self.check_fact(report, fact, &mut so_far).map_err(|cause| {
+                match self.dispute(report, fact) {
+                    Some(dispute) => Refused::Disputed(cause, Box::new(dispute)),
+                    None => Refused::Inconsistent(cause),
+                }
             })?;
         }
         Ok(stream)
     }
 
-    fn check_fact<'r>(&self, report: &Report, fact: &'r Fact, so_far: &mut ReportSoFar<'r>) -> Result<(), String> {
+    fn check_fact<'r>(
+        &self,
+        report: &Report,
+        fact: &'r Fact,
+        so_far: &mut ReportSoFar<'r>,
+    ) -> Result<(), String> {
         let stream = report.stream;
         match fact {
             Fact::Branch { transaction, opened, records, applying, .. } => {
                 let expected = applying.as_ref().and_then(|applying| applying.records);
-                self.check_branch(report, (transaction, *opened), *records, (applying.is_some(), expected), so_far)
+                self.check_branch(
+                    report,
+                    (transaction, *opened),
+                    *records,
+                    (applying.is_some(), expected),
+                    so_far,
+                )
             }
             Fact::Commit { transaction, branch: Some(opened), .. } => {
                 self.check_branch_commit(stream, transaction, *opened, so_far)
@@ -86,9 +103,12 @@ impl State {
             }
             Fact::Aborted { transaction, branch: None, .. } => {
                 let known = self.known(transaction);
-                if known.is_some_and(|t| t.commit.is_some()) || so_far.commits.contains_key(transaction) {
+                if known.is_some_and(|t| t.commit.is_some())
+                    || so_far.commits.contains_key(transaction)
+                {
                     return Err(format!(
-                        "stream {} aborts transaction {transaction}, which its source had committed",
+                        "stream {} aborts transaction {transaction}, which its source had \
+                         committed",
                         self.stream_name(stream)
                     ));
                 }
@@ -126,63 +146,91 @@ impl State {
         let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
         if (logged.complete || before.applying) && records > 0 {
             return Err(format!(
-                "stream {name} carries a write of transaction {transaction} after its Applying record"
+                "stream {name} carries a write of transaction {transaction} after its Applying \
+                 record"
             ));
         }
         if let Some(time) = self.disputes.repeated_at(transaction).filter(|_| records > 0) {
             return Err(format!(
-                "stream {name} carries a write of transaction {transaction}, which commits at {time}, although its SafeTime record says that nothing of that time will come"
+                "stream {name} carries a write of transaction {transaction}, which commits at \
+                 {time}, although its SafeTime record says that nothing of that time will come"
             ));
         }
         before.records += records;
         before.applying |= applying;
-        let here = Carried { records: logged.records + before.records, complete: logged.complete || before.applying };
+        let here = Carried {
+            records: logged.records + before.records,
+            complete: logged.complete || before.applying,
+        };
         let stored = self.disputes.find(stream, transaction).and_then(|dispute| dispute.stored);
         if let Some(stored) = stored.filter(|stored| applying && *stored != here.records) {
             return Err(format!(
-                "stream {name} now carries {} writes of transaction {transaction} where it carried {stored} before, which are stored",
+                "stream {name} now carries {} writes of transaction {transaction} where it \
+                 carried {stored} before, which are stored",
                 here.records
             ));
         }
         let began_earlier = opened <= follows || here.records == 0;
         if began_earlier && logged.is_empty() && self.commit_order == CommitOrder::CommonClock {
-            // Its earlier writes were either evicted with the transaction, because it was aborted or is a repeat, or they were lost. Its Applying record is then ignored, and a Commit record waits for the writes (see `apply_branch`).
+            // Its earlier writes were either evicted with the transaction, because it was aborted
+            // or is a repeat, or they were lost. Its Applying record is then ignored, and a Commit
+            // record waits for the writes (see `apply_branch`).
             return Ok(());
         }
         if let Some(expected) = expected.filter(|expected| *expected != here.records) {
-            let is_committed = known.is_some_and(|t| t.commit.is_some()) || so_far.commits.contains_key(transaction);
+            let is_committed = known.is_some_and(|t| t.commit.is_some())
+                || so_far.commits.contains_key(transaction);
             if !is_committed
-                && (self.is_before_copy(stream) || self.may_be_partly_evicted(report, transaction, known))
+                && (self.is_before_copy(stream)
+                    || self.may_be_partly_evicted(report, transaction, known))
             {
                 before.miscounted = true;
                 return Ok(());
             }
             return Err(format!(
-                "stream {name} says that it carried {expected} writes of transaction {transaction}, but {} were taken",
+                "stream {name} says that it carried {expected} writes of transaction \
+                 {transaction}, but {} were taken",
                 here.records
             ));
         }
         let Some(known) = known else { return Ok(()) };
-        let Some(listed) = known.commit.as_ref().and_then(|commit| commit.listed.as_deref()) else { return Ok(()) };
-        // A transaction that was decided on the parent tablet's count alone cannot accept a child's write.
-        let is_listed = || if known.decision.is_some() { lists(listed, stream) } else { self.covers(listed, stream) };
+        let Some(listed) = known.commit.as_ref().and_then(|commit| commit.listed.as_deref()) else {
+            return Ok(());
+        };
+        // A transaction that was decided on the parent tablet's count alone cannot accept a child's
+        // write.
+        let is_listed = || {
+            if known.decision.is_some() {
+                lists(listed, stream)
+            } else {
+                self.covers(listed, stream)
+            }
+        };
         if records > 0 && !is_listed() {
             return Err(format!(
-                "stream {name} carries a write of transaction {transaction}, whose Commit record does not name it"
+                "stream {name} carries a write of transaction {transaction}, whose Commit record \
+                 does not name it"
             ));
         }
-        if applying { self.check_counts(transaction, Some(known), listed, (stream, here)) } else { Ok(()) }
+        if applying {
+            self.check_counts(transaction, Some(known), listed, (stream, here))
+        } else {
+            Ok(())
+        }
     }
 
-    /// Whether some of the transaction's writes may have been evicted with it after an abort: if a stream lags or changes puller, the remaining writes create the transaction again. That cannot have happened if its Created record is known, because that record precedes the Aborted record. The Applying record's count matters only if the transaction commits, which [`State::check_commit`] checks.
+    /// Whether some of the transaction's writes may have been evicted with it after an abort: if a
+    /// stream lags or changes puller, the remaining writes create the transaction again. That
+    /// cannot have happened if its Created record is known, because that record precedes the
+    /// Aborted record. The Applying record's count matters only if the transaction commits, which
+    /// [`State::check_commit`] checks.
     fn may_be_partly_evicted(
         &self,
         report: &Report,
         transaction: &SourceTransactionId,
         known: Option<&Transaction>,
     ) -> bool {
-        let created =
-            |fact: &Fact| matches!(fact, Fact::Created { transaction: created, .. } if created == transaction);
+        let created = |fact: &Fact| matches!(fact, Fact::Created { transaction: created, .. } if created == transaction);
         self.commit_order == CommitOrder::CommonClock
             && known.is_none_or(|known| known.carrier().is_none())
             && !report.facts.iter().any(created)
@@ -197,19 +245,32 @@ impl State {
         so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), String> {
         let here = so_far.branches.get(&(transaction, None));
-        let is_new = so_far.commits.contains_key(transaction) || here.is_some_and(|here| here.records > 0);
-        if !is_new && !so_far.aborted.contains(&transaction) && self.is_repeated_commit(transaction, time) {
+        let is_new =
+            so_far.commits.contains_key(transaction) || here.is_some_and(|here| here.records > 0);
+        if !is_new
+            && !so_far.aborted.contains(&transaction)
+            && self.is_repeated_commit(transaction, time)
+        {
             return Ok(());
         }
         let name = self.stream_name(stream);
         let known = self.known(transaction);
         let listed = self.listed(stream, involved);
-        let aborted = known.is_some_and(|t| t.doomed || t.decision.is_some_and(|d| d.outcome == Outcome::Abort));
+        let aborted = known
+            .is_some_and(|t| t.doomed || t.decision.is_some_and(|d| d.outcome == Outcome::Abort));
         if aborted || so_far.aborted.contains(&transaction) {
-            return Err(format!("stream {name} commits transaction {transaction}, which its source had aborted"));
+            return Err(format!(
+                "stream {name} commits transaction {transaction}, which its source had aborted"
+            ));
         }
-        let logged = known.and_then(|t| t.commit.as_ref()).map(|commit| (commit.time, commit.listed.as_deref()));
-        let earlier = so_far.commits.get(transaction).map(|(time, listed)| (*time, listed.as_deref())).or(logged);
+        let logged = known
+            .and_then(|t| t.commit.as_ref())
+            .map(|commit| (commit.time, commit.listed.as_deref()));
+        let earlier = so_far
+            .commits
+            .get(transaction)
+            .map(|(time, listed)| (*time, listed.as_deref()))
+            .or(logged);
         if let Some(earlier) = earlier {
             if earlier == (time, listed.as_deref()) {
                 return Ok(());
@@ -222,48 +283,76 @@ impl State {
                     format!("says {}", earlier.0)
                 };
                 return Err(format!(
-                    "stream {name} commits transaction {transaction} at {time}, and an earlier Commit record {other}"
+                    "stream {name} commits transaction {transaction} at {time}, and an earlier \
+                     Commit record {other}"
                 ));
             }
         }
-        let miscounted = known.into_iter().flat_map(|t| &t.branches).find(|b| b.is_miscounted()).map(|b| b.stream);
-        if let Some(other) = miscounted.or(here.filter(|branch| branch.miscounted).map(|_| stream)) {
+        let miscounted = known
+            .into_iter()
+            .flat_map(|t| &t.branches)
+            .find(|b| b.is_miscounted())
+            .map(|b| b.stream);
+        if let Some(other) = miscounted.or(here.filter(|branch| branch.miscounted).map(|_| stream))
+        {
             return Err(format!(
-                "stream {name} commits transaction {transaction}, of which other writes were taken than the Applying record of \
-                 stream {} counts",
+                "stream {name} commits transaction {transaction}, of which other writes were \
+                 taken than the Applying record of stream {} counts",
                 self.stream_name(other)
             ));
         }
-        let promised = self.stream(stream).map_or(HybridTime::MIN, |record| record.safe_time).max(so_far.safe_time);
+        let promised = self
+            .stream(stream)
+            .map_or(HybridTime::MIN, |record| record.safe_time)
+            .max(so_far.safe_time);
         let promised = self.safe.map_or(promised, |(_, safe)| promised.max(safe));
         if time <= promised && earlier.is_none() {
             return Err(format!(
-                "stream {name} commits transaction {transaction} at {time}, although its SafeTime record says that nothing at or below {promised} will come"
+                "stream {name} commits transaction {transaction} at {time}, although its \
+                 SafeTime record says that nothing at or below {promised} will come"
             ));
         }
         if let Some(listed) = listed.as_deref() {
-            let written = known.into_iter().flat_map(|t| &t.branches).filter(|b| b.records > 0).map(|b| b.stream);
+            let written = known
+                .into_iter()
+                .flat_map(|t| &t.branches)
+                .filter(|b| b.records > 0)
+                .map(|b| b.stream);
             let written_here = here.filter(|branch| branch.records > 0).map(|_| stream);
-            if let Some(other) = written.chain(written_here).find(|other| !self.covers(listed, *other)) {
+            if let Some(other) =
+                written.chain(written_here).find(|other| !self.covers(listed, *other))
+            {
                 return Err(format!(
-                    "stream {name} commits transaction {transaction} and does not name {}, which carries writes of it",
+                    "stream {name} commits transaction {transaction} and does not name {}, which \
+                     carries writes of it",
                     self.stream_name(other)
                 ));
             }
-            let carried = known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, OpId::ZERO));
+            let carried =
+                known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, OpId::ZERO));
             let here = here.copied().unwrap_or_default();
-            let here = Carried { records: carried.records + here.records, complete: carried.complete || here.applying };
+            let here = Carried {
+                records: carried.records + here.records,
+                complete: carried.complete || here.applying,
+            };
             self.check_counts(transaction, known, listed, (stream, here))?;
         }
         so_far.commits.insert(transaction, (time, listed));
         Ok(())
     }
 
-    /// Whether a Commit record may replace an earlier one. It may omit a tablet only once that tablet has promised to carry nothing more of the transaction, so that nothing is torn even if it is the wrong one of the two.
+    /// Whether a Commit record may replace an earlier one. It may omit a tablet only once that
+    /// tablet has promised to carry nothing more of the transaction, so that nothing is torn even
+    /// if it is the wrong one of the two.
     fn corrects(&self, earlier: CommitContent<'_>, later: CommitContent<'_>) -> bool {
         let ((time, Some(earlier)), (same, Some(later))) = (earlier, later) else { return false };
-        let has_passed = |stream| self.stream(stream).is_some_and(|record| record.left || record.safe_time >= time);
-        time == same && earlier.iter().all(|involved| lists(later, involved.stream) || has_passed(involved.stream))
+        let has_passed = |stream| {
+            self.stream(stream).is_some_and(|record| record.left || record.safe_time >= time)
+        };
+        time == same
+            && earlier
+                .iter()
+                .all(|involved| lists(later, involved.stream) || has_passed(involved.stream))
     }
 
     fn check_branch_commit<'r>(
@@ -279,12 +368,16 @@ impl State {
         let before = so_far.branches.get_mut(&(transaction, self.branch_key(opened)));
         if branch.is_none() && before.is_none() {
             return Err(format!(
-                "stream {name} commits transaction {transaction}, whose PREPARE at {opened} it never carried"
+                "stream {name} commits transaction {transaction}, whose PREPARE at {opened} it \
+                 never carried"
             ));
         }
         let doomed = known.is_some_and(|t| t.doomed) && branch.is_some_and(|b| b.ended);
         if doomed || before.as_ref().is_some_and(|before| before.rolled_back) {
-            return Err(format!("stream {name} commits a branch of transaction {transaction} that it had rolled back"));
+            return Err(format!(
+                "stream {name} commits a branch of transaction {transaction} that it had rolled \
+                 back"
+            ));
         }
         so_far.branches.entry((transaction, self.branch_key(opened))).or_default().committed = true;
         Ok(())
@@ -299,32 +392,47 @@ impl State {
     ) -> Result<(), String> {
         let name = self.stream_name(stream);
         let known = self.branch_transaction(transaction, stream, opened);
-        if known.is_some_and(|t| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_)))) {
+        if known.is_some_and(|t| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_))))
+        {
             return Err(format!(
-                "stream {name} rolls back its branch of transaction {transaction}, which is committed: another server committed it and this one did not"
+                "stream {name} rolls back its branch of transaction {transaction}, which is \
+                 committed: another server committed it and this one did not"
             ));
         }
-        let ended = known.is_some_and(|t| !t.doomed && t.branch(stream, opened).is_some_and(|b| b.ended));
+        let ended =
+            known.is_some_and(|t| !t.doomed && t.branch(stream, opened).is_some_and(|b| b.ended));
         let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
         if ended || before.committed {
             return Err(format!(
-                "stream {name} rolls back a branch of transaction {transaction} that it had committed"
+                "stream {name} rolls back a branch of transaction {transaction} that it had \
+                 committed"
             ));
         }
         before.rolled_back = true;
         Ok(())
     }
 
-    /// A tablet may be split only into tablets that are active or have been split themselves, and never into one of its ancestors.
-    fn check_split(&self, stream: SourceTabletId, children: &[SourceTabletId]) -> Result<(), String> {
+    /// A tablet may be split only into tablets that are active or have been split themselves, and
+    /// never into one of its ancestors.
+    fn check_split(
+        &self,
+        stream: SourceTabletId,
+        children: &[SourceTabletId],
+    ) -> Result<(), String> {
         let is_valid = |child: &SourceTabletId| {
-            !self.is_self_or_ancestor_of(*child, stream) && self.stream(*child).is_some_and(|record| !record.is_removed())
+            !self.is_self_or_ancestor_of(*child, stream)
+                && self.stream(*child).is_some_and(|record| !record.is_removed())
         };
         if children.is_empty() || !children.iter().all(is_valid) {
             return Err(format!(
-                "stream {} says that its tablet was split into {}, which are no streams that go on after it",
+                "stream {} says that its tablet was split into {}, which are no streams that go \
+                 on after it",
                 self.stream_name(stream),
-                children.iter().map(|child| self.stream_name(*child)).collect::<Vec<_>>().join(", ")
+                children
+                    .iter()
+                    .map(|child| self.stream_name(*child))
+                    .collect::<Vec<_>>()
+                    .join(", ")
             ));
         }
         Ok(())
@@ -349,23 +457,39 @@ impl State {
         }
     }
 
-    /// Returns the key that distinguishes a branch from others of its transaction and stream. With a common clock there are no others.
+    /// Returns the key that distinguishes a branch from others of its transaction and stream. With
+    /// a common clock there are no others.
     fn branch_key(&self, opened: OpId) -> Option<OpId> {
         (self.commit_order != CommitOrder::CommonClock).then_some(opened)
     }
 
-    /// Returns what the stream has carried of the transaction or, without a common clock, of this branch.
-    fn carried_so_far(&self, transaction: &Transaction, stream: SourceTabletId, opened: OpId) -> Carried {
+    /// Returns what the stream has carried of the transaction or, without a common clock, of this
+    /// branch.
+    fn carried_so_far(
+        &self,
+        transaction: &Transaction,
+        stream: SourceTabletId,
+        opened: OpId,
+    ) -> Carried {
         match self.commit_order {
             CommitOrder::CommonClock => transaction.carried_by(stream),
-            CommitOrder::Ordered | CommitOrder::Atomic => transaction
-                .branch(stream, opened)
-                .map_or(Carried::default(), |b| Carried { records: b.records, complete: b.applying }),
+            CommitOrder::Ordered | CommitOrder::Atomic => {
+                transaction.branch(stream, opened).map_or(Carried::default(), |b| Carried {
+                    records: b.records,
+                    complete: b.applying,
+                })
+            }
         }
     }
 
-    /// Returns the streams that a Commit record lists, sorted so that two records can be compared. Returns `None` if they are found by discovery or if, without a common clock, only the record's own stream is involved.
-    pub(crate) fn listed(&self, stream: SourceTabletId, involved: &Involvement) -> Option<Vec<InvolvedStream>> {
+    /// Returns the streams that a Commit record lists, sorted so that two records can be compared.
+    /// Returns `None` if they are found by discovery or if, without a common clock, only the
+    /// record's own stream is involved.
+    pub(crate) fn listed(
+        &self,
+        stream: SourceTabletId,
+        involved: &Involvement,
+    ) -> Option<Vec<InvolvedStream>> {
         match involved {
             Involvement::Listed(listed) => {
                 let mut listed = listed.clone();
@@ -389,9 +513,12 @@ impl State {
     ) -> Result<(), String> {
         let counts = Counts { state: self, transaction: known, reported: Some(here) };
         for involved in listed {
-            if let (Some(expected), Tally::Mismatch(received)) = (involved.records, counts.tally(involved, listed)) {
+            if let (Some(expected), Tally::Mismatch(received)) =
+                (involved.records, counts.tally(involved, listed))
+            {
                 return Err(format!(
-                    "the Commit record of transaction {source} says that stream {} carries {expected} of its writes, but {received} were taken",
+                    "the Commit record of transaction {source} says that stream {} carries \
+                     {expected} of its writes, but {received} were taken",
                     self.stream_name(involved.stream),
                 ));
             }

@@ -1,14 +1,41 @@
-//! Copying tables while replication continues: the state of each copy, and when it may start and become visible.
+//! Copying tables while replication continues: the state of each copy, and when it may start and
+//! become visible.
 //!
-//! A **copy** transfers one stream's part of one table from a snapshot taken while the stream is running. Versions of that table that the stream carries in the meantime are decided and applied as usual, so the copied rows must be ordered before them, and no reader may see a partial copy. Three log items ensure this:
+//! A **copy** transfers one stream's part of one table from a snapshot taken while the stream is
+//! running. Versions of that table that the stream carries in the meantime are decided and applied
+//! as usual, so the copied rows must be ordered before them, and no reader may see a partial copy.
+//! Three log items ensure this:
 //!
-//! 1. **Requested** ([`CopyState::Pending`]), because the table is new in the publication, was replaced by another of the same name, has changed its columns, or because an operator asked. The copy may start once everything is decided that committed in the stream at or before the position read when the need was noticed: the stream's writes to the table under its old name or columns then have times before the copy's.
-//! 2. **Started** ([`CopyState::Running`]) sets the hybrid time of the copied rows, the **base**, after every time in the log, and is durable before the snapshot is taken. Whatever is decided later is after the base, and is applied on top of the copied rows. Whatever was decided earlier is in the snapshot, including branches that the server had not yet finished: a snapshot comes from a slot, whose creation waits for every transaction that was prepared when it was requested. A transaction that committed between the two points is in the snapshot, and is also decided after the base. So during a copy every version stores its transaction's xid, and the copied rows come with the xids that the snapshot sees ([`crate::record::XidSnapshot`]): versions of those transactions are ignored on top of the copy. (For readers of an earlier copy they still apply: writing the same complete rows again changes nothing.) Each attempt has its own base, so the rows of an interrupted attempt are never visible.
-//! 3. **Visible** ([`crate::coordinator::Item::CopyShown`]) once every row is durable and everything that committed in the stream at or before the snapshot's position is decided. A decision depends on discovery, which has made every other server's stream pass a position read after that commit; so this acts as a new start fence for exactly the transactions in the copy, and none is partially visible. Readers from that entry and time on see the copied rows and the versions after the base; earlier readers see what they saw before.
+//! 1. **Requested** ([`CopyState::Pending`]), because the table is new in the publication, was
+//!    replaced by another of the same name, has changed its columns, or because an operator asked.
+//!    The copy may start once everything is decided that committed in the stream at or before the
+//!    position read when the need was noticed: the stream's writes to the table under its old name
+//!    or columns then have times before the copy's.
+//! 2. **Started** ([`CopyState::Running`]) sets the hybrid time of the copied rows, the **base**,
+//!    after every time in the log, and is durable before the snapshot is taken. Whatever is decided
+//!    later is after the base, and is applied on top of the copied rows. Whatever was decided
+//!    earlier is in the snapshot, including branches that the server had not yet finished: a
+//!    snapshot comes from a slot, whose creation waits for every transaction that was prepared when
+//!    it was requested. A transaction that committed between the two points is in the snapshot, and
+//!    is also decided after the base. So during a copy every version stores its transaction's xid,
+//!    and the copied rows come with the xids that the snapshot sees
+//!    ([`crate::record::XidSnapshot`]): versions of those transactions are ignored on top of the
+//!    copy. (For readers of an earlier copy they still apply: writing the same complete rows again
+//!    changes nothing.) Each attempt has its own base, so the rows of an interrupted attempt are
+//!    never visible.
+//! 3. **Visible** ([`crate::coordinator::Item::CopyShown`]) once every row is durable and
+//!    everything that committed in the stream at or before the snapshot's position is decided. A
+//!    decision depends on discovery, which has made every other server's stream pass a position
+//!    read after that commit; so this acts as a new start fence for exactly the transactions in the
+//!    copy, and none is partially visible. Readers from that entry and time on see the copied rows
+//!    and the versions after the base; earlier readers see what they saw before.
 //!
-//! A table that leaves the publication, or whose rows can no longer be identified as before, is **hidden** from an entry and time on ([`crate::coordinator::Item::CopyHidden`]): nothing that its stream carries for it is visible until a copy is.
+//! A table that leaves the publication, or whose rows can no longer be identified as before, is
+//! **hidden** from an entry and time on ([`crate::coordinator::Item::CopyHidden`]): nothing that
+//! its stream carries for it is visible until a copy is.
 //!
-//! The initial copies, one per table, use the slot's own snapshot; no reads are served until all of them are visible.
+//! The initial copies, one per table, use the slot's own snapshot; no reads are served until all of
+//! them are visible.
 
 use super::{StartPhase, State, StreamRecord};
 use crate::coordinator::log::{CommitOrder, CopyState, PublishedTable};
@@ -20,13 +47,16 @@ use serde::{Deserialize, Serialize};
 pub struct TableCopy {
     /// `schema.table`.
     pub table: String,
-    /// The server's description at the last publication check; has no columns before the first check.
+    /// The server's description at the last publication check; has no columns before the first
+    /// check.
     pub published: PublishedTable,
-    /// The relation OID and column version under which the stream last sent the table; zero if it has not yet.
+    /// The relation OID and column version under which the stream last sent the table; zero if it
+    /// has not yet.
     pub relation_version: (u32, u32),
     /// The progress of the copy.
     pub state: CopyState,
-    /// The copy may start once every transaction that committed in the stream at or before this position is decided.
+    /// The copy may start once every transaction that committed in the stream at or before this
+    /// position is decided.
     pub after: OpId,
     /// The base of the visible copy.
     pub visible_base: Option<HybridTime>,
@@ -47,21 +77,27 @@ impl TableCopy {
         }
     }
 
-    /// Returns the base and snapshot position of a copy whose rows are all durable, but not yet visible.
+    /// Returns the base and snapshot position of a copy whose rows are all durable, but not yet
+    /// visible.
     #[must_use]
     pub fn as_ready(&self) -> Option<(HybridTime, OpId)> {
         match self.state {
-            CopyState::Done { base, snapshot, .. } if self.visible_base != Some(base) => Some((base, snapshot)),
+            CopyState::Done { base, snapshot, .. } if self.visible_base != Some(base) => {
+                Some((base, snapshot))
+            }
             _ => None,
         }
     }
 
-    /// Returns the position that the stream must reach before the copy may start or become visible, if known.
+    /// Returns the position that the stream must reach before the copy may start or become visible,
+    /// if known.
     #[must_use]
     pub fn waits_for(&self) -> Option<OpId> {
         match self.state {
             CopyState::Done { .. } => self.as_ready().map(|(_, snapshot)| snapshot),
-            CopyState::Pending | CopyState::Running { .. } => Some(self.after).filter(|after| *after != OpId::MAX),
+            CopyState::Pending | CopyState::Running { .. } => {
+                Some(self.after).filter(|after| *after != OpId::MAX)
+            }
         }
     }
 
@@ -77,7 +113,10 @@ impl State {
     #[must_use]
     pub fn table_copy(&self, stream: SourceTabletId, table: &str) -> Option<&TableCopy> {
         let copies = &self.stream(stream)?.copies;
-        copies.binary_search_by(|copy| copy.table.as_str().cmp(table)).ok().map(|index| &copies[index])
+        copies
+            .binary_search_by(|copy| copy.table.as_str().cmp(table))
+            .ok()
+            .map(|index| &copies[index])
     }
 
     /// Returns how a stream's part of a table is published ([`crate::coordinator::Scope`]).
@@ -86,7 +125,11 @@ impl State {
     }
 
     /// Like [`State::table_copy`], but creates the part if it is unknown.
-    pub(super) fn table_copy_mut(&mut self, stream: SourceTabletId, table: &str) -> Option<&mut TableCopy> {
+    pub(super) fn table_copy_mut(
+        &mut self,
+        stream: SourceTabletId,
+        table: &str,
+    ) -> Option<&mut TableCopy> {
         let copies = &mut self.stream_mut(stream)?.copies;
         let index = match copies.binary_search_by(|copy| copy.table.as_str().cmp(table)) {
             Ok(index) => index,
@@ -98,7 +141,9 @@ impl State {
         copies.get_mut(index)
     }
 
-    /// Returns a stream whose part of the table is being copied, if readers at this position would miss it: either no stream's part is visible to them, or this stream's part was visible before it had to rejoin.
+    /// Returns a stream whose part of the table is being copied, if readers at this position would
+    /// miss it: either no stream's part is visible to them, or this stream's part was visible
+    /// before it had to rejoin.
     #[must_use]
     pub fn unreadable(&self, table: &str, position: LogPosition) -> Option<SourceTabletId> {
         if self.commit_order == CommitOrder::CommonClock {
@@ -108,38 +153,54 @@ impl State {
             let before = self.streams.iter().filter(|stream| stream.left && stream.name == name);
             before.flat_map(|stream| &stream.copies).any(|copy| copy.table == table)
         };
-        // A stream that has finished joining is visible only from some entry on, and these readers may be before that entry.
+        // A stream that has finished joining is visible only from some entry on, and these readers
+        // may be before that entry.
         let is_missed = |stream: &&StreamRecord| {
             let copies = &stream.copies;
-            stream.joining.is_some() || !copies.is_empty() && copies.iter().all(|copy| copy.visible_at > position)
+            stream.joining.is_some()
+                || !copies.is_empty() && copies.iter().all(|copy| copy.visible_at > position)
         };
-        let mut rejoining = self.streams.iter().filter(|stream| !stream.left && had_table(&stream.name));
+        let mut rejoining =
+            self.streams.iter().filter(|stream| !stream.left && had_table(&stream.name));
         if let Some(stream) = rejoining.find(is_missed) {
             return Some(stream.stream);
         }
         let live = self.streams.iter().filter(|stream| !stream.left).map(|stream| stream.stream);
         let parts = live.filter_map(|stream| Some((stream, self.table_copy(stream, table)?)));
         let parts: Vec<_> = parts.collect();
-        let is_visible = parts.iter().any(|(_, copy)| copy.visible_base.is_some() && copy.visible_at <= position);
+        let is_visible = parts
+            .iter()
+            .any(|(_, copy)| copy.visible_base.is_some() && copy.visible_at <= position);
         parts.first().filter(|_| !is_visible).map(|(stream, _)| *stream)
     }
 
-    /// Whether readers at this position miss rows of any table that were visible before, and will be again.
+    /// Whether readers at this position miss rows of any table that were visible before, and will
+    /// be again.
     #[must_use]
     pub fn misses_rows(&self, position: LogPosition) -> bool {
-        let is_missed =
-            |copy: &TableCopy| copy.visible_at > position || copy.visible_base.is_none() && copy.visible_at > LogPosition(0);
-        let had_rows = |name: &str| self.streams.iter().any(|s| s.left && s.name == name && !s.copies.is_empty());
+        let is_missed = |copy: &TableCopy| {
+            copy.visible_at > position
+                || copy.visible_base.is_none() && copy.visible_at > LogPosition(0)
+        };
+        let had_rows = |name: &str| {
+            self.streams.iter().any(|s| s.left && s.name == name && !s.copies.is_empty())
+        };
         let mut live = self.streams.iter().filter(|stream| !stream.left);
-        live.any(|stream| stream.copies.iter().any(is_missed) || stream.joining.is_some() && had_rows(&stream.name))
+        live.any(|stream| {
+            stream.copies.iter().any(is_missed)
+                || stream.joining.is_some() && had_rows(&stream.name)
+        })
     }
 
-    /// Looks for an undecided transaction that committed in the stream at or before the position, or that may still arrive.
+    /// Looks for an undecided transaction that committed in the stream at or before the position,
+    /// or that may still arrive.
     pub(crate) fn undecided_upto(&self, stream: SourceTabletId, position: OpId) -> Undecided {
         if position == OpId::ZERO {
             return Undecided::None;
         }
-        if self.stream(stream).is_none_or(|record| record.head < position) || self.start != StartPhase::Complete {
+        if self.stream(stream).is_none_or(|record| record.head < position)
+            || self.start != StartPhase::Complete
+        {
             return Undecided::MayArrive;
         }
         let committed = |id: &TransactionId| {
@@ -171,12 +232,14 @@ pub(crate) enum Undecided {
 mod tests {
     use super::*;
 
-    /// A read point may be older than the machine's state: the part of a rejoined stream is missing before the entry that makes it visible, even if the stream has since finished joining.
+    /// A read point may be older than the machine's state: the part of a rejoined stream is missing
+    /// before the entry that makes it visible, even if the stream has since finished joining.
     #[test]
     fn a_table_is_unreadable_before_a_rejoined_part_is_visible() {
         let mut state = State { commit_order: CommitOrder::Ordered, ..State::default() };
         for (number, name, visible_at) in [(0, "a", 5), (1, "b", 6), (2, "b", 15)] {
-            let mut record = StreamRecord::new(SourceTabletId(number), name.into(), HybridTime::MIN);
+            let mut record =
+                StreamRecord::new(SourceTabletId(number), name.into(), HybridTime::MIN);
             record.joining = None;
             record.left = number == 1;
             let mut copy = TableCopy::new("public.t");

@@ -1,4 +1,5 @@
-//! Compares a Commit record's tablets and counts with what the streams have carried, across splits and merges.
+//! Compares a Commit record's tablets and counts with what the streams have carried, across splits
+//! and merges.
 
 use super::{Carried, State, Transaction};
 use crate::coordinator::log::InvolvedStream;
@@ -28,13 +29,18 @@ impl<'a> Counts<'a> {
         Self { state, transaction: Some(transaction), reported: None }
     }
 
-    /// Checks one tablet's count. For a tablet that was split, it may be the tablet's own count or the sum with its children's.
+    /// Checks one tablet's count. For a tablet that was split, it may be the tablet's own count or
+    /// the sum with its children's.
     pub(super) fn tally(&self, involved: &InvolvedStream, listed: &[InvolvedStream]) -> Tally {
         let (all, tablet) = (self.with_children(involved.stream), involved.stream);
         let has_ended = !self.state.children(tablet).is_empty();
         match involved.records {
             // Like an Applying record, its Split record means that nothing more will arrive.
-            Some(own) if has_ended && own == self.own(tablet).records && !self.has_unlisted_writes(tablet, listed) => {
+            Some(own)
+                if has_ended
+                    && own == self.own(tablet).records
+                    && !self.has_unlisted_writes(tablet, listed) =>
+            {
                 Tally::Match
             }
             _ if !all.complete => Tally::Incomplete,
@@ -43,20 +49,25 @@ impl<'a> Counts<'a> {
         }
     }
 
-    /// Returns the stream to wait for: for a tablet that was split, the first child that has not reported.
+    /// Returns the stream to wait for: for a tablet that was split, the first child that has not
+    /// reported.
     pub(super) fn awaited_stream(&self, stream: SourceTabletId) -> SourceTabletId {
-        let incomplete = self.state.children(stream).iter().find(|child| !self.with_children(**child).complete);
+        let incomplete =
+            self.state.children(stream).iter().find(|child| !self.with_children(**child).complete);
         incomplete.map_or(stream, |child| self.awaited_stream(*child))
     }
 
     fn own(&self, tablet: SourceTabletId) -> Carried {
         match self.reported {
             Some((stream, carried)) if stream == tablet => carried,
-            _ => self.transaction.map_or(Carried::default(), |transaction| transaction.carried_by(tablet)),
+            _ => self
+                .transaction
+                .map_or(Carried::default(), |transaction| transaction.carried_by(tablet)),
         }
     }
 
-    /// Returns the totals including descendants. They are complete when the tablet's own Applying record has arrived, or those of all its children.
+    /// Returns the totals including descendants. They are complete when the tablet's own Applying
+    /// record has arrived, or those of all its children.
     fn with_children(&self, tablet: SourceTabletId) -> Carried {
         let (mut carried, children) = (self.own(tablet), self.state.children(tablet));
         let mut all = !children.is_empty();
@@ -71,8 +82,10 @@ impl<'a> Counts<'a> {
 
     /// Whether a descendant without a count of its own in the Commit record carried writes.
     fn has_unlisted_writes(&self, tablet: SourceTabletId, listed: &[InvolvedStream]) -> bool {
-        let mut unlisted = self.state.children(tablet).iter().filter(|child| !lists(listed, **child));
-        unlisted.any(|child| self.own(*child).records > 0 || self.has_unlisted_writes(*child, listed))
+        let mut unlisted =
+            self.state.children(tablet).iter().filter(|child| !lists(listed, **child));
+        unlisted
+            .any(|child| self.own(*child).records > 0 || self.has_unlisted_writes(*child, listed))
     }
 }
 
@@ -85,13 +98,21 @@ impl State {
         self.stream(tablet).map_or(&[], |record| &record.children)
     }
 
-    /// Whether a Commit record that lists these tablets covers this stream: directly, through an ancestor, or through a descendant.
+    /// Whether a Commit record that lists these tablets covers this stream: directly, through an
+    /// ancestor, or through a descendant.
     pub(super) fn covers(&self, listed: &[InvolvedStream], stream: SourceTabletId) -> bool {
-        let is_related = |other| self.is_self_or_ancestor_of(other, stream) || self.is_self_or_ancestor_of(stream, other);
+        let is_related = |other| {
+            self.is_self_or_ancestor_of(other, stream) || self.is_self_or_ancestor_of(stream, other)
+        };
         lists(listed, stream) || listed.iter().any(|involved| is_related(involved.stream))
     }
 
-    pub(super) fn is_self_or_ancestor_of(&self, tablet: SourceTabletId, stream: SourceTabletId) -> bool {
-        tablet == stream || self.children(tablet).iter().any(|child| self.is_self_or_ancestor_of(*child, stream))
+    pub(super) fn is_self_or_ancestor_of(
+        &self,
+        tablet: SourceTabletId,
+        stream: SourceTabletId,
+    ) -> bool {
+        tablet == stream
+            || self.children(tablet).iter().any(|child| self.is_self_or_ancestor_of(*child, stream))
     }
 }

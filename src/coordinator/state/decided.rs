@@ -1,7 +1,9 @@
 //! The work that a decision creates for the replica tablets, and read points among the decisions.
 
 use crate::coordinator::log::LocalItem;
-use crate::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId};
+use crate::record::{
+    BranchId, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId,
+};
 
 /// The work that a decision creates for one tablet.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
@@ -11,16 +13,20 @@ pub enum Work {
         transaction: TransactionId,
         /// Its commit hybrid time.
         time: HybridTime,
-        /// Its branches that wrote to this tablet, in the order in which they must be applied. Within one transaction, a write takes precedence over another stream's delete of the same key.
+        /// Its branches that wrote to this tablet, in the order in which they must be applied.
+        /// Within one transaction, a write takes precedence over another stream's delete of the
+        /// same key.
         branches: Vec<BranchId>,
-        /// Every replica tablet that it wrote to, which the Commit record in this tablet's own WAL lists.
+        /// Every replica tablet that it wrote to, which the Commit record in this tablet's own WAL
+        /// lists.
         tablets: Vec<ReplicaTabletId>,
     },
     /// Change which rows of one stream's part of a table are visible.
     TableSwitch { stream: SourceTabletId, table: TableId, switch: TableSwitch },
     /// Discard these branches' provisional records, because they were aborted or rolled back.
     Discard { branches: Vec<BranchId> },
-    /// A stream has left the log. Discard what it had stored but not reported, which will never be decided, and accept nothing more from the stream.
+    /// A stream has left the log. Discard what it had stored but not reported, which will never be
+    /// decided, and accept nothing more from the stream.
     Left {
         stream: SourceTabletId,
         /// The stream's branches that the log knows and will decide later; sorted.
@@ -53,12 +59,14 @@ impl Work {
 /// A change in which rows of one stream's part of a table are visible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, serde::Serialize, serde::Deserialize)]
 pub enum TableSwitch {
-    /// No change yet: a copy with this base is in progress. Cells that its stream omits are filled from it.
+    /// No change yet: a copy with this base is in progress. Cells that its stream omits are filled
+    /// from it.
     Started {
         /// The hybrid time assigned to the copied rows.
         base: HybridTime,
     },
-    /// From this position and time on, the copied rows at the base and the stream's later writes are visible.
+    /// From this position and time on, the copied rows at the base and the stream's later writes
+    /// are visible.
     Visible { base: HybridTime, time: HybridTime },
     /// From this position and time on, nothing is visible.
     Hidden { time: HybridTime },
@@ -77,11 +85,15 @@ pub struct Decided {
 pub struct Applied {
     /// The position up to which the tablet has received the log, and reads reflect it.
     pub received: LogPosition,
-    /// The position up to which the tablet has applied the log durably, so that it survives a crash.
+    /// The position up to which the tablet has applied the log durably, so that it survives a
+    /// crash.
     pub applied: LogPosition,
 }
 
-/// What a reader sees: exactly the transactions decided at or before `position` whose hybrid time is at or before `time`. Fixed before the first tablet is read. `latest` is (a durable log position, [`HybridTime::MAX`]); `safe` is the safe time and the position of the entry that established it.
+/// What a reader sees: exactly the transactions decided at or before `position` whose hybrid time
+/// is at or before `time`. Fixed before the first tablet is read. `latest` is (a durable log
+/// position, [`HybridTime::MAX`]); `safe` is the safe time and the position of the entry that
+/// established it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct ReadPoint {
     pub position: LogPosition,

@@ -1,10 +1,21 @@
 //! Discovery and the start fence: determining when all branches of a transaction are known.
 //!
-//! At a transaction's first COMMIT PREPARED, every branch is already prepared, and therefore flushed on its server. A **round** reads the flush position of every server. If the commit happened before the round started, then every PREPARE is at or before the round's position for its server; once every stream has reached that position, all branches have been seen. A commit is known to precede a round if its record had been received by then, or if it is at or before its own server's position in an *earlier* round. So a lagging stream does not have to catch up with the present first.
+//! At a transaction's first COMMIT PREPARED, every branch is already prepared, and therefore
+//! flushed on its server. A **round** reads the flush position of every server. If the commit
+//! happened before the round started, then every PREPARE is at or before the round's position for
+//! its server; once every stream has reached that position, all branches have been seen. A commit
+//! is known to precede a round if its record had been received by then, or if it is at or before
+//! its own server's position in an *earlier* round. So a lagging stream does not have to catch up
+//! with the present first.
 //!
-//! A promoted standby reuses the positions that it had not received. A round that read such a position on the old primary would mistake later commits for earlier ones, so it is **withdrawn** when another server takes over a stream.
+//! A promoted standby reuses the positions that it had not received. A round that read such a
+//! position on the old primary would mistake later commits for earlier ones, so it is **withdrawn**
+//! when another server takes over a stream.
 //!
-//! A newly created stream may send a transaction that was prepared before its creation late, at its COMMIT PREPARED. Therefore nothing is decided before the **start fence** is passed: every stream has passed the position read after the last slot was created, and every transaction that was prepared then has ended in its stream.
+//! A newly created stream may send a transaction that was prepared before its creation late, at its
+//! COMMIT PREPARED. Therefore nothing is decided before the **start fence** is passed: every stream
+//! has passed the position read after the last slot was created, and every transaction that was
+//! prepared then has ended in its stream.
 
 use super::OpenFence;
 use crate::coordinator::log::Fence;
@@ -50,7 +61,8 @@ pub struct UnprovedCommit {
 /// Rounds and the commits that wait for them.
 #[derive(Clone, Debug, Hash, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discovery {
-    /// Rounds that some stream has not passed, oldest first. Positions increase from one to the next.
+    /// Rounds that some stream has not passed, oldest first. Positions increase from one to the
+    /// next.
     pub rounds: VecDeque<Round>,
     /// Commits that no round proves yet, in order of arrival.
     pub unproved: VecDeque<UnprovedCommit>,
@@ -76,7 +88,11 @@ impl Discovery {
     }
 
     /// Adds a completed round.
-    pub(crate) fn add_round(&mut self, begun_after: LogPosition, positions: Vec<(SourceTabletId, OpId)>) {
+    pub(crate) fn add_round(
+        &mut self,
+        begun_after: LogPosition,
+        positions: Vec<(SourceTabletId, OpId)>,
+    ) {
         let mut waiting = Vec::new();
         let before = self.rounds.back();
         self.unproved.retain(|commit| {
@@ -92,20 +108,29 @@ impl Discovery {
         self.thin_out();
     }
 
-    /// Withdraws the rounds beyond a stream's `head` when another server continues from there. Their transactions need a new round.
+    /// Withdraws the rounds beyond a stream's `head` when another server continues from there.
+    /// Their transactions need a new round.
     pub(crate) fn withdraw_beyond(&mut self, stream: SourceTabletId, head: OpId) {
-        let beyond = self.rounds.iter().position(|round| round.position(stream).is_some_and(|at| at > head));
+        let beyond =
+            self.rounds.iter().position(|round| round.position(stream).is_some_and(|at| at > head));
         for Round { begun_after, waiting, .. } in
             self.rounds.split_off(beyond.unwrap_or(self.rounds.len())).into_iter().rev()
         {
             for transaction in waiting.into_iter().rev() {
-                // The commit's position is no longer known, but it happened before that round started.
-                self.unproved.push_front(UnprovedCommit { transaction, stream, at: OpId::MAX, logged_at: begun_after });
+                // The commit's position is no longer known, but it happened before that round
+                // started.
+                self.unproved.push_front(UnprovedCommit {
+                    transaction,
+                    stream,
+                    at: OpId::MAX,
+                    logged_at: begun_after,
+                });
             }
         }
     }
 
-    /// Bounds the number of rounds. Transactions that wait for a dropped round wait for the next one instead, which proves more.
+    /// Bounds the number of rounds. Transactions that wait for a dropped round wait for the next
+    /// one instead, which proves more.
     fn thin_out(&mut self) {
         if self.rounds.len() <= ROUNDS_KEPT {
             return;
@@ -123,12 +148,20 @@ impl Discovery {
         }
     }
 
-    /// Removes the rounds that every stream has passed, and returns the transactions that waited for them.
-    pub(crate) fn take_passed(&mut self, head: impl Fn(SourceTabletId) -> Option<OpId>) -> Vec<TransactionId> {
+    /// Removes the rounds that every stream has passed, and returns the transactions that waited
+    /// for them.
+    pub(crate) fn take_passed(
+        &mut self,
+        head: impl Fn(SourceTabletId) -> Option<OpId>,
+    ) -> Vec<TransactionId> {
         let mut discovered = Vec::new();
         while let Some(round) = self.rounds.front() {
-            let mut behind = round.positions.iter().map(|(stream, at)| head(*stream).is_some_and(|head| head < *at));
-            let waits = if planted(Bug::RoundPassedByOne) { behind.all(|b| b) } else { behind.any(|b| b) };
+            let mut behind = round
+                .positions
+                .iter()
+                .map(|(stream, at)| head(*stream).is_some_and(|head| head < *at));
+            let waits =
+                if planted(Bug::RoundPassedByOne) { behind.all(|b| b) } else { behind.any(|b| b) };
             if waits {
                 break;
             }
@@ -140,7 +173,10 @@ impl Discovery {
     }
 
     /// Returns the stream with the lowest ID that the oldest round waits for.
-    pub(crate) fn laggard(&self, head: impl Fn(SourceTabletId) -> Option<OpId>) -> Option<SourceTabletId> {
+    pub(crate) fn laggard(
+        &self,
+        head: impl Fn(SourceTabletId) -> Option<OpId>,
+    ) -> Option<SourceTabletId> {
         let round = self.rounds.front()?;
         round
             .positions
@@ -153,18 +189,22 @@ impl Discovery {
 /// The progress of a log's start phase.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartPhase {
-    /// The initial phase if there is no common clock; waits for every stream's slot, and then for the fence.
+    /// The initial phase if there is no common clock; waits for every stream's slot, and then for
+    /// the fence.
     Slots,
-    /// Set by the fence; waits until every stream has passed it and every listed transaction has ended.
+    /// Set by the fence; waits until every stream has passed it and every listed transaction has
+    /// ended.
     Fenced(OpenFence),
-    /// Set when the fence is passed; waits until everything committed by then is decided: the first cut.
+    /// Set when the fence is passed; waits until everything committed by then is decided: the first
+    /// cut.
     FirstCut {
         /// The fence. Commits from before its list was read need no round.
         fence: Fence,
         /// How many transactions are not decided.
         undecided: u64,
     },
-    /// Set when the first cut is decided, or immediately if there is a common clock. Readers are served.
+    /// Set when the first cut is decided, or immediately if there is a common clock. Readers are
+    /// served.
     #[default]
     Complete,
 }
@@ -181,7 +221,12 @@ mod tests {
     }
 
     fn commit(id: u64, stream: SourceTabletId, term: u64, logged_at: u64) -> UnprovedCommit {
-        UnprovedCommit { transaction: TransactionId(id), stream, at: at(term), logged_at: LogPosition(logged_at) }
+        UnprovedCommit {
+            transaction: TransactionId(id),
+            stream,
+            at: at(term),
+            logged_at: LogPosition(logged_at),
+        }
     }
 
     #[test]
@@ -216,7 +261,10 @@ mod tests {
         discovery.withdraw_beyond(A, at(100));
         discovery.add_round(LogPosition(2), vec![(A, at(110)), (B, at(10))]);
         discovery.add_commit(commit(2, A, 120, 3));
-        assert_eq!(discovery.take_passed(|stream| Some(at(if stream == A { 900 } else { 10 }))), [TransactionId(1)]);
+        assert_eq!(
+            discovery.take_passed(|stream| Some(at(if stream == A { 900 } else { 10 }))),
+            [TransactionId(1)]
+        );
         assert_eq!(discovery.unproved, [commit(2, A, 120, 3)]);
     }
 

@@ -2,10 +2,13 @@
 //!
 //! The stream stops before the inconsistent record, and the log stores a **dispute**. Then either
 //!
-//! - the service corrects the Commit record, in place or with a later one that the stream's puller looks for;
-//! - or an operator **skips the transaction**: it is aborted, and the replica lacks it until the next generation.
+//! - the service corrects the Commit record, in place or with a later one that the stream's puller
+//!   looks for;
+//! - or an operator **skips the transaction**: it is aborted, and the replica lacks it until the
+//!   next generation.
 //!
-//! Write records cannot be corrected in place. The replica tablets stored them before the report was rejected, and skip those positions when they arrive again.
+//! Write records cannot be corrected in place. The replica tablets stored them before the report
+//! was rejected, and skip those positions when they arrive again.
 
 use super::{Missing, State, Transaction};
 use crate::coordinator::log::{CommitOrder, Dispute, Fact, Report};
@@ -19,7 +22,8 @@ pub struct Disputes {
     /// Disputes whose streams have not yet passed the rejected record.
     open: Vec<Dispute>,
     skipped: BTreeSet<SourceTransactionId>,
-    /// Commit records at or before safe time, which were treated as repeats. Writes never arrive twice, so a write that follows such a record proves that the source's clock went backwards.
+    /// Commit records at or before safe time, which were treated as repeats. Writes never arrive
+    /// twice, so a write that follows such a record proves that the source's clock went backwards.
     repeated: BTreeMap<SourceTransactionId, HybridTime>,
 }
 
@@ -28,7 +32,11 @@ impl Disputes {
         self.open.iter()
     }
 
-    pub(crate) fn find(&self, stream: SourceTabletId, transaction: &SourceTransactionId) -> Option<&Dispute> {
+    pub(crate) fn find(
+        &self,
+        stream: SourceTabletId,
+        transaction: &SourceTransactionId,
+    ) -> Option<&Dispute> {
         self.all().find(|dispute| dispute.stream == stream && dispute.transaction == *transaction)
     }
 
@@ -39,7 +47,8 @@ impl Disputes {
     }
 
     pub(super) fn is_skipped(&self, fact: &Fact) -> bool {
-        !self.skipped.is_empty() && fact.subject().is_some_and(|(transaction, _)| self.skipped.contains(transaction))
+        !self.skipped.is_empty()
+            && fact.subject().is_some_and(|(transaction, _)| self.skipped.contains(transaction))
     }
 
     pub(super) fn record_repeat(&mut self, transaction: &SourceTransactionId, time: HybridTime) {
@@ -70,8 +79,12 @@ impl Disputes {
 impl State {
     /// Returns the dispute that results from rejecting this fact of the report.
     pub(super) fn dispute(&self, report: &Report, refused: &Fact) -> Option<Dispute> {
-        let (transaction, at) = refused.subject().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
-        let mut carried = self.known(transaction).map(|known| known.carried_by(report.stream)).unwrap_or_default();
+        let (transaction, at) =
+            refused.subject().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
+        let mut carried = self
+            .known(transaction)
+            .map(|known| known.carried_by(report.stream))
+            .unwrap_or_default();
         for fact in &report.facts {
             if let Fact::Branch { transaction: of, records, applying, .. } = fact
                 && of == transaction
@@ -84,10 +97,12 @@ impl State {
         Some(Dispute { stream: report.stream, transaction: transaction.clone(), at, stored })
     }
 
-    /// Returns the oldest undecided transaction, if it waits for a stream whose SafeTime promises that nothing more of it will arrive.
+    /// Returns the oldest undecided transaction, if it waits for a stream whose SafeTime promises
+    /// that nothing more of it will arrive.
     #[must_use]
     pub fn overdue(&self) -> Option<(&Transaction, SourceTabletId)> {
-        let (time, id) = self.undecided.first().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
+        let (time, id) =
+            self.undecided.first().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
         let transaction = self.transactions.get(*id)?;
         let Missing::Applying(stream) = self.missing(transaction)? else { return None };
         (self.stream(stream)?.safe_time >= *time).then_some((transaction, stream))

@@ -1,4 +1,5 @@
-//! Transactions that are evicted while a backup cut is being taken. They are retained because they may still straddle the cut.
+//! Transactions that are evicted while a backup cut is being taken. They are retained because they
+//! may still straddle the cut.
 
 use super::marked::Marked;
 use super::transaction::Transaction;
@@ -32,7 +33,9 @@ impl EvictedTransactions {
     }
 
     fn within_limit(&mut self) -> Option<&mut RetainedForCut> {
-        self.0.take_if(|retained| retained.two_phase.len() + retained.marked.len() >= CUT_TRANSACTIONS_MAX);
+        self.0.take_if(|retained| {
+            retained.two_phase.len() + retained.marked.len() >= CUT_TRANSACTIONS_MAX
+        });
         self.0.as_mut()
     }
 

@@ -1,26 +1,43 @@
-//! Eviction (rule "forgetting"): a finished transaction is retained until none of its records can arrive again.
+//! Eviction (rule "forgetting"): a finished transaction is retained until none of its records can
+//! arrive again.
 //!
-//! It is evicted when every replica tablet that it wrote to has durably applied its decision, every branch has ended, and every stream that carried it has acknowledged that to the source. With a common clock a Commit record may appear in several streams, so the transaction is also retained until safe time has passed it: from then on, a Commit record with that time can only be a repeat.
+//! It is evicted when every replica tablet that it wrote to has durably applied its decision, every
+//! branch has ended, and every stream that carried it has acknowledged that to the source. With a
+//! common clock a Commit record may appear in several streams, so the transaction is also retained
+//! until safe time has passed it: from then on, a Commit record with that time can only be a
+//! repeat.
 
 use super::{State, Transaction};
 use crate::coordinator::log::{CommitOrder, Outcome};
 use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId};
 
 impl State {
-    /// Whether a Commit record with this time repeats an evicted transaction: nothing new can commit at or before safe time. Other repeated records may have preceded it, and created a transaction without writes.
-    pub(super) fn is_repeated_commit(&self, source: &SourceTransactionId, time: HybridTime) -> bool {
+    /// Whether a Commit record with this time repeats an evicted transaction: nothing new can
+    /// commit at or before safe time. Other repeated records may have preceded it, and created a
+    /// transaction without writes.
+    pub(super) fn is_repeated_commit(
+        &self,
+        source: &SourceTransactionId,
+        time: HybridTime,
+    ) -> bool {
         let existing = self.transactions.find(source).and_then(|id| self.transactions.get(id));
         self.safe.is_some_and(|(_, safe)| time <= safe) && existing.is_none_or(Transaction::is_bare)
     }
 
-    /// Whether every branch has ended, and every stream that carried the transaction has acknowledged that to the source. All branches of a tablet that was split count as ended.
+    /// Whether every branch has ended, and every stream that carried the transaction has
+    /// acknowledged that to the source. All branches of a tablet that was split count as ended.
     pub(crate) fn is_acknowledged(&self, transaction: &Transaction) -> bool {
-        let aborted = transaction.decision.is_some_and(|decision| decision.outcome == Outcome::Abort);
+        let aborted =
+            transaction.decision.is_some_and(|decision| decision.outcome == Outcome::Abort);
         let left = |stream: SourceTabletId| self.stream(stream).is_some_and(|record| record.left);
-        transaction.branches.iter().all(|b| !b.unacknowledged && (b.ended || b.bystander || aborted || left(b.stream)))
+        transaction
+            .branches
+            .iter()
+            .all(|b| !b.unacknowledged && (b.ended || b.bystander || aborted || left(b.stream)))
     }
 
-    /// Records that every replica tablet with writes of the transaction has durably applied its decision.
+    /// Records that every replica tablet with writes of the transaction has durably applied its
+    /// decision.
     pub(super) fn mark_applied(&mut self, id: TransactionId) {
         if let Some(found) = self.transactions.get_mut(id) {
             found.applied = true;
@@ -38,10 +55,12 @@ impl State {
             }
             let Some((_, id)) = record.unacknowledged.pop_front() else { return };
             let Some(found) = self.transactions.get_mut(id) else { continue };
-            let waiting = found.branches.iter_mut().find(|b| b.stream == stream && b.unacknowledged);
+            let waiting =
+                found.branches.iter_mut().find(|b| b.stream == stream && b.unacknowledged);
             if let Some(branch) = waiting {
                 if branch.last_position > acknowledged {
-                    // The stream has carried another record of it since, which must be acknowledged too.
+                    // The stream has carried another record of it since, which must be acknowledged
+                    // too.
                     record.unacknowledged.push_back((branch.last_position, id));
                 } else {
                     branch.unacknowledged = false;
@@ -57,7 +76,8 @@ impl State {
         if !found.applied || !self.is_acknowledged(found) {
             return;
         }
-        if let (CommitOrder::CommonClock, Outcome::Commit(time)) = (self.commit_order, decision.outcome)
+        if let (CommitOrder::CommonClock, Outcome::Commit(time)) =
+            (self.commit_order, decision.outcome)
             && self.safe.is_none_or(|(_, safe)| safe < time)
             && found.branches.first().is_none_or(|branch| branch.stream >= self.generation.first)
         {

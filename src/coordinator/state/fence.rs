@@ -12,7 +12,8 @@ struct Outstanding {
     stream: SourceTabletId,
     /// Its transaction, by the ID that the stream uses.
     transaction: SourceTransactionId,
-    /// Set when it is no longer prepared on the server: it is resolved once the stream has passed this position.
+    /// Set when it is no longer prepared on the server: it is resolved once the stream has passed
+    /// this position.
     resolved_at: Option<OpId>,
 }
 
@@ -39,16 +40,32 @@ impl OpenFence {
     }
 
     /// Records that these transactions are no longer prepared on the stream's server.
-    pub(super) fn resolve_at(&mut self, stream: SourceTabletId, finished: &[SourceTransactionId], position: OpId) {
-        let is_finished = |one: &&mut Outstanding| one.stream == stream && finished.contains(&one.transaction);
-        self.outstanding.iter_mut().filter(is_finished).for_each(|one| one.resolved_at = Some(position));
+    pub(super) fn resolve_at(
+        &mut self,
+        stream: SourceTabletId,
+        finished: &[SourceTransactionId],
+        position: OpId,
+    ) {
+        let is_finished =
+            |one: &&mut Outstanding| one.stream == stream && finished.contains(&one.transaction);
+        self.outstanding
+            .iter_mut()
+            .filter(is_finished)
+            .for_each(|one| one.resolved_at = Some(position));
     }
 
     /// Records that a branch has ended in its stream.
-    pub(super) fn resolve(&mut self, stream: SourceTabletId, source: &SourceTransactionId, at: OpId) {
-        // A branch that ended at or before `before` had ended before the list was read, so it is another use of the ID.
+    pub(super) fn resolve(
+        &mut self,
+        stream: SourceTabletId,
+        source: &SourceTransactionId,
+        at: OpId,
+    ) {
+        // A branch that ended at or before `before` had ended before the list was read, so it is
+        // another use of the ID.
         if at > self.fence.before_of(stream)
-            && let Some(index) = self.outstanding.iter().position(|o| o.stream == stream && o.transaction == *source)
+            && let Some(index) =
+                self.outstanding.iter().position(|o| o.stream == stream && o.transaction == *source)
         {
             self.outstanding.remove(index);
         }
@@ -59,8 +76,13 @@ impl OpenFence {
         self.outstanding.retain(|o| o.stream != stream);
     }
 
-    /// Whether every stream has reached the fence and every prepared branch has ended. The planted bug skips the second condition.
-    pub(super) fn is_passed(&mut self, head: impl Fn(SourceTabletId) -> OpId, without_prepared: Bug) -> bool {
+    /// Whether every stream has reached the fence and every prepared branch has ended. The planted
+    /// bug skips the second condition.
+    pub(super) fn is_passed(
+        &mut self,
+        head: impl Fn(SourceTabletId) -> OpId,
+        without_prepared: Bug,
+    ) -> bool {
         self.outstanding.retain(|o| o.resolved_at.is_none_or(|position| head(o.stream) < position));
         (self.outstanding.is_empty() || planted(without_prepared))
             && self.fence.positions.iter().all(|(stream, at)| head(*stream) >= *at)
@@ -77,11 +99,14 @@ impl OpenFence {
 
     /// Whether the fence waits for this stream to advance beyond `head`.
     pub(crate) fn waits_for_head(&self, stream: SourceTabletId, head: OpId) -> bool {
-        self.is_ahead_of(stream, head) || self.outstanding.iter().any(|o| o.stream == stream && o.resolved_at.is_some())
+        self.is_ahead_of(stream, head)
+            || self.outstanding.iter().any(|o| o.stream == stream && o.resolved_at.is_some())
     }
 
     fn first_behind(&self, state: &State) -> Option<SourceTabletId> {
-        let is_behind = |(stream, at): &&(SourceTabletId, OpId)| state.head(*stream).is_some_and(|head| head < *at);
+        let is_behind = |(stream, at): &&(SourceTabletId, OpId)| {
+            state.head(*stream).is_some_and(|head| head < *at)
+        };
         self.fence.positions.iter().find(is_behind).map(|(stream, _)| *stream)
     }
 
@@ -98,25 +123,33 @@ impl OpenFence {
 }
 
 impl State {
-    /// Returns the fences that have not been passed: that of the start phase, and those of joining streams.
+    /// Returns the fences that have not been passed: that of the start phase, and those of joining
+    /// streams.
     fn open_fences(&self) -> impl Iterator<Item = &OpenFence> {
         let start = if let StartPhase::Fenced(fence) = &self.start { Some(fence) } else { None };
         start.into_iter().chain(self.streams.iter().filter_map(StreamRecord::open_fence))
     }
 
     pub(super) fn open_fences_mut(&mut self) -> impl Iterator<Item = &mut OpenFence> {
-        let start = if let StartPhase::Fenced(fence) = &mut self.start { Some(fence) } else { None };
-        start.into_iter().chain(self.streams.iter_mut().filter_map(|record| match &mut record.joining {
-            Some(Joining::Fenced(fence)) => Some(fence),
-            _ => None,
+        let start =
+            if let StartPhase::Fenced(fence) = &mut self.start { Some(fence) } else { None };
+        start.into_iter().chain(self.streams.iter_mut().filter_map(|record| {
+            match &mut record.joining {
+                Some(Joining::Fenced(fence)) => Some(fence),
+                _ => None,
+            }
         }))
     }
 
-    /// Returns the highest position of a stream's server that the state relies on: its head, a copy's snapshot, or an open fence. A server that has not reached it would reuse these positions for other commits. Rounds are excluded, because they can be withdrawn.
+    /// Returns the highest position of a stream's server that the state relies on: its head, a
+    /// copy's snapshot, or an open fence. A server that has not reached it would reuse these
+    /// positions for other commits. Rounds are excluded, because they can be withdrawn.
     #[must_use]
     pub fn relied_on(&self, record: &StreamRecord) -> OpId {
         let copies = record.copies.iter().filter_map(|copy| match copy.state {
-            CopyState::Running { snapshot, .. } | CopyState::Done { snapshot, .. } => Some(snapshot),
+            CopyState::Running { snapshot, .. } | CopyState::Done { snapshot, .. } => {
+                Some(snapshot)
+            }
             CopyState::Pending => None,
         });
         let fences = self.open_fences().map(|open| open.fence.before_of(record.stream));
@@ -125,19 +158,33 @@ impl State {
 
     /// Returns one stream's transactions that a fence waits for and that may still be prepared.
     pub(crate) fn still_prepared(&self) -> Option<(SourceTabletId, Vec<SourceTransactionId>)> {
-        let remaining = || self.open_fences().flat_map(|fence| &fence.outstanding).filter(|o| o.resolved_at.is_none());
+        let remaining = || {
+            self.open_fences()
+                .flat_map(|fence| &fence.outstanding)
+                .filter(|o| o.resolved_at.is_none())
+        };
         let stream = remaining().next()?.stream;
-        Some((stream, remaining().filter(|o| o.stream == stream).map(|o| o.transaction.clone()).collect()))
+        Some((
+            stream,
+            remaining().filter(|o| o.stream == stream).map(|o| o.transaction.clone()).collect(),
+        ))
     }
 
-    /// Returns the stream that must advance before a fence, the oldest round or a copy can make progress.
+    /// Returns the stream that must advance before a fence, the oldest round or a copy can make
+    /// progress.
     pub(crate) fn lagging_stream(&self) -> Option<SourceTabletId> {
         if let StartPhase::Fenced(fence) = &self.start {
             return fence.lagging_stream(self);
         }
-        let joining = self.streams.iter().find_map(|record| record.open_fence()?.lagging_stream(self));
+        let joining =
+            self.streams.iter().find_map(|record| record.open_fence()?.lagging_stream(self));
         let waits = |record: &&StreamRecord| {
-            !record.left && record.copies.iter().filter_map(|copy| copy.waits_for()).any(|at| record.head < at)
+            !record.left
+                && record
+                    .copies
+                    .iter()
+                    .filter_map(|copy| copy.waits_for())
+                    .any(|at| record.head < at)
         };
         let copied = || self.streams.iter().find(waits).map(|record| record.stream);
         self.discovery.laggard(|stream| self.head(stream)).or(joining).or_else(copied)

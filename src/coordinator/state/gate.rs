@@ -1,4 +1,6 @@
-//! The commit gate: what a transaction still lacks before it may be decided. This is the only place that makes that check; the machine calls it before deciding, and `explain` calls it to report why a transaction waits.
+//! The commit gate: what a transaction still lacks before it may be decided. This is the only place
+//! that makes that check; the machine calls it before deciding, and `explain` calls it to report
+//! why a transaction waits.
 
 use super::counts::{Counts, Tally};
 use super::{Branch, CutEvent, StartPhase, State, Transaction};
@@ -9,13 +11,16 @@ use crate::record::{BranchId, HybridTime, OpId, SourceTabletId, TransactionId};
 /// What a transaction lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Missing {
-    /// Its Commit record. The stream is one that is still sending writes, or else the one expected to carry the record, if known.
+    /// Its Commit record. The stream is one that is still sending writes, or else the one expected
+    /// to carry the record, if known.
     Commit(Option<SourceTabletId>),
     /// An involved source tablet's Applying record (rule "gate").
     Applying(SourceTabletId),
-    /// Nothing is offered to readers before the start fence is passed; the stream is one that has not passed it.
+    /// Nothing is offered to readers before the start fence is passed; the stream is one that has
+    /// not passed it.
     StartFence(Option<SourceTabletId>),
-    /// Proof that all branches have been seen. The stream is the one that has not advanced far enough, or `None` until a round is taken.
+    /// Proof that all branches have been seen. The stream is the one that has not advanced far
+    /// enough, or `None` until a round is taken.
     Discovery(Option<SourceTabletId>),
     /// An earlier use of the same ID has not ended in this stream.
     GidInUse(SourceTabletId),
@@ -53,24 +58,29 @@ impl State {
         self.missing_except_decisions(transaction).or_else(|| match self.commit_order {
             CommitOrder::CommonClock => None,
             CommitOrder::Ordered => self.outside_cut(transaction),
-            CommitOrder::Atomic => self
-                .earlier_writer(transaction)
-                .map(Missing::EarlierWrite)
-                .or_else(|| self.markers.other_parts(transaction.id).next().map(Missing::OtherPart)),
+            CommitOrder::Atomic => {
+                self.earlier_writer(transaction).map(Missing::EarlierWrite).or_else(|| {
+                    self.markers.other_parts(transaction.id).next().map(Missing::OtherPart)
+                })
+            }
         })
     }
 
     /// Returns what the transaction lacks, apart from decisions on other transactions.
     pub(crate) fn missing_except_decisions(&self, transaction: &Transaction) -> Option<Missing> {
         let Some(commit) = &transaction.commit else {
-            let incomplete = transaction.branches.iter().find(|b| !b.applying && !b.bystander).map(|b| b.stream);
+            let incomplete =
+                transaction.branches.iter().find(|b| !b.applying && !b.bystander).map(|b| b.stream);
             return Some(Missing::Commit(
-                incomplete.or(transaction.carrier()).or(transaction.branches.first().map(|b| b.stream)),
+                incomplete
+                    .or(transaction.carrier())
+                    .or(transaction.branches.first().map(|b| b.stream)),
             ));
         };
         if let Some(listed) = &commit.listed {
             let counts = Counts::of(self, transaction);
-            let mut lacking = listed.iter().filter(|involved| counts.tally(involved, listed) != Tally::Match);
+            let mut lacking =
+                listed.iter().filter(|involved| counts.tally(involved, listed) != Tally::Match);
             return match lacking.nth(usize::from(planted(Bug::GateWithoutOne))) {
                 Some(involved) => Some(Missing::Applying(counts.awaited_stream(involved.stream))),
                 None => self.missing_for_fill(transaction, commit.time),
@@ -92,7 +102,9 @@ impl State {
         self.markers.lacks_parts(transaction.id).then_some(Missing::Part)
     }
 
-    /// With a common clock and without a Created record, any stream may carry the Commit record. If that record is all that the transaction is known to lack, returns the stream that lags the most.
+    /// With a common clock and without a Created record, any stream may carry the Commit record. If
+    /// that record is all that the transaction is known to lack, returns the stream that lags the
+    /// most.
     pub(crate) fn commit_laggard(&self, transaction: &Transaction) -> Option<SourceTabletId> {
         let unannounced = self.commit_order == CommitOrder::CommonClock
             && transaction.commit.is_none()
@@ -101,19 +113,24 @@ impl State {
         streams.min_by_key(|record| record.safe_time).map(|record| record.stream)
     }
 
-    /// With a common clock, unchanged columns are filled in when a transaction is applied. So everything that committed earlier must be decided first, and the copy must be complete.
+    /// With a common clock, unchanged columns are filled in when a transaction is applied. So
+    /// everything that committed earlier must be decided first, and the copy must be complete.
     fn missing_for_fill(&self, transaction: &Transaction, time: HybridTime) -> Option<Missing> {
         let stream = transaction.filling_stream()?;
         if let Some((_, first)) = self.undecided.first().filter(|(first, _)| *first < time) {
             return Some(Missing::Cut(stream, Some(*first)));
         }
-        let behind = self.streams.iter().find(|record| !record.left && record.safe_time < time.previous());
-        let behind = behind.map(|record| record.stream).or(self.generation.is_joining().then_some(stream));
+        let behind =
+            self.streams.iter().find(|record| !record.left && record.safe_time < time.previous());
+        let behind =
+            behind.map(|record| record.stream).or(self.generation.is_joining().then_some(stream));
         behind.map(|stream| Missing::Cut(stream, None))
     }
 
     fn outside_cut(&self, transaction: &Transaction) -> Option<Missing> {
-        if let Some(branch) = transaction.branches.iter().find(|b| !b.inside_cut && !planted(Bug::CutWithoutPrepares)) {
+        if let Some(branch) =
+            transaction.branches.iter().find(|b| !b.inside_cut && !planted(Bug::CutWithoutPrepares))
+        {
             return Some(self.cut_blocked_in(branch.stream));
         }
         if self.is_at_cut(transaction) {
@@ -123,10 +140,13 @@ impl State {
     }
 
     fn cut_blocked_in(&self, stream: SourceTabletId) -> Missing {
-        let first = self.stream(stream).and_then(|record| record.cut_queue.front()).and_then(|event| match event {
-            CutEvent::Commit { transaction } => Some(*transaction),
-            CutEvent::Prepare { .. } => None,
-        });
+        let first =
+            self.stream(stream).and_then(|record| record.cut_queue.front()).and_then(|event| {
+                match event {
+                    CutEvent::Commit { transaction } => Some(*transaction),
+                    CutEvent::Prepare { .. } => None,
+                }
+            });
         Missing::Cut(stream, first)
     }
 
@@ -134,33 +154,48 @@ impl State {
         if planted(Bug::WritersReordered) {
             return None;
         }
-        let first = |branch: &Branch| branch.after().iter().find_map(|after| self.writers(*after, branch).next());
+        let first = |branch: &Branch| {
+            branch.after().iter().find_map(|after| self.writers(*after, branch).next())
+        };
         transaction.branches.iter().find_map(first)
     }
 
-    /// Returns the undecided transactions that a branch waits for because of one entry of its [`Branch::after`], in stream order.
-    pub(crate) fn writers(&self, after: BranchId, branch: &Branch) -> impl DoubleEndedIterator<Item = TransactionId> {
+    /// Returns the undecided transactions that a branch waits for because of one entry of its
+    /// [`Branch::after`], in stream order.
+    pub(crate) fn writers(
+        &self,
+        after: BranchId,
+        branch: &Branch,
+    ) -> impl DoubleEndedIterator<Item = TransactionId> {
         let every = after == BranchId::every_earlier(branch.stream);
-        let end = if every { branch.id() } else { BranchId { opened: next(after.opened), ..after } };
+        let end =
+            if every { branch.id() } else { BranchId { opened: next(after.opened), ..after } };
         self.by_branch
             .range(after..end)
             .filter(|(other, id)| self.precedes(**id, **other, branch))
             .map(|(_, id)| *id)
     }
 
-    /// Whether a branch that may have written one of another branch's keys did so first. Its locks blocked every other writer until it ended, so a branch that had not ended when the other opened wrote different keys, whatever its tablets reported; waiting for it could deadlock two transactions. Nothing precedes a branch that was prepared before the slot existed: it has held its locks since then, although it only opens in the stream where it ends.
+    /// Whether a branch that may have written one of another branch's keys did so first. Its locks
+    /// blocked every other writer until it ended, so a branch that had not ended when the other
+    /// opened wrote different keys, whatever its tablets reported; waiting for it could deadlock
+    /// two transactions. Nothing precedes a branch that was prepared before the slot existed: it
+    /// has held its locks since then, although it only opens in the stream where it ends.
     fn precedes(&self, id: TransactionId, earlier: BranchId, branch: &Branch) -> bool {
         if branch.inside_cut {
             return false;
         }
-        let found = self.transactions.get(id).filter(|t| t.branch(branch.stream, branch.opened).is_none());
+        let found =
+            self.transactions.get(id).filter(|t| t.branch(branch.stream, branch.opened).is_none());
         let earlier = found.and_then(|t| t.branch(earlier.stream, earlier.opened));
         earlier.is_some_and(|earlier| earlier.ended && earlier.last_position < branch.opened)
     }
 
     fn fence_laggard(&self) -> Option<SourceTabletId> {
         match &self.start {
-            StartPhase::Slots => self.streams.iter().find(|r| !r.left && r.slot.is_none()).map(|r| r.stream),
+            StartPhase::Slots => {
+                self.streams.iter().find(|r| !r.left && r.slot.is_none()).map(|r| r.stream)
+            }
             StartPhase::Fenced(fence) => fence.laggard(self),
             StartPhase::FirstCut { .. } | StartPhase::Complete => None,
         }

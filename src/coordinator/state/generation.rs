@@ -1,17 +1,29 @@
 //! Copies of a source with a common clock: all tablets are copied as of one source time.
 //!
-//! **Joining.** Any stream may carry another's Commit record, so no stream can start in the middle on its own. All start together, as a **generation**:
+//! **Joining.** Any stream may carry another's Commit record, so no stream can start in the middle
+//! on its own. All start together, as a **generation**:
 //!
-//! 1. Every stream subscribes, and receives a time after which its log is complete. Nothing is pulled yet.
+//! 1. Every stream subscribes, and receives a time after which its log is complete. Nothing is
+//!    pulled yet.
 //! 2. The copy's time is chosen: the largest of these times, and not before safe time.
-//! 3. Every stream copies its rows as of that time, and is pulled concurrently. Transactions that committed up to then are in the copy, and their records are discarded. Later ones are decided as usual, and apply on top of the copied rows.
-//! 4. When all rows are durable, and every stream's SafeTime has reached the copy's time, one entry makes the copy visible and hides the previous generation's rows. The streams then vouch for everything in the copy, should the source fail over.
+//! 3. Every stream copies its rows as of that time, and is pulled concurrently. Transactions that
+//!    committed up to then are in the copy, and their records are discarded. Later ones are decided
+//!    as usual, and apply on top of the copied rows.
+//! 4. When all rows are durable, and every stream's SafeTime has reached the copy's time, one entry
+//!    makes the copy visible and hides the previous generation's rows. The streams then vouch for
+//!    everything in the copy, should the source fail over.
 //!
-//! Until then, readers stay at the end of the previous generation. Times between the two generations cannot be read.
+//! Until then, readers stay at the end of the previous generation. Times between the two
+//! generations cannot be read.
 //!
-//! **One table** is recopied as of safe time, while replication continues. Every stream of the generation switches to the copy, including one whose tablet was split: its older rows are among its children's, and its later writes remain valid.
+//! **One table** is recopied as of safe time, while replication continues. Every stream of the
+//! generation switches to the copy, including one whose tablet was split: its older rows are among
+//! its children's, and its later writes remain valid.
 //!
-//! **Another history.** A lagging stream may continue after a failover that lost what other streams have already delivered. Its SafeTime would then make their transactions visible without those that they depend on. So safe time waits until a later puller of every other stream has confirmed that none of its data is lost.
+//! **Another history.** A lagging stream may continue after a failover that lost what other streams
+//! have already delivered. Its SafeTime would then make their transactions visible without those
+//! that they depend on. So safe time waits until a later puller of every other stream has confirmed
+//! that none of its data is lost.
 
 use super::{State, StreamRecord, TableSwitch};
 use crate::coordinator::log::{CdcItem, CopyState};
@@ -24,7 +36,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Generation {
     /// Streams with a lower ID belong to earlier generations.
     pub(crate) first: SourceTabletId,
-    /// Transactions that committed at or before this time are contained in a copy; `MIN` if the streams carry everything.
+    /// Transactions that committed at or before this time are contained in a copy; `MIN` if the
+    /// streams carry everything.
     pub(crate) copied_at: HybridTime,
     /// Set until the generation is visible.
     pub(crate) joining: Option<JoiningGeneration>,
@@ -38,7 +51,8 @@ pub struct Generation {
     gaps: Vec<(HybridTime, HybridTime)>,
     /// Whether readers of the previous generation would miss a write.
     pub(crate) is_write_lost: bool,
-    /// Streams that must confirm their history, each with the last puller epoch whose confirmation does not count.
+    /// Streams that must confirm their history, each with the last puller epoch whose confirmation
+    /// does not count.
     pub(crate) doubted: BTreeMap<SourceTabletId, Epoch>,
 }
 
@@ -73,19 +87,22 @@ impl Generation {
     /// Returns the time of the copy that the stream has not finished, if any.
     pub(crate) fn to_copy(&self, record: &StreamRecord) -> Option<HybridTime> {
         let copy = self.copy.as_ref().filter(|_| !record.left)?;
-        let is_running = record.copies.iter().any(|part| matches!(part.state, CopyState::Running { .. }));
+        let is_running =
+            record.copies.iter().any(|part| matches!(part.state, CopyState::Running { .. }));
         (is_running || !copy.listed.contains(&record.stream)).then_some(copy.time)
     }
 }
 
 impl State {
-    /// Whether the stream's records are accepted: it belongs to this generation, and is being read or was read to its end.
+    /// Whether the stream's records are accepted: it belongs to this generation, and is being read
+    /// or was read to its end.
     pub(crate) fn is_current(&self, record: &StreamRecord) -> bool {
         let is_retired = record.left && record.checkpoint == OpId::ZERO;
         record.stream >= self.generation.first && !record.is_removed() && !is_retired
     }
 
-    /// Returns the streams that records may refer to. If two have the same name, the later one applies.
+    /// Returns the streams that records may refer to. If two have the same name, the later one
+    /// applies.
     #[must_use]
     pub fn current_streams(&self) -> Vec<(String, SourceTabletId)> {
         let current = self.streams.iter().filter(|record| self.is_current(record));
@@ -109,8 +126,11 @@ impl State {
                 if self.generation.is_joining() {
                     self.generation.copied_at = *time;
                 }
-                self.generation.copy =
-                    Some(SourceCopy { time: *time, tables: tables.clone(), listed: BTreeSet::new() });
+                self.generation.copy = Some(SourceCopy {
+                    time: *time,
+                    tables: tables.clone(),
+                    listed: BTreeSet::new(),
+                });
             }
             CdcItem::CopyListed { stream } => {
                 if let Some(copy) = &mut self.generation.copy {
@@ -124,7 +144,9 @@ impl State {
                 self.agenda.schema_changed(*table);
             }
             CdcItem::WriteLost => self.generation.is_write_lost = true,
-            CdcItem::Adopted { name, adoption } => _ = self.adopted.insert(name.clone(), adoption.clone()),
+            CdcItem::Adopted { name, adoption } => {
+                _ = self.adopted.insert(name.clone(), adoption.clone())
+            }
             CdcItem::Retired { stream, successors } => self.apply_split(*stream, successors),
             CdcItem::Doubted { streams } => self.doubt(streams),
             CdcItem::Confirmed { stream } => _ = self.generation.doubted.remove(stream),
@@ -149,9 +171,11 @@ impl State {
     fn apply_generation_started(&mut self, first: SourceTabletId) {
         let before = std::mem::replace(&mut self.generation.first, first);
         if !self.generation.is_joining() {
-            // A safe time before the first generation comes from a log without a source, so reads at it would lack this source's rows.
+            // A safe time before the first generation comes from a log without a source, so reads
+            // at it would lack this source's rows.
             let lacks_rows = first == SourceTabletId(0) && self.safe.is_some();
-            (self.generation.started_at, self.generation.is_write_lost) = (self.position, lacks_rows);
+            (self.generation.started_at, self.generation.is_write_lost) =
+                (self.position, lacks_rows);
         }
         let first_visible = self.generation.joining.map_or(before, |joining| joining.first_visible);
         self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, first_visible });
@@ -160,7 +184,8 @@ impl State {
         self.tables.source_versions.clear();
         self.generation.doubted.clear();
         self.disputes = super::Disputes::default();
-        // The new streams may carry the same transactions again, so all existing ones must be removed.
+        // The new streams may carry the same transactions again, so all existing ones must be
+        // removed.
         self.above_safe.clear();
         let mut ids: Vec<_> = self.transactions.iter().map(|transaction| transaction.id).collect();
         ids.sort_unstable();
@@ -169,11 +194,18 @@ impl State {
     }
 
     fn apply_source_copy_visible(&mut self, time: HybridTime) {
-        let Some(SourceCopy { time: base, tables, .. }) = self.generation.copy.take() else { return };
+        let Some(SourceCopy { time: base, tables, .. }) = self.generation.copy.take() else {
+            return;
+        };
         let first = self.generation.first.0;
         let joining = self.generation.joining.take();
         for stream in (first..self.streams.len() as u32).map(SourceTabletId) {
-            let own = || self.stream(stream).into_iter().flat_map(|s| &s.copies).map(|copy| copy.table.clone());
+            let own = || {
+                self.stream(stream)
+                    .into_iter()
+                    .flat_map(|s| &s.copies)
+                    .map(|copy| copy.table.clone())
+            };
             for table in if joining.is_some() { own().collect() } else { tables.clone() } {
                 self.apply_copy_visible(stream, &table, base, time);
             }
@@ -187,7 +219,10 @@ impl State {
                 record.copies = Vec::new();
             }
         }
-        let intact_until = self.safe.filter(|_| !self.generation.is_write_lost).map_or(HybridTime::MIN, |(_, safe)| safe);
+        let intact_until = self
+            .safe
+            .filter(|_| !self.generation.is_write_lost)
+            .map_or(HybridTime::MIN, |(_, safe)| safe);
         self.generation.gaps.push((intact_until, time));
         self.generation.visible_at = self.position;
     }

@@ -1,4 +1,5 @@
-//! Incidents: problems that cannot be detected again by examining the servers, so the log retains them until they are fixed or an operator accepts them.
+//! Incidents: problems that cannot be detected again by examining the servers, so the log retains
+//! them until they are fixed or an operator accepts them.
 
 use super::State;
 use crate::coordinator::log::{IncidentItem, Scope};
@@ -51,12 +52,24 @@ impl Incidents {
         self.partial = Some(PartialTransactions { count, latest, message });
     }
 
-    pub(super) fn record(&mut self, stream: SourceTabletId, table: &str, event: TableEvent, position: LogPosition) {
-        self.tables.insert((stream, table.to_owned()), TableIncident { event, position, is_open: true });
+    pub(super) fn record(
+        &mut self,
+        stream: SourceTabletId,
+        table: &str,
+        event: TableEvent,
+        position: LogPosition,
+    ) {
+        self.tables
+            .insert((stream, table.to_owned()), TableIncident { event, position, is_open: true });
     }
 
     /// Ends the incident for a stream's part of a table, if its event satisfies `is_ended`.
-    pub(super) fn end(&mut self, stream: SourceTabletId, table: &str, is_ended: impl Fn(&TableEvent) -> bool) {
+    pub(super) fn end(
+        &mut self,
+        stream: SourceTabletId,
+        table: &str,
+        is_ended: impl Fn(&TableEvent) -> bool,
+    ) {
         if self.event(stream, table).is_some_and(is_ended) {
             self.tables.remove(&(stream, table.to_owned()));
         }
@@ -76,7 +89,9 @@ impl Incidents {
 impl State {
     pub(super) fn apply_incident(&mut self, item: &IncidentItem) {
         match item {
-            IncidentItem::Rewound { stream, message } => drop(self.incidents.rewound.insert(*stream, message.clone())),
+            IncidentItem::Rewound { stream, message } => {
+                drop(self.incidents.rewound.insert(*stream, message.clone()))
+            }
             IncidentItem::Resumed { stream } => drop(self.incidents.rewound.remove(stream)),
             IncidentItem::Skipped { transaction, tables } => {
                 for record in self.streams.iter().filter(|record| !record.left) {
@@ -87,18 +102,25 @@ impl State {
                 }
             }
             IncidentItem::TableClosed { stream, table } => {
-                self.incidents.tables.entry((*stream, table.clone())).and_modify(|incident| incident.is_open = false);
+                self.incidents
+                    .tables
+                    .entry((*stream, table.clone()))
+                    .and_modify(|incident| incident.is_open = false);
             }
             IncidentItem::PartialClosed => self.incidents.partial = None,
         }
     }
 
-    /// Records or ends a restriction incident before a table gets a new scope. A publication that has omitted changes from the start is assumed to do so intentionally.
+    /// Records or ends a restriction incident before a table gets a new scope. A publication that
+    /// has omitted changes from the start is assumed to do so intentionally.
     pub(super) fn record_restriction(&mut self, stream: SourceTabletId, table: &str, scope: &str) {
-        let (before, omitted) = (self.scope(stream, table), Scope::parse(scope).omitted_operations());
+        let (before, omitted) =
+            (self.scope(stream, table), Scope::parse(scope).omitted_operations());
         if omitted == 0 {
             self.incidents.end(stream, table, |event| *event == TableEvent::Restricted);
-        } else if !Scope::parse(before).since.is_empty() && omitted > Scope::parse(before).omitted_operations() {
+        } else if !Scope::parse(before).since.is_empty()
+            && omitted > Scope::parse(before).omitted_operations()
+        {
             self.incidents.record(stream, table, TableEvent::Restricted, self.position);
         }
     }

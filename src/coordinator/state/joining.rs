@@ -1,6 +1,7 @@
-//! The state of streams that join a log after its start phase, and of streams that leave it. `coordinator/mod.rs` describes the protocol.
+//! The state of streams that join a log after its start phase, and of streams that leave it.
+//! `coordinator/mod.rs` describes the protocol.
 
-use super::{Branch, OpenFence, WorkItem, StartPhase, State, StreamRecord, TableSwitch};
+use super::{Branch, OpenFence, StartPhase, State, StreamRecord, TableSwitch, WorkItem};
 use crate::coordinator::log::{CommitOrder, Fence};
 use crate::planted::Bug;
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
@@ -9,13 +10,17 @@ use serde::{Deserialize, Serialize};
 /// The progress of a joining stream.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Joining {
-    /// The initial phase; waits until the stream's slot exists and all of its tables are copied. Rounds do not include its server.
+    /// The initial phase; waits until the stream's slot exists and all of its tables are copied.
+    /// Rounds do not include its server.
     Copying,
     /// Rounds now include its server. Waits for its start fence to be taken.
     Counted,
-    /// Set by the fence; waits until every stream has passed it, and everything that was prepared on any server has ended: a transaction that committed on the joining server before its slot existed may not have committed elsewhere yet.
+    /// Set by the fence; waits until every stream has passed it, and everything that was prepared
+    /// on any server has ended: a transaction that committed on the joining server before its slot
+    /// existed may not have committed elsewhere yet.
     Fenced(OpenFence),
-    /// Set when the fence is passed; waits until everything that any stream had carried by then is decided.
+    /// Set when the fence is passed; waits until everything that any stream had carried by then is
+    /// decided.
     Passed {
         /// The position that each stream had reached.
         upto: Vec<(SourceTabletId, OpId)>,
@@ -29,21 +34,26 @@ pub struct Absence {
     pub stream: SourceTabletId,
     /// Its rows are hidden from this time on.
     pub from: HybridTime,
-    /// The new stream of the same name makes them visible again from this time on; `MAX` until it does.
+    /// The new stream of the same name makes them visible again from this time on; `MAX` until it
+    /// does.
     pub until: HybridTime,
 }
 
 impl State {
-    /// Returns the stream with a part of the table that was rejoining at this time, and the period: a read at that time would miss rows. Streams that leave permanently do not count.
+    /// Returns the stream with a part of the table that was rejoining at this time, and the period:
+    /// a read at that time would miss rows. Streams that leave permanently do not count.
     #[must_use]
     pub fn absent(&self, table: &str, time: HybridTime) -> Option<(&StreamRecord, Absence)> {
-        self.absences.iter().filter(|absence| (absence.from..absence.until).contains(&time)).find_map(|absence| {
-            let record = self.stream(absence.stream)?;
-            let is_awaited =
-                absence.until < HybridTime::MAX || self.stream_named(&record.name).is_some_and(|s| !s.left);
-            let had_table = record.copies.iter().any(|copy| copy.table == table);
-            (is_awaited && had_table).then_some((record, *absence))
-        })
+        self.absences
+            .iter()
+            .filter(|absence| (absence.from..absence.until).contains(&time))
+            .find_map(|absence| {
+                let record = self.stream(absence.stream)?;
+                let is_awaited = absence.until < HybridTime::MAX
+                    || self.stream_named(&record.name).is_some_and(|s| !s.left);
+                let had_table = record.copies.iter().any(|copy| copy.table == table);
+                (is_awaited && had_table).then_some((record, *absence))
+            })
     }
 
     /// Whether a stream that is new to the log must stay hidden until it has finished joining.
@@ -51,7 +61,8 @@ impl State {
         self.start != StartPhase::Slots && self.commit_order != CommitOrder::CommonClock
     }
 
-    /// Returns the streams whose servers rounds include. The others are still copying, and nothing of them is visible.
+    /// Returns the streams whose servers rounds include. The others are still copying, and nothing
+    /// of them is visible.
     pub(crate) fn counted_streams(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
         let counts = |joining: &Option<Joining>| !matches!(joining, Some(Joining::Copying));
         self.streams.iter().filter(move |s| !s.left && counts(&s.joining)).map(|s| s.stream)
@@ -72,19 +83,28 @@ impl State {
             if self.streams[index].joining.is_none() {
                 continue;
             }
-            let heads: Vec<OpId> =
-                self.streams.iter().map(|record| if record.left { OpId::MAX } else { record.head }).collect();
+            let heads: Vec<OpId> = self
+                .streams
+                .iter()
+                .map(|record| if record.left { OpId::MAX } else { record.head })
+                .collect();
             let head = |s: SourceTabletId| heads.get(s.0 as usize).copied().unwrap_or(OpId::MAX);
             let record = &mut self.streams[index];
             let Some(Joining::Fenced(fence)) = &mut record.joining else { continue };
             if fence.is_passed(head, Bug::JoinWithoutPrepared) {
-                let upto = fence.fence().positions.iter().map(|(stream, _)| (*stream, head(*stream))).collect();
+                let upto = fence
+                    .fence()
+                    .positions
+                    .iter()
+                    .map(|(stream, _)| (*stream, head(*stream)))
+                    .collect();
                 record.joining = Some(Joining::Passed { upto });
             }
         }
     }
 
-    /// Removes a stream permanently: its open branches will never end, and it acknowledges nothing more.
+    /// Removes a stream permanently: its open branches will never end, and it acknowledges nothing
+    /// more.
     pub(super) fn apply_left(&mut self, stream: SourceTabletId) {
         let position = self.position;
         let (from, was_visible) = (self.last_time, self.joins_late());
@@ -93,7 +113,8 @@ impl State {
         record.joining = None;
         record.unacknowledged.clear();
         if was_visible && !record.copies.is_empty() {
-            // The entry hid its copies at the log's newest time. A stream that leaves permanently has no copies by now.
+            // The entry hid its copies at the log's newest time. A stream that leaves permanently
+            // has no copies by now.
             self.absences.push(Absence { stream, from, until: HybridTime::MAX });
         }
         self.open_fences_mut().for_each(|fence| fence.leave(stream));
@@ -101,30 +122,43 @@ impl State {
         self.scopes.remove(&stream);
         self.incidents.remove_stream(stream);
         let ids: Vec<TransactionId> = {
-            let touched = self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
+            let touched =
+                self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
             let mut ids: Vec<_> = touched.map(|t| t.id).collect();
             ids.sort_unstable();
             ids
         };
         for id in ids {
             let Some(found) = self.transactions.get_mut(id) else { continue };
-            found.branches.iter_mut().filter(|b| b.stream == stream).for_each(|b| b.unacknowledged = false);
+            found
+                .branches
+                .iter_mut()
+                .filter(|b| b.stream == stream)
+                .for_each(|b| b.unacknowledged = false);
             if found.decision.is_none() && self.commit_order != CommitOrder::CommonClock {
-                let lost: Vec<_> =
-                    found.branches.iter().filter(|b| b.stream == stream && !b.ended).map(|b| b.id()).collect();
+                let lost: Vec<_> = found
+                    .branches
+                    .iter()
+                    .filter(|b| b.stream == stream && !b.ended)
+                    .map(|b| b.id())
+                    .collect();
                 // A stream that rejoins delivers its part of the transaction with its copy.
-                let is_removed = self.streams.get(stream.0 as usize).filter(|record| record.copies.is_empty());
-                if let Some(record) =
-                    is_removed.filter(|_| was_visible && !lost.is_empty() && found.branches.len() > lost.len())
-                {
+                let is_removed =
+                    self.streams.get(stream.0 as usize).filter(|record| record.copies.is_empty());
+                if let Some(record) = is_removed.filter(|_| {
+                    was_visible && !lost.is_empty() && found.branches.len() > lost.len()
+                }) {
                     let message = format!(
-                        "transaction {} had a part on the removed source server {}, and is applied without it",
+                        "transaction {} had a part on the removed source server {}, and is \
+                         applied without it",
                         found.source, record.name
                     );
                     self.incidents.record_partial(found.source.to_string(), message);
                 }
                 for branch in lost {
-                    let Some(index) = found.branches.iter().position(|b| b.id() == branch) else { continue };
+                    let Some(index) = found.branches.iter().position(|b| b.id() == branch) else {
+                        continue;
+                    };
                     if found.branches.len() == 1 {
                         found.branches[index].ended = true;
                         found.doomed = true;
@@ -140,7 +174,8 @@ impl State {
             self.wake_waiters(id);
             self.evict_if_finished(id);
         }
-        // The branches of a doomed transaction will be discarded anyway, so they need not be retained.
+        // The branches of a doomed transaction will be discarded anyway, so they need not be
+        // retained.
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none() && !t.doomed);
         let known = undecided.flat_map(|t| &t.branches).filter(|branch| branch.stream == stream);
         let mut retained: Vec<_> = known.map(Branch::id).collect();
@@ -151,7 +186,13 @@ impl State {
         self.advance_joins();
     }
 
-    pub(super) fn apply_copy_visible(&mut self, stream: SourceTabletId, table: &str, base: HybridTime, time: HybridTime) {
+    pub(super) fn apply_copy_visible(
+        &mut self,
+        stream: SourceTabletId,
+        table: &str,
+        base: HybridTime,
+        time: HybridTime,
+    ) {
         self.last_time = self.last_time.max(time);
         let (table_id, position) = (self.tables.get_or_assign_id(table), self.position);
         if let Some(copy) = self.table_copy_mut(stream, table) {
@@ -173,13 +214,19 @@ impl State {
         self.absences.iter_mut().filter(is_ended).for_each(|absence| absence.until = time);
     }
 
-    pub(super) fn push_switch(&mut self, stream: SourceTabletId, table: crate::record::TableId, switch: TableSwitch) {
+    pub(super) fn push_switch(
+        &mut self,
+        stream: SourceTabletId,
+        table: crate::record::TableId,
+        switch: TableSwitch,
+    ) {
         self.work.push(self.position, WorkItem::Switched { stream, table, switch });
     }
 
     /// Returns the streams that are waiting for a start fence to be taken.
     pub(crate) fn awaiting_fence(&self) -> Vec<SourceTabletId> {
-        let counted = self.streams.iter().filter(|s| !s.left && s.joining == Some(Joining::Counted));
+        let counted =
+            self.streams.iter().filter(|s| !s.left && s.joining == Some(Joining::Counted));
         counted.map(|s| s.stream).collect()
     }
 }

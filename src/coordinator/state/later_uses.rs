@@ -1,4 +1,5 @@
-//! The later uses of one ID, oldest first. A backlog may contain a million of them, so handling a record must not scan them all.
+//! The later uses of one ID, oldest first. A backlog may contain a million of them, so handling a
+//! record must not scan them all.
 
 use super::{Transaction, Transactions};
 use crate::record::{BranchId, OpId, SourceTabletId, TransactionId};
@@ -21,7 +22,8 @@ struct Bookmarks {
     ended: usize,
     /// For each stream, the number of leading uses that accept no branch from it.
     closed: BTreeMap<SourceTabletId, usize>,
-    /// For each stream, the latest position at which a branch opened, and the use that may contain that branch.
+    /// For each stream, the latest position at which a branch opened, and the use that may contain
+    /// that branch.
     last_opened: BTreeMap<SourceTabletId, (OpId, TransactionId)>,
     /// The most recently created use, which has the highest incarnation.
     newest: Option<TransactionId>,
@@ -67,8 +69,13 @@ impl LaterUses {
         self.bookmarks.newest.and_then(|id| all.get(id)).or_else(|| all.get(self.iter().max()?))
     }
 
-    pub(super) fn find_by_branch(&self, all: &Transactions, BranchId { stream, opened }: BranchId) -> Option<TransactionId> {
-        let has_branch = |id: &TransactionId| all.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
+    pub(super) fn find_by_branch(
+        &self,
+        all: &Transactions,
+        BranchId { stream, opened }: BranchId,
+    ) -> Option<TransactionId> {
+        let has_branch =
+            |id: &TransactionId| all.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
         let found = match self.bookmarks.last_opened.get(&stream) {
             Some((last, _)) if *last < opened => None,
             Some((_, id)) if has_branch(id) => Some(*id),
@@ -79,7 +86,12 @@ impl LaterUses {
     }
 
     /// Updates the bookmarks before this use gets a new branch.
-    pub(super) fn record_branch(&mut self, all: &Transactions, id: TransactionId, BranchId { stream, opened }: BranchId) {
+    pub(super) fn record_branch(
+        &mut self,
+        all: &Transactions,
+        id: TransactionId,
+        BranchId { stream, opened }: BranchId,
+    ) {
         let Some(index) = self.index_of(id) else { return };
         self.bookmarks.ended = self.bookmarks.ended.min(index);
         let last = self.bookmarks.last_opened.entry(stream).or_insert_with(|| {
@@ -89,7 +101,8 @@ impl LaterUses {
         *last = (last.0.max(opened), id);
     }
 
-    /// Returns the uses after `after`, skipping the leading ones that are permanently closed to the stream.
+    /// Returns the uses after `after`, skipping the leading ones that are permanently closed to the
+    /// stream.
     pub(super) fn open_to(
         &mut self,
         stream: SourceTabletId,
@@ -109,7 +122,11 @@ impl LaterUses {
     }
 
     /// Returns the oldest use before this one that has not ended in every stream.
-    pub(super) fn unended_before<'t>(&self, all: &'t Transactions, id: TransactionId) -> Option<&'t Transaction> {
+    pub(super) fn unended_before<'t>(
+        &self,
+        all: &'t Transactions,
+        id: TransactionId,
+    ) -> Option<&'t Transaction> {
         let (from, to) = (self.bookmarks.ended, self.index_of(id).unwrap_or(self.ids.len()));
         debug_assert!(self.ids.range(..from).all(|id| unended(all, *id).is_none()));
         self.ids.range(from.min(to)..to).find_map(|id| unended(all, *id))

@@ -1,9 +1,12 @@
-//! Local tables, and the local transactions that have committed. Open transactions are not in the log.
+//! Local tables, and the local transactions that have committed. Open transactions are not in the
+//! log.
 
-use super::{WorkItem, ReadPoint, State};
+use super::{ReadPoint, State, WorkItem};
 use crate::coordinator::log::{CommitOrder, LocalItem};
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, LocalHorizon, LocalTable, LocalTransactionId, LogPosition, TableId};
+use crate::record::{
+    HybridTime, LocalHorizon, LocalTable, LocalTransactionId, LogPosition, TableId,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -41,7 +44,9 @@ impl LocalState {
     pub fn outcome(&self, transaction: LocalTransactionId) -> LocalOutcome {
         match self.committed.get(&transaction) {
             Some(time) => LocalOutcome::Committed(*time),
-            None if transaction <= self.max_evicted && !planted(Bug::ForgottenIsAborted) => LocalOutcome::Expired,
+            None if transaction <= self.max_evicted && !planted(Bug::ForgottenIsAborted) => {
+                LocalOutcome::Expired
+            }
             None => LocalOutcome::NotCommitted,
         }
     }
@@ -49,7 +54,11 @@ impl LocalState {
     /// Returns the transaction that committed at this time, if it has not aged out.
     #[must_use]
     pub fn committed_at(&self, time: HybridTime) -> Option<LocalTransactionId> {
-        self.committed.iter().rev().find(|(_, at)| **at == time).map(|(transaction, _)| *transaction)
+        self.committed
+            .iter()
+            .rev()
+            .find(|(_, at)| **at == time)
+            .map(|(transaction, _)| *transaction)
     }
 
     /// Whether outcomes or versions are waiting for a later horizon to age out.
@@ -77,12 +86,15 @@ impl State {
             LocalItem::Horizon(horizon) => {
                 let local = &mut self.local;
                 local.horizon = *horizon;
-                while let Some(first) = local.committed.first_entry().filter(|first| first.key().time < horizon.aged) {
+                while let Some(first) =
+                    local.committed.first_entry().filter(|first| first.key().time < horizon.aged)
+                {
                     local.max_evicted = local.max_evicted.max(first.remove_entry().0);
                 }
             }
         }
-        // A tablet server that is too old for these items never receives one: it refuses before the first table is created.
+        // A tablet server that is too old for these items never receives one: it refuses before the
+        // first table is created.
         if self.local.created > 0 {
             self.work.push(self.position, WorkItem::Local(Box::new(item.clone())));
         }

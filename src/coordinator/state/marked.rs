@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
-/// The single-server transactions that an application marked with one ID, as far as they have arrived.
+/// The single-server transactions that an application marked with one ID, as far as they have
+/// arrived.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marked {
     /// `None` if the marker is unreadable, in which case no other part can be matched to it.
@@ -36,9 +37,16 @@ impl Marked {
     /// Describes the missing parts in a sentence.
     pub(crate) fn describe_missing(&self) -> String {
         let Some(id) = &self.id else { return "a marker cannot be read".into() };
-        let numbers =
-            Vec::from_iter((1..=self.expected_parts).filter(|number| !self.has_part(*number)).map(|number| number.to_string()));
-        format!("marked transaction {id:?} lacks part {} of {}", numbers.join(", "), self.expected_parts)
+        let numbers = Vec::from_iter(
+            (1..=self.expected_parts)
+                .filter(|number| !self.has_part(*number))
+                .map(|number| number.to_string()),
+        );
+        format!(
+            "marked transaction {id:?} lacks part {} of {}",
+            numbers.join(", "),
+            self.expected_parts
+        )
     }
 }
 

@@ -1,8 +1,12 @@
 //! Tracks which parts of marked transactions have arrived (rule "markers").
 //!
-//! Each part is an ordinary transaction with its own record. A marked transaction is **open** from its first part on. It is **closed** when it has as many distinct parts as any of them declares, or when the missing parts are abandoned. Until then its parts wait; after that they wait for each other, and so are decided together (`machine/groups.rs`).
+//! Each part is an ordinary transaction with its own record. A marked transaction is **open** from
+//! its first part on. It is **closed** when it has as many distinct parts as any of them declares,
+//! or when the missing parts are abandoned. Until then its parts wait; after that they wait for
+//! each other, and so are decided together (`machine/groups.rs`).
 //!
-//! The ID of a closed transaction is remembered for a while. A part that arrives with such an ID, or with a duplicate part number, is treated as a standalone transaction.
+//! The ID of a closed transaction is remembered for a while. A part that arrives with such an ID,
+//! or with a duplicate part number, is treated as a standalone transaction.
 
 use super::agenda::Agenda;
 use super::marked::{Marked, MarkedPart, MarkerError};
@@ -57,10 +61,12 @@ impl Markers {
         self.by_part.get(&id)?.numbers.iter().find_map(|number| self.open.get(number))
     }
 
-    /// Returns the other parts of the closed marked transactions that this transaction is a part of.
+    /// Returns the other parts of the closed marked transactions that this transaction is a part
+    /// of.
     pub(crate) fn other_parts(&self, id: TransactionId) -> impl Iterator<Item = TransactionId> {
         let numbers = self.by_part.get(&id).into_iter().flat_map(|part| &part.numbers);
-        let parts = numbers.filter_map(|number| self.closed.get(number)).flat_map(|marked| &marked.parts);
+        let parts =
+            numbers.filter_map(|number| self.closed.get(number)).flat_map(|marked| &marked.parts);
         parts.map(|part| part.transaction).filter(move |other| *other != id)
     }
 
@@ -76,13 +82,21 @@ impl Markers {
             Marker::Unreadable(why) => {
                 let sequence = self.begin(None, 0);
                 self.add(sequence, part, agenda);
-                return Some((MarkerError::Wrong, format!("{why}; the transaction is shown alone after parts_within")));
+                return Some((
+                    MarkerError::Wrong,
+                    format!("{why}; the transaction is shown alone after parts_within"),
+                ));
             }
         };
-        let report =
-            |error, what: &str| Some((error, format!("part {number} of {of} of marked transaction {id:?} {what}")));
-        let twice =
-            || report(MarkerError::Twice, "came twice and is shown alone; give each transaction an id of its own");
+        let report = |error, what: &str| {
+            Some((error, format!("part {number} of {of} of marked transaction {id:?} {what}")))
+        };
+        let twice = || {
+            report(
+                MarkerError::Twice,
+                "came twice and is shown alone; give each transaction an id of its own",
+            )
+        };
         let sequence = match self.open_by_id.get(id) {
             Some(sequence) => *sequence,
             None if self.completed.contains(id) => return twice(),
@@ -105,14 +119,19 @@ impl Markers {
         if is_count_valid {
             return None;
         }
-        let what =
-            format!("is miscounted, so {awaited} parts are awaited; number the parts from 1, all with the same \"of\"");
+        let what = format!(
+            "is miscounted, so {awaited} parts are awaited; number the parts from 1, all with \
+             the same \"of\""
+        );
         report(MarkerError::Wrong, &what)
     }
 
     fn begin(&mut self, id: Option<&String>, of: u32) -> u64 {
         self.last_number += 1;
-        self.open.insert(self.last_number, Marked { id: id.cloned(), expected_parts: of, parts: SmallVec::new() });
+        self.open.insert(
+            self.last_number,
+            Marked { id: id.cloned(), expected_parts: of, parts: SmallVec::new() },
+        );
         self.open_by_id.extend(id.map(|id| (id.clone(), self.last_number)));
         self.last_number
     }

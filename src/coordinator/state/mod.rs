@@ -15,17 +15,17 @@
 //! | what to evaluate again; serializing the state | `agenda`, `snapshot` |
 
 mod agenda;
+mod apply;
+mod apply_markers;
 mod check;
 mod copies;
 mod counts;
 mod decided;
 mod discovery;
 mod disputes;
-mod fence;
-mod apply;
-mod apply_markers;
-mod eviction;
 mod evicted;
+mod eviction;
+mod fence;
 mod gate;
 mod generation;
 mod incidents;
@@ -46,7 +46,9 @@ mod uses;
 mod work;
 
 use crate::coordinator::log::{Adoption, CommitOrder, JointCommitId, TabletMap};
-use crate::record::{BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
+use crate::record::{
+    BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
+};
 pub(crate) use agenda::Agenda;
 pub use copies::TableCopy;
 pub(crate) use copies::Undecided;
@@ -67,14 +69,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub use stream::{CutEvent, StreamRecord};
 pub(crate) use tables::Tables;
 use transaction::Carried;
-pub use transaction::{Branch, BranchExtra, CommitRecord, Decision, Transaction, TransactionStatus};
+pub use transaction::{
+    Branch, BranchExtra, CommitRecord, Decision, Transaction, TransactionStatus,
+};
 pub use transactions::Transactions;
-pub(crate) use work::{WorkItem, ReplicaWork};
+pub(crate) use work::{ReplicaWork, WorkItem};
 
 use byteview::ByteView;
 use serde::{Deserialize, Serialize};
 
-/// The state derived from the log. Recovery reads and replays the log: two replays of one log give equal states, in any process.
+/// The state derived from the log. Recovery reads and replays the log: two replays of one log give
+/// equal states, in any process.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct State {
     /// How transactions are decided.
@@ -105,29 +110,36 @@ pub struct State {
     pub(crate) work: ReplicaWork,
     /// Transactions whose Commit record is known and that are not decided, by commit time.
     pub undecided: BTreeSet<(HybridTime, TransactionId)>,
-    /// Finished transactions that safe time has not passed yet (common clock): their Commit record may still be repeated.
+    /// Finished transactions that safe time has not passed yet (common clock): their Commit record
+    /// may still be repeated.
     pub(crate) above_safe: BTreeSet<(HybridTime, TransactionId)>,
     /// The largest hybrid time decided.
     pub last_time: HybridTime,
     /// Safe time, and the entry that established it.
     pub safe: Option<(LogPosition, HybridTime)>,
-    /// The transactions of undecided branches (`release = "atomic"`). Later branches that write the same keys may have to wait for them.
+    /// The transactions of undecided branches (`release = "atomic"`). Later branches that write the
+    /// same keys may have to wait for them.
     pub(crate) by_branch: BTreeMap<BranchId, TransactionId>,
-    /// For transactions whose Commit record could arrive on any stream: the streams that have passed a position at which the source reported the transaction as not running.
+    /// For transactions whose Commit record could arrive on any stream: the streams that have
+    /// passed a position at which the source reported the transaction as not running.
     pub(crate) not_running: BTreeMap<TransactionId, BTreeSet<SourceTabletId>>,
     /// The last decided joint commit of each replica tablet. Serialized separately in a snapshot.
     #[serde(skip)]
     pub joint_commits: BTreeMap<ReplicaTabletId, JointCommitId>,
-    /// The periods during which the rows of rejoining streams were missing, oldest first. Like `streams`, it has one element per rejoin. Serialized separately in a snapshot.
+    /// The periods during which the rows of rejoining streams were missing, oldest first. Like
+    /// `streams`, it has one element per rejoin. Serialized separately in a snapshot.
     #[serde(skip)]
     pub absences: Vec<Absence>,
-    /// Branch names that outlive their transactions, by stream, oldest first. Serialized separately in a snapshot.
+    /// Branch names that outlive their transactions, by stream, oldest first. Serialized separately
+    /// in a snapshot.
     #[serde(skip)]
     pub(crate) open_names: BTreeMap<SourceTabletId, VecDeque<OpenBranchName>>,
-    /// How each stream's tables are published ([`crate::coordinator::Scope`]). Serialized separately in a snapshot.
+    /// How each stream's tables are published ([`crate::coordinator::Scope`]). Serialized
+    /// separately in a snapshot.
     #[serde(skip)]
     pub(super) scopes: BTreeMap<SourceTabletId, BTreeMap<String, String>>,
-    /// With a common clock: the streams that started together. Serialized separately in a snapshot, like the next five fields.
+    /// With a common clock: the streams that started together. Serialized separately in a snapshot,
+    /// like the next five fields.
     #[serde(skip)]
     pub generation: Generation,
     /// Streams that their service announced, and that are not in the configuration.
@@ -170,21 +182,28 @@ impl State {
         self.stream(stream).map_or("?", |record| &record.name)
     }
 
-    /// Returns the name, ID and stored position of each active stream at a replica tablet, according to the log.
+    /// Returns the name, ID and stored position of each active stream at a replica tablet,
+    /// according to the log.
     #[must_use]
     pub fn stored_at(&self, tablet: ReplicaTabletId) -> Vec<(String, SourceTabletId, OpId)> {
-        let stored = |record: &StreamRecord| record.stored.iter().find(|(at, _)| *at == tablet).map(|(_, upto)| *upto);
+        let stored = |record: &StreamRecord| {
+            record.stored.iter().find(|(at, _)| *at == tablet).map(|(_, upto)| *upto)
+        };
         let live = self.streams.iter().filter(|record| !record.left);
-        live.filter_map(|record| Some((record.name.clone(), record.stream, stored(record)?))).collect()
+        live.filter_map(|record| Some((record.name.clone(), record.stream, stored(record)?)))
+            .collect()
     }
 
     pub(crate) fn head(&self, stream: SourceTabletId) -> Option<OpId> {
         self.stream(stream).filter(|record| !record.left).map(|record| record.head)
     }
 
-    /// Returns the stream that would carry the transaction's Commit record, if it is known and has not left.
+    /// Returns the stream that would carry the transaction's Commit record, if it is known and has
+    /// not left.
     pub(crate) fn carrier(&self, transaction: &Transaction) -> Option<SourceTabletId> {
-        transaction.carrier().filter(|stream| self.stream(*stream).is_some_and(|record| !record.left))
+        transaction
+            .carrier()
+            .filter(|stream| self.stream(*stream).is_some_and(|record| !record.left))
     }
 
     pub(crate) fn is_undecided(&self, id: TransactionId) -> bool {
@@ -202,18 +221,28 @@ impl State {
     /// Schedules the transactions that wait for this one's writes or ID for evaluation.
     pub(super) fn wake_waiters(&mut self, id: TransactionId) {
         if !self.reused.is_empty()
-            && let Some(later) = self.transactions.get(id).and_then(|found| self.reused.get_mut(&found.source.id))
+            && let Some(later) =
+                self.transactions.get(id).and_then(|found| self.reused.get_mut(&found.source.id))
         {
             later.skip_ended(&self.transactions);
         }
         self.agenda.wake_waiters(id);
     }
 
-    /// Records the latest position at which a stream carried a record of a branch. The transaction may be evicted only once that position is acknowledged.
-    pub(super) fn record_position(&mut self, id: TransactionId, stream: SourceTabletId, opened: Option<OpId>, at: OpId) {
+    /// Records the latest position at which a stream carried a record of a branch. The transaction
+    /// may be evicted only once that position is acknowledged.
+    pub(super) fn record_position(
+        &mut self,
+        id: TransactionId,
+        stream: SourceTabletId,
+        opened: Option<OpId>,
+        at: OpId,
+    ) {
         let Some(transaction) = self.transactions.get_mut(id) else { return };
         let found = match opened {
-            Some(opened) => transaction.branches.iter_mut().find(|b| b.stream == stream && b.opened == opened),
+            Some(opened) => {
+                transaction.branches.iter_mut().find(|b| b.stream == stream && b.opened == opened)
+            }
             None => transaction.branches.iter_mut().find(|b| b.stream == stream),
         };
         let branch = match found {
@@ -229,7 +258,8 @@ impl State {
         if branch.unacknowledged {
             return;
         }
-        // A stream that has left acknowledges nothing; its branch may still turn out to belong to another use of the ID.
+        // A stream that has left acknowledges nothing; its branch may still turn out to belong to
+        // another use of the ID.
         if let Some(record) = self.streams.get_mut(stream.0 as usize)
             && !record.left
             && at > record.acknowledged
@@ -239,7 +269,8 @@ impl State {
         }
     }
 
-    /// Advances the cut as far as possible in one stream, and schedules the transaction that blocks it for evaluation.
+    /// Advances the cut as far as possible in one stream, and schedules the transaction that blocks
+    /// it for evaluation.
     pub(super) fn advance_cut(&mut self, stream: SourceTabletId) {
         while let Some(record) = self.streams.get_mut(stream.0 as usize) {
             let Some(&event) = record.cut_queue.front() else { return };

@@ -1,13 +1,19 @@
 //! The names under which replica tablets store the remaining writes of evicted transactions.
 //!
-//! With a common clock, an aborted transaction is evicted while streams still carry its writes (rule "forgetting"). Their pullers keep storing those writes under the branch's name and report them, and the writes are then discarded. If another puller takes over such a stream in between, it must continue under the same name: its predecessor may have stored writes that it did not report, and under another name the tablets would never be told to drop them. So the names outlive their transactions, until their streams have carried all the writes.
+//! With a common clock, an aborted transaction is evicted while streams still carry its writes
+//! (rule "forgetting"). Their pullers keep storing those writes under the branch's name and report
+//! them, and the writes are then discarded. If another puller takes over such a stream in between,
+//! it must continue under the same name: its predecessor may have stored writes that it did not
+//! report, and under another name the tablets would never be told to drop them. So the names
+//! outlive their transactions, until their streams have carried all the writes.
 
 use super::{State, Transaction};
 use crate::limits::{OPEN_NAMES_MAX, SAFE_TIME_INTERVAL_MICROS};
 use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId};
 use serde::{Deserialize, Serialize};
 
-/// The name of a branch whose transaction was aborted and evicted before its stream had carried all of it.
+/// The name of a branch whose transaction was aborted and evicted before its stream had carried all
+/// of it.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct OpenBranchName {
     pub transaction: SourceTransactionId,
@@ -21,10 +27,20 @@ impl State {
     /// Retains the names of an aborted transaction's open branches when it is evicted.
     pub(super) fn retain_branch_names(&mut self, aborted: &Transaction) {
         // The stream that reported the abort reports a safe time at least as new soon afterwards.
-        let newest = self.streams.iter().filter(|stream| !stream.left).map(|stream| stream.safe_time.micros()).max();
-        let until = HybridTime::from_micros(newest.unwrap_or_default().saturating_add(SAFE_TIME_INTERVAL_MICROS));
+        let newest = self
+            .streams
+            .iter()
+            .filter(|stream| !stream.left)
+            .map(|stream| stream.safe_time.micros())
+            .max();
+        let until = HybridTime::from_micros(
+            newest.unwrap_or_default().saturating_add(SAFE_TIME_INTERVAL_MICROS),
+        );
         // The stream that carried the Created record has also carried the transaction's end.
-        let open = aborted.branches.iter().filter(|branch| !branch.ended && !branch.bystander && !branch.carrier);
+        let open = aborted
+            .branches
+            .iter()
+            .filter(|branch| !branch.ended && !branch.bystander && !branch.carrier);
         for branch in open {
             if self.stream(branch.stream).is_none_or(|stream| stream.left) {
                 continue;

@@ -17,16 +17,20 @@ pub enum Refused {
     /// A higher puller epoch was assigned for the stream.
     #[error("fenced: puller epoch {held} has this stream")]
     Fenced { held: Epoch },
-    /// The input is inconsistent (rules "gate", "any order"): the stream stops with an explicit error.
+    /// The input is inconsistent (rules "gate", "any order"): the stream stops with an explicit
+    /// error.
     #[error("{0}")]
     Inconsistent(String),
     /// An inconsistency in one transaction of a CDC service, for which there are remedies.
     #[error("{0}")]
     Disputed(String, Box<Dispute>),
     /// The stream is unknown, or has left.
-    #[error("no stream {0} takes part: the configuration of the transaction leader does not name it")]
+    #[error(
+        "no stream {0} takes part: the configuration of the transaction leader does not name it"
+    )]
     UnknownStream(String),
-    /// A copy was requested again after it was allowed to start. The next publication check determines when it may start.
+    /// A copy was requested again after it was allowed to start. The next publication check
+    /// determines when it may start.
     #[error("table {0} is to be copied from later on")]
     CopyRequestedAgain(String),
     /// Whether a copy contains the changes to be omitted is not known until it is finished.
@@ -53,7 +57,11 @@ impl std::fmt::Display for ForeignSlot {
     /// Explains why the stream may not use the slot.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { stream, found, data_dir, is_new } = self;
-        let data = if data_dir.is_empty() { "its log".to_owned() } else { format!("its data in {data_dir}") };
+        let data = if data_dir.is_empty() {
+            "its log".to_owned()
+        } else {
+            format!("its data in {data_dir}")
+        };
         let unknown = if *is_new { "is new" } else { "does not know the slot" };
         write!(f, "{stream}: {found} was not made by this untorn: {data} {unknown}")
     }
@@ -69,8 +77,9 @@ impl ForeignSlot {
     #[must_use]
     pub fn remedy(&self) -> String {
         format!(
-            "the slot probably belongs to the data of another folder: start untorn where its data is. Only if nobody needs the \
-             slot, drop it: untorn source drop --config FILE --server {}",
+            "the slot probably belongs to the data of another folder: start untorn where its \
+             data is. Only if nobody needs the slot, drop it: untorn source drop --config FILE \
+             --server {}",
             self.stream
         )
     }

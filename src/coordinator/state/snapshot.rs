@@ -11,10 +11,12 @@ pub const SNAPSHOT_VERSION: u8 = 11;
 /// The version of snapshots without [`super::Incidents`].
 const LOCAL_VERSION: u8 = 10;
 
-/// The version of snapshots without local tables, and without a CDC service's later column versions.
+/// The version of snapshots without local tables, and without a CDC service's later column
+/// versions.
 const REPLICATED_VERSION: u8 = 9;
 
-/// The version of snapshots without markers or any state from a [`crate::coordinator::CdcItem`]. Older builds can read these too.
+/// The version of snapshots without markers or any state from a [`crate::coordinator::CdcItem`].
+/// Older builds can read these too.
 const PLAIN_VERSION: u8 = 8;
 
 impl State {
@@ -28,15 +30,34 @@ impl State {
                 let plain = (codec::decode(PLAIN_VERSION, bytes)?, Default::default());
                 ((plain, Default::default()), Default::default())
             }
-            Some(&REPLICATED_VERSION) => {
-                ((codec::decode(REPLICATED_VERSION, bytes)?, Default::default()), Default::default())
-            }
+            Some(&REPLICATED_VERSION) => (
+                (codec::decode(REPLICATED_VERSION, bytes)?, Default::default()),
+                Default::default(),
+            ),
             Some(&LOCAL_VERSION) => (codec::decode(LOCAL_VERSION, bytes)?, Default::default()),
             _ => codec::decode(SNAPSHOT_VERSION, bytes)?,
         };
         let ((core, (generation, adopted, disputes, markers)), (local, source_versions)) = older;
-        let (mut state, joint_commits, absences, open_names, scopes, returned): (Self, _, _, _, _, _) = core;
-        state = Self { joint_commits, absences, open_names, scopes, generation, adopted, disputes, markers, local, ..state };
+        let (mut state, joint_commits, absences, open_names, scopes, returned): (
+            Self,
+            _,
+            _,
+            _,
+            _,
+            _,
+        ) = core;
+        state = Self {
+            joint_commits,
+            absences,
+            open_names,
+            scopes,
+            generation,
+            adopted,
+            disputes,
+            markers,
+            local,
+            ..state
+        };
         state.incidents = incidents;
         (state.tables.reverted, state.tables.source_versions) = (returned, source_versions);
         if planted(Bug::SnapshotWithoutUndecided) {
@@ -48,13 +69,22 @@ impl State {
         }
         if state.position != position {
             let found = state.position;
-            return Err(CodecError::Damaged(format!("the snapshot at {position} holds the state at {found}")));
+            return Err(CodecError::Damaged(format!(
+                "the snapshot at {position} holds the state at {found}"
+            )));
         }
         Ok(state)
     }
 
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        let core = (self, &self.joint_commits, &self.absences, &self.open_names, &self.scopes, &self.tables.reverted);
+        let core = (
+            self,
+            &self.joint_commits,
+            &self.absences,
+            &self.open_names,
+            &self.scopes,
+            &self.tables.reverted,
+        );
         let more = (&self.generation, &self.adopted, &self.disputes, &self.markers);
         let new = Self::default();
         let newest = (&self.local, &self.tables.source_versions);

@@ -52,7 +52,8 @@ pub struct StreamRecord {
     pub joining: Option<Joining>,
     /// The events that the cut has not passed (`release = "ordered"`).
     pub cut_queue: VecDeque<CutEvent>,
-    /// Positions that must be acknowledged before their transactions may be evicted, in order of arrival.
+    /// Positions that must be acknowledged before their transactions may be evicted, in order of
+    /// arrival.
     pub unacknowledged: VecDeque<(OpId, TransactionId)>,
 }
 
@@ -62,7 +63,9 @@ impl StreamRecord {
         self.slot.is_some() && self.identity != identity
     }
 
-    /// Whether the stream left because it was removed from the configuration, so that nothing from it is accepted. A stream that ended in a split has also left, but still reports acknowledgements.
+    /// Whether the stream left because it was removed from the configuration, so that nothing from
+    /// it is accepted. A stream that ended in a split has also left, but still reports
+    /// acknowledgements.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.left && self.children.is_empty()

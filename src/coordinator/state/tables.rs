@@ -23,14 +23,17 @@ impl Table {
 
     /// Returns the version that has these columns, or the next unused version if none has.
     pub(crate) fn version_of(&self, columns: &[Column]) -> u32 {
-        self.versions.iter().position(|known| known == columns).unwrap_or(self.versions.len()) as u32 + 1
+        self.versions.iter().position(|known| known == columns).unwrap_or(self.versions.len())
+            as u32
+            + 1
     }
 }
 
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Tables {
     tables: Vec<Table>,
-    /// Tables that have reverted to the columns of an earlier version, and that version. Serialized separately in a snapshot.
+    /// Tables that have reverted to the columns of an earlier version, and that version. Serialized
+    /// separately in a snapshot.
     #[serde(skip)]
     pub(super) reverted: BTreeMap<TableId, u32>,
     /// See [`crate::coordinator::CdcItem::Columns`]. Serialized separately in a snapshot.
@@ -78,7 +81,9 @@ impl Tables {
         self.reverted.remove(&table);
     }
 
-    /// Records that a stream switched to this version of a table's columns. The version becomes current unless the stream merely lags behind another: it `leads` if it is the first to report the table, or itself reverts to an earlier version.
+    /// Records that a stream switched to this version of a table's columns. The version becomes
+    /// current unless the stream merely lags behind another: it `leads` if it is the first to
+    /// report the table, or itself reverts to an earlier version.
     pub(super) fn observe_version(&mut self, table: TableId, version: u32, leads: bool) {
         if self.get(table).is_some_and(|known| known.versions.len() as u32 == version) {
             self.reverted.remove(&table);

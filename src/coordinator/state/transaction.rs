@@ -2,13 +2,15 @@
 
 use crate::coordinator::log::{ApplyingFact, InvolvedStream, Outcome};
 use crate::record::{
-    BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TransactionId,
+    BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+    TransactionId,
 };
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
-/// A transaction's status on the replica. It is not stored, but derived from the facts and the decision.
+/// A transaction's status on the replica. It is not stored, but derived from the facts and the
+/// decision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum TransactionStatus {
@@ -16,11 +18,13 @@ pub enum TransactionStatus {
     Created,
     /// Set by a Pending record; waits as `Created` does.
     Pending,
-    /// Set by the first Applying or Commit record; waits for its gate, and for its cut if there is no common clock.
+    /// Set by the first Applying or Commit record; waits for its gate, and for its cut if there is
+    /// no common clock.
     WaitingToCommit,
     /// Set by the decision; waits for the replica tablets to apply it.
     Committed,
-    /// Set when every involved replica tablet has durably applied it; waits to be evicted (rule "forgetting").
+    /// Set when every involved replica tablet has durably applied it; waits to be evicted
+    /// (rule "forgetting").
     Applied,
     /// Set by the decision to abort, or once every branch was rolled back; waits to be evicted.
     Aborted,
@@ -38,7 +42,8 @@ pub struct Branch {
     pub stream: SourceTabletId,
     /// Where it opened in the stream.
     pub opened: OpId,
-    /// The position of its last record in the stream, which must be acknowledged before it may be evicted.
+    /// The position of its last record in the stream, which must be acknowledged before it may be
+    /// evicted.
     pub last_position: OpId,
     /// How many Write records were received.
     pub records: u64,
@@ -50,22 +55,28 @@ pub struct Branch {
     pub extra: Option<Box<BranchExtra>>,
     /// Whether its Applying record has arrived.
     pub applying: bool,
-    /// Whether the stream carried the Created record, and so will carry the Commit or Aborted record.
+    /// Whether the stream carried the Created record, and so will carry the Commit or Aborted
+    /// record.
     pub carrier: bool,
-    /// Whether the stream has carried only records of the transaction itself (Created, Commit), and none of a branch.
+    /// Whether the stream has carried only records of the transaction itself (Created, Commit), and
+    /// none of a branch.
     pub bystander: bool,
-    /// Whether its end has arrived in the stream: COMMIT PREPARED, an ordinary commit or, with a common clock, the Applying record.
+    /// Whether its end has arrived in the stream: COMMIT PREPARED, an ordinary commit or, with a
+    /// common clock, the Applying record.
     pub ended: bool,
-    /// Whether its PREPARE is inside the cut (`release = "ordered"`), or precedes everything in the stream because it was prepared before the slot existed and arrived with its COMMIT PREPARED.
+    /// Whether its PREPARE is inside the cut (`release = "ordered"`), or precedes everything in the
+    /// stream because it was prepared before the slot existed and arrived with its COMMIT PREPARED.
     pub inside_cut: bool,
     /// Whether it is in its stream's queue of positions that are not acknowledged yet.
     pub unacknowledged: bool,
 }
 
-/// Fields that most branches do not need. They are stored separately because a million branches may be waiting.
+/// Fields that most branches do not need. They are stored separately because a million branches may
+/// be waiting.
 #[derive(Clone, Debug, Hash, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchExtra {
-    /// The name under which the source will end the branch, if it differs from the transaction's ID.
+    /// The name under which the source will end the branch, if it differs from the transaction's
+    /// ID.
     pub label: Option<Box<str>>,
     /// Earlier undecided branches of its stream that wrote one of its keys (`release = "atomic"`).
     pub after: Vec<BranchId>,
@@ -76,7 +87,8 @@ pub struct BranchExtra {
 pub struct CommitRecord {
     /// The source's commit time; with several COMMIT PREPARED, the first one's.
     pub time: HybridTime,
-    /// The streams that it lists; `None` if they are found by discovery, or only its own stream is involved.
+    /// The streams that it lists; `None` if they are found by discovery, or only its own stream is
+    /// involved.
     pub listed: Option<Box<[InvolvedStream]>>,
     /// Whether all involved streams are known: immediately, or once discovery has finished.
     pub discovered: bool,
@@ -106,9 +118,11 @@ pub struct Transaction {
     pub decision: Option<Decision>,
     /// Whether every replica tablet has durably applied the decision.
     pub applied: bool,
-    /// Whether it is known that it will never commit, so that it only waits for the decision to abort.
+    /// Whether it is known that it will never commit, so that it only waits for the decision to
+    /// abort.
     pub doomed: bool,
-    /// Whether it was already committed at the source when the start fence was passed. Nothing is visible until it is decided.
+    /// Whether it was already committed at the source when the start fence was passed. Nothing is
+    /// visible until it is decided.
     pub in_first_cut: bool,
 }
 
@@ -164,7 +178,8 @@ impl Transaction {
         }
     }
 
-    /// Returns the stream that will carry its Commit or Aborted record, once a Created record has identified it.
+    /// Returns the stream that will carry its Commit or Aborted record, once a Created record has
+    /// identified it.
     #[must_use]
     pub fn carrier(&self) -> Option<SourceTabletId> {
         self.branches.iter().find(|b| b.carrier).map(|b| b.stream)
@@ -186,11 +201,14 @@ impl Transaction {
         self.branches.iter().find(|b| b.stream == stream && b.opened == opened && !b.bystander)
     }
 
-    /// Returns the branch that opened at this position, creating it if needed. The stream's bystander entry, if any, becomes that branch.
+    /// Returns the branch that opened at this position, creating it if needed. The stream's
+    /// bystander entry, if any, becomes that branch.
     pub(super) fn branch_or_new(&mut self, stream: SourceTabletId, opened: OpId) -> &mut Branch {
         let known = |b: &Branch| b.stream == stream && b.opened == opened && !b.bystander;
         let index = self.branches.iter().position(known).unwrap_or_else(|| {
-            if let Some(index) = self.branches.iter().position(|b| b.stream == stream && b.bystander) {
+            if let Some(index) =
+                self.branches.iter().position(|b| b.stream == stream && b.bystander)
+            {
                 let bystander = &mut self.branches[index];
                 (bystander.opened, bystander.bystander) = (opened, false);
                 return index;
@@ -201,7 +219,11 @@ impl Transaction {
         &mut self.branches[index]
     }
 
-    pub(super) fn branch_mut(&mut self, stream: SourceTabletId, opened: OpId) -> Option<&mut Branch> {
+    pub(super) fn branch_mut(
+        &mut self,
+        stream: SourceTabletId,
+        opened: OpId,
+    ) -> Option<&mut Branch> {
         self.branches.iter_mut().find(|b| b.stream == stream && b.opened == opened && !b.bystander)
     }
 
@@ -212,7 +234,9 @@ impl Transaction {
     }
 }
 
-pub(super) fn tablets_of<'a>(branches: impl Iterator<Item = &'a Branch>) -> SmallVec<[ReplicaTabletId; 8]> {
+pub(super) fn tablets_of<'a>(
+    branches: impl Iterator<Item = &'a Branch>,
+) -> SmallVec<[ReplicaTabletId; 8]> {
     let mut tablets = SmallVec::new();
     for tablet in branches.flat_map(|b| &b.tablets) {
         if !tablets.contains(tablet) {
@@ -229,7 +253,12 @@ impl Branch {
     }
 
     /// Records that its stream carried some of its writes to these tablets.
-    pub(super) fn add_writes(&mut self, records: u64, tablets: &[ReplicaTabletId], after: &[BranchId]) {
+    pub(super) fn add_writes(
+        &mut self,
+        records: u64,
+        tablets: &[ReplicaTabletId],
+        after: &[BranchId],
+    ) {
         self.records += records;
         for tablet in tablets {
             if !self.tablets.contains(tablet) {
@@ -249,18 +278,21 @@ impl Branch {
         !std::mem::replace(&mut self.applying, true)
     }
 
-    /// With a common clock: whether the count in its Applying record differs from the writes received, so that the record is ignored.
+    /// With a common clock: whether the count in its Applying record differs from the writes
+    /// received, so that the record is ignored.
     pub(super) fn is_miscounted(&self) -> bool {
         self.ended && !self.applying
     }
 
-    /// Returns the name under which the source will end the branch, if it differs from the transaction's ID.
+    /// Returns the name under which the source will end the branch, if it differs from the
+    /// transaction's ID.
     #[must_use]
     pub fn label(&self) -> Option<&str> {
         self.extra.as_ref()?.label.as_deref()
     }
 
-    /// Returns the earlier undecided branches of its stream that wrote one of its keys (`release = "atomic"`).
+    /// Returns the earlier undecided branches of its stream that wrote one of its keys
+    /// (`release = "atomic"`).
     #[must_use]
     pub fn after(&self) -> &[BranchId] {
         self.extra.as_ref().map_or(&[], |extra| &extra.after)

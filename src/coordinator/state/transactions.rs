@@ -1,4 +1,5 @@
-//! The table of transaction records, indexed by untorn's ID and by the source's ID, at a few bytes per index entry.
+//! The table of transaction records, indexed by untorn's ID and by the source's ID, at a few bytes
+//! per index entry.
 
 use super::Transaction;
 use crate::record::{HybridTime, SourceTransactionId, TransactionId};
@@ -9,7 +10,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-/// The number of records per arena chunk. The arena grows by adding chunks and never by reallocating, so that a million waiting transactions do not need the memory of two million.
+/// The number of records per arena chunk. The arena grows by adding chunks and never by
+/// reallocating, so that a million waiting transactions do not need the memory of two million.
 const CHUNK: usize = 1024;
 
 /// Every transaction that has not been evicted.
@@ -55,26 +57,34 @@ impl Transactions {
     /// Returns the record with this ID.
     #[must_use]
     pub fn get(&self, id: TransactionId) -> Option<&Transaction> {
-        let at = self.by_id.find(hash(&id.0), |&at| slot(&self.chunks, at).is_some_and(|t| t.id == id))?;
+        let at = self
+            .by_id
+            .find(hash(&id.0), |&at| slot(&self.chunks, at).is_some_and(|t| t.id == id))?;
         slot(&self.chunks, *at)
     }
 
     pub(super) fn get_mut(&mut self, id: TransactionId) -> Option<&mut Transaction> {
         let chunks = &self.chunks;
-        let at = *self.by_id.find(hash(&id.0), |&at| slot(chunks, at).is_some_and(|t| t.id == id))?;
+        let at =
+            *self.by_id.find(hash(&id.0), |&at| slot(chunks, at).is_some_and(|t| t.id == id))?;
         self.chunks.get_mut(at as usize / CHUNK)?.get_mut(at as usize % CHUNK)?.as_mut()
     }
 
     /// Returns the ID of the transaction with exactly this source ID and incarnation.
     #[must_use]
     pub fn find(&self, source: &SourceTransactionId) -> Option<TransactionId> {
-        let found =
-            self.by_source.find(hash(source), |&at| slot(&self.chunks, at).is_some_and(|t| t.source == *source));
+        let found = self
+            .by_source
+            .find(hash(source), |&at| slot(&self.chunks, at).is_some_and(|t| t.source == *source));
         found.and_then(|&at| slot(&self.chunks, at)).map(|t| t.id)
     }
 
     /// Adds a record under the next ID.
-    pub(super) fn create(&mut self, source: SourceTransactionId, since: HybridTime) -> TransactionId {
+    pub(super) fn create(
+        &mut self,
+        source: SourceTransactionId,
+        since: HybridTime,
+    ) -> TransactionId {
         self.next += 1;
         let id = TransactionId(self.next);
         self.insert(Transaction::new(id, source, since));
@@ -100,7 +110,10 @@ impl Transactions {
     /// Removes a record and returns it.
     pub(crate) fn remove(&mut self, id: TransactionId) -> Option<Transaction> {
         let chunks = &self.chunks;
-        let entry = self.by_id.find_entry(hash(&id.0), |&at| slot(chunks, at).is_some_and(|t| t.id == id)).ok()?;
+        let entry = self
+            .by_id
+            .find_entry(hash(&id.0), |&at| slot(chunks, at).is_some_and(|t| t.id == id))
+            .ok()?;
         let (at, _) = entry.remove();
         let source = source_hash(chunks, at);
         if let Ok(entry) = self.by_source.find_entry(source, |&other| other == at) {
@@ -110,12 +123,14 @@ impl Transactions {
         self.chunks[at as usize / CHUNK][at as usize % CHUNK].take()
     }
 
-    /// Returns every record, in unspecified order. Callers must sort if the order can affect an output.
+    /// Returns every record, in unspecified order. Callers must sort if the order can affect an
+    /// output.
     pub fn iter(&self) -> impl Iterator<Item = &Transaction> {
         self.chunks.iter().flatten().flatten()
     }
 
-    /// Returns every record sorted by ID, so that equal tables give the same result regardless of the arena's layout.
+    /// Returns every record sorted by ID, so that equal tables give the same result regardless of
+    /// the arena's layout.
     fn in_order(&self) -> Vec<&Transaction> {
         let mut all: Vec<_> = self.iter().collect();
         all.sort_unstable_by_key(|t| t.id);
@@ -156,7 +171,9 @@ impl<'de> Deserialize<'de> for Transactions {
 
 impl PartialEq for Transactions {
     fn eq(&self, other: &Self) -> bool {
-        self.next == other.next && self.len() == other.len() && self.iter().all(|t| other.get(t.id) == Some(t))
+        self.next == other.next
+            && self.len() == other.len()
+            && self.iter().all(|t| other.get(t.id) == Some(t))
     }
 }
 

@@ -1,15 +1,27 @@
 //! Determines which transaction a branch belongs to, when a source may reuse an ID.
 //!
-//! With a common clock the source provides the incarnation itself. A PostgreSQL gid may be reused as soon as it is resolved, and nothing in a stream says which use a PREPARE belongs to. Three rules distinguish the uses:
+//! With a common clock the source provides the incarnation itself. A PostgreSQL gid may be reused
+//! as soon as it is resolved, and nothing in a stream says which use a PREPARE belongs to. Three
+//! rules distinguish the uses:
 //!
-//! - **Ended.** A transaction that is decided, or has an ended branch in this stream, accepts no further branch: the PREPARE belongs to a later use. Among the uses that accept it, it belongs to the oldest, because streams lag.
-//! - **Prepared later.** A branch that was prepared after another branch's COMMIT PREPARED, by more than the maximum clock skew, belongs to a later use: an application that prepares every branch before committing any cannot have created it. This is checked at every COMMIT PREPARED, because the first one to arrive may belong to the later use.
-//! - **Rolled back.** A branch that is rolled back leaves its transaction. If the others roll back too, each ends and is discarded; if one commits, the rolled-back branch belonged to another use. So if a stream is still joining, and the decision therefore did not wait for its branches to end, the decision excludes that stream's open branches.
+//! - **Ended.** A transaction that is decided, or has an ended branch in this stream, accepts no
+//!   further branch: the PREPARE belongs to a later use. Among the uses that accept it, it belongs
+//!   to the oldest, because streams lag.
+//! - **Prepared later.** A branch that was prepared after another branch's COMMIT PREPARED, by more
+//!   than the maximum clock skew, belongs to a later use: an application that prepares every branch
+//!   before committing any cannot have created it. This is checked at every COMMIT PREPARED,
+//!   because the first one to arrive may belong to the later use.
+//! - **Rolled back.** A branch that is rolled back leaves its transaction. If the others roll back
+//!   too, each ends and is discarded; if one commits, the rolled-back branch belonged to another
+//!   use. So if a stream is still joining, and the decision therefore did not wait for its branches
+//!   to end, the decision excludes that stream's open branches.
 
 use super::later_uses::unended;
-use super::{Branch, Joining, CutEvent, State, Transaction};
+use super::{Branch, CutEvent, Joining, State, Transaction};
 use crate::planted::{Bug, planted};
-use crate::record::{BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId};
+use crate::record::{
+    BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId,
+};
 
 impl State {
     /// Returns the first use of an ID, unless it has been evicted.
@@ -17,7 +29,8 @@ impl State {
         self.transactions.find(&SourceTransactionId { id: source.id.clone(), incarnation: 0 })
     }
 
-    /// Returns the transaction with exactly this ID and incarnation, creating it if it is unknown (common clock).
+    /// Returns the transaction with exactly this ID and incarnation, creating it if it is unknown
+    /// (common clock).
     pub(super) fn find_or_create(&mut self, source: &SourceTransactionId) -> TransactionId {
         let found = self.transactions.find(source);
         found.unwrap_or_else(|| self.transactions.create(source.clone(), self.time))
@@ -30,13 +43,19 @@ impl State {
         stream: SourceTabletId,
         opened: OpId,
     ) -> Option<TransactionId> {
-        let has_branch = |id: &TransactionId| self.transactions.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
+        let has_branch = |id: &TransactionId| {
+            self.transactions.get(*id).is_some_and(|t| t.branch(stream, opened).is_some())
+        };
         let later = self.reused.get(&source.id);
-        let later = later.and_then(|later| later.find_by_branch(&self.transactions, BranchId { stream, opened }));
+        let later = later.and_then(|later| {
+            later.find_by_branch(&self.transactions, BranchId { stream, opened })
+        });
         later.or_else(|| self.first_use(source).filter(has_branch))
     }
 
-    /// Returns the transaction that a new branch belongs to, creating it if this is a new use of its ID. Chooses the oldest use that accepts the branch, because a lagging stream may deliver a branch of one use after later uses have started and finished.
+    /// Returns the transaction that a new branch belongs to, creating it if this is a new use of
+    /// its ID. Chooses the oldest use that accepts the branch, because a lagging stream may deliver
+    /// a branch of one use after later uses have started and finished.
     pub(super) fn assign_branch(
         &mut self,
         source: &SourceTransactionId,
@@ -44,8 +63,10 @@ impl State {
         prepared_at: HybridTime,
         after: Option<TransactionId>,
     ) -> TransactionId {
-        let (all, skew_micros, first) = (&self.transactions, self.clock_skew_micros, self.first_use(source));
-        let accepts_at = |id, at| all.get(id).is_some_and(|t| accepts_branch(t, branch.stream, at, skew_micros));
+        let (all, skew_micros, first) =
+            (&self.transactions, self.clock_skew_micros, self.first_use(source));
+        let accepts_at =
+            |id, at| all.get(id).is_some_and(|t| accepts_branch(t, branch.stream, at, skew_micros));
         let accepts = |id: &TransactionId| accepts_at(*id, prepared_at);
         let later = self.reused.get_mut(&source.id);
         let last = later.as_ref().and_then(|later| later.iter().next_back());
@@ -59,11 +80,19 @@ impl State {
         id
     }
 
-    /// Creates a new use of an ID, ordered directly after `after`, which is `None` if there is no other use.
-    fn new_use(&mut self, source: &SourceTransactionId, after: Option<TransactionId>) -> TransactionId {
+    /// Creates a new use of an ID, ordered directly after `after`, which is `None` if there is no
+    /// other use.
+    fn new_use(
+        &mut self,
+        source: &SourceTransactionId,
+        after: Option<TransactionId>,
+    ) -> TransactionId {
         let newest = self.reused.get(&source.id).and_then(|later| later.newest(&self.transactions));
-        let incarnation = newest.map_or(u32::from(after.is_some()), |newest| newest.source.incarnation + 1);
-        let id = self.transactions.create(SourceTransactionId { id: source.id.clone(), incarnation }, self.time);
+        let incarnation =
+            newest.map_or(u32::from(after.is_some()), |newest| newest.source.incarnation + 1);
+        let id = self
+            .transactions
+            .create(SourceTransactionId { id: source.id.clone(), incarnation }, self.time);
         if incarnation > 0 {
             self.reused.entry(source.id.clone()).or_default().insert(id, after);
         }
@@ -72,51 +101,75 @@ impl State {
 
     /// Must be called after branches have moved from this use to another.
     fn branches_moved(&mut self, id: TransactionId) {
-        if let Some(later) = self.transactions.get(id).and_then(|found| self.reused.get_mut(&found.source.id)) {
+        if let Some(later) =
+            self.transactions.get(id).and_then(|found| self.reused.get_mut(&found.source.id))
+        {
             later.drop_bookmarks();
         }
         self.agenda.wake_waiters(id);
     }
 
-    /// Given that one branch of the transaction (`by`, if known) committed at this time, moves the branches that were prepared too late to a later use ("prepared later"). Called at every COMMIT PREPARED, and when the time of a PREPARE becomes known only after the branch's first records.
-    pub(super) fn split_off_later_use(&mut self, id: TransactionId, committed_at: HybridTime, by: Option<BranchId>) {
+    /// Given that one branch of the transaction (`by`, if known) committed at this time, moves the
+    /// branches that were prepared too late to a later use ("prepared later"). Called at every
+    /// COMMIT PREPARED, and when the time of a PREPARE becomes known only after the branch's first
+    /// records.
+    pub(super) fn split_off_later_use(
+        &mut self,
+        id: TransactionId,
+        committed_at: HybridTime,
+        by: Option<BranchId>,
+    ) {
         let skew_micros = self.clock_skew_micros;
-        let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) else { return };
+        let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) else {
+            return;
+        };
         let source = found.source.clone();
-        let is_later =
-            |branch: &Branch| Some(branch.id()) != by && is_later(branch.prepared_at, committed_at, skew_micros);
+        let is_later = |branch: &Branch| {
+            Some(branch.id()) != by && is_later(branch.prepared_at, committed_at, skew_micros)
+        };
         let later: Vec<Branch> = found.branches.iter().filter(|b| is_later(b)).cloned().collect();
         if later.is_empty() {
             return;
         }
         found.branches.retain(|branch| !is_later(branch));
-        // The Commit record belongs to the later use, and arrived first. Its discovery needs every stream to pass a position read after it, and this branch ends before that position, so the transaction is not decided yet.
+        // The Commit record belongs to the later use, and arrived first. Its discovery needs every
+        // stream to pass a position read after it, and this branch ends before that position, so
+        // the transaction is not decided yet.
         let commit = later.iter().any(|branch| branch.ended).then(|| found.commit.take()).flatten();
         self.branches_moved(id);
         let moved = commit.as_ref().map(|_| self.new_use(&source, Some(id)));
         for branch in later {
-            let next = moved.unwrap_or_else(|| self.assign_branch(&source, branch.id(), branch.prepared_at, Some(id)));
+            let next = moved.unwrap_or_else(|| {
+                self.assign_branch(&source, branch.id(), branch.prepared_at, Some(id))
+            });
             self.move_branch(branch, id, next);
         }
         if let (Some(next), Some(commit)) = (moved, commit) {
             self.undecided.remove(&(commit.time, id));
             self.undecided.insert((commit.time, next));
             self.discovery.reassign(id, next);
-            let in_first_cut = self.transactions.get_mut(id).is_some_and(|t| std::mem::take(&mut t.in_first_cut));
+            let in_first_cut =
+                self.transactions.get_mut(id).is_some_and(|t| std::mem::take(&mut t.in_first_cut));
             if let Some(found) = self.transactions.get_mut(next) {
                 (found.commit, found.in_first_cut) = (Some(commit), in_first_cut);
             }
         }
     }
 
-    /// Moves the open branches of joining streams to another use, just before the transaction is committed without waiting for those streams. Such a branch may belong to another use, which only its outcome reveals ("rolled back"). If it commits, it is applied on its own; nothing of the stream is visible until all such branches are decided.
+    /// Moves the open branches of joining streams to another use, just before the transaction is
+    /// committed without waiting for those streams. Such a branch may belong to another use, which
+    /// only its outcome reveals ("rolled back"). If it commits, it is applied on its own; nothing
+    /// of the stream is visible until all such branches are decided.
     pub(super) fn split_off_joining_branches(&mut self, id: TransactionId) {
-        let Some(found) = self.transactions.get(id).filter(|t| t.decision.is_none()) else { return };
+        let Some(found) = self.transactions.get(id).filter(|t| t.decision.is_none()) else {
+            return;
+        };
         let is_joining = |stream: SourceTabletId| {
             let joining = self.stream(stream).and_then(|record| record.joining.as_ref());
             matches!(joining, Some(Joining::Copying | Joining::Counted))
         };
-        let must_move = |branch: &&Branch| !branch.ended && !branch.bystander && is_joining(branch.stream);
+        let must_move =
+            |branch: &&Branch| !branch.ended && !branch.bystander && is_joining(branch.stream);
         let moved: Vec<Branch> = found.branches.iter().filter(must_move).cloned().collect();
         if moved.is_empty() {
             return;
@@ -138,7 +191,8 @@ impl State {
                     CutEvent::Prepare { opened, .. } => *opened == branch.opened,
                     CutEvent::Commit { .. } => branch.ended,
                 };
-                let (CutEvent::Prepare { transaction, .. } | CutEvent::Commit { transaction }) = event;
+                let (CutEvent::Prepare { transaction, .. } | CutEvent::Commit { transaction }) =
+                    event;
                 if moved && *transaction == from {
                     *transaction = to;
                 }
@@ -161,8 +215,13 @@ impl State {
         if transaction.source.incarnation == 0 {
             return None;
         }
-        let first = self.first_use(&transaction.source).and_then(|id| unended(&self.transactions, id));
-        first.or_else(|| self.reused.get(&transaction.source.id)?.unended_before(&self.transactions, transaction.id))
+        let first =
+            self.first_use(&transaction.source).and_then(|id| unended(&self.transactions, id));
+        first.or_else(|| {
+            self.reused
+                .get(&transaction.source.id)?
+                .unended_before(&self.transactions, transaction.id)
+        })
     }
 }
 
@@ -170,7 +229,12 @@ fn is_later(prepared_at: HybridTime, committed_at: HybridTime, skew_micros: u64)
     prepared_at.micros() > committed_at.micros().saturating_add(skew_micros)
 }
 
-fn accepts_branch(transaction: &Transaction, stream: SourceTabletId, prepared_at: HybridTime, skew_micros: u64) -> bool {
+fn accepts_branch(
+    transaction: &Transaction,
+    stream: SourceTabletId,
+    prepared_at: HybridTime,
+    skew_micros: u64,
+) -> bool {
     if planted(Bug::GidJoinsAnyUse) {
         return transaction.decision.is_none();
     }

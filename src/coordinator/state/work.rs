@@ -1,10 +1,13 @@
-//! The replica tablets' work queue, in log order. An item stays until every affected tablet has durably applied it.
+//! The replica tablets' work queue, in log order. An item stays until every affected tablet has
+//! durably applied it.
 
 use super::transaction::tablets_of;
 use super::{Branch, State, TableSwitch, Work};
 use crate::coordinator::log::{LocalItem, Outcome};
 use crate::planted::{Bug, planted};
-use crate::record::{BranchId, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId};
+use crate::record::{
+    BranchId, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId,
+};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub(crate) enum WorkItem {
     /// Apply a transaction's decision.
     Decided(TransactionId),
-    /// Discard one branch of a transaction that continues without it, or that was aborted before the branch arrived.
+    /// Discard one branch of a transaction that continues without it, or that was aborted before
+    /// the branch arrived.
     Discarded {
         branch: BranchId,
         tablets: SmallVec<[ReplicaTabletId; 4]>,
@@ -30,7 +34,8 @@ pub(crate) enum WorkItem {
         table: TableId,
         switch: TableSwitch,
     },
-    /// Discard what a stream that left had stored, except for the `retained` branches, which are sorted.
+    /// Discard what a stream that left had stored, except for the `retained` branches, which are
+    /// sorted.
     Left {
         stream: SourceTabletId,
         retained: Vec<BranchId>,
@@ -48,9 +53,13 @@ impl WorkItem {
 
     fn transactions(&self) -> &[TransactionId] {
         match self {
-            Self::Decided(transaction) | Self::Late { transaction, .. } => std::slice::from_ref(transaction),
+            Self::Decided(transaction) | Self::Late { transaction, .. } => {
+                std::slice::from_ref(transaction)
+            }
             Self::Together(transactions) => transactions,
-            Self::Discarded { .. } | Self::Switched { .. } | Self::Left { .. } | Self::Local(_) => &[],
+            Self::Discarded { .. } | Self::Switched { .. } | Self::Left { .. } | Self::Local(_) => {
+                &[]
+            }
         }
     }
 }
@@ -84,18 +93,29 @@ impl ReplicaWork {
     }
 
     /// Returns the work of the entries after this position.
-    pub(crate) fn after(&self, position: LogPosition) -> impl Iterator<Item = &(LogPosition, WorkItem)> {
+    pub(crate) fn after(
+        &self,
+        position: LogPosition,
+    ) -> impl Iterator<Item = &(LogPosition, WorkItem)> {
         self.queue.range(self.queue.partition_point(|(at, _)| *at <= position)..)
     }
 
     /// Returns the work of one entry.
-    pub(crate) fn at(&self, position: LogPosition) -> impl Iterator<Item = &(LogPosition, WorkItem)> {
+    pub(crate) fn at(
+        &self,
+        position: LogPosition,
+    ) -> impl Iterator<Item = &(LogPosition, WorkItem)> {
         let first = self.queue.partition_point(|(at, _)| *at < position);
         self.queue.range(first..).take_while(move |(at, _)| *at == position)
     }
 
-    /// Records that a tablet has durably applied the log up to `through`. Removes and returns the work after its previous position, some of which may now be complete.
-    fn advance(&mut self, tablet: ReplicaTabletId, through: LogPosition) -> VecDeque<(LogPosition, WorkItem)> {
+    /// Records that a tablet has durably applied the log up to `through`. Removes and returns the
+    /// work after its previous position, some of which may now be complete.
+    fn advance(
+        &mut self,
+        tablet: ReplicaTabletId,
+        through: LogPosition,
+    ) -> VecDeque<(LogPosition, WorkItem)> {
         let applied = self.applied.entry(tablet).or_default();
         let before = std::mem::replace(applied, through.max(*applied));
         self.queue.split_off(self.queue.partition_point(|(position, _)| *position <= before))
@@ -105,68 +125,107 @@ impl ReplicaWork {
 impl State {
     /// Returns the branches of the transactions that a work item refers to.
     fn branches_of<'a>(&'a self, work_item: &'a WorkItem) -> impl Iterator<Item = &'a Branch> {
-        work_item.transactions().iter().filter_map(|id| self.transactions.get(*id)).flat_map(|found| &found.branches)
+        work_item
+            .transactions()
+            .iter()
+            .filter_map(|id| self.transactions.get(*id))
+            .flat_map(|found| &found.branches)
     }
 
     /// Returns the tablets that a work item affects.
     pub(crate) fn affected_tablets(&self, work_item: &WorkItem) -> Vec<ReplicaTabletId> {
         match work_item {
             WorkItem::Discarded { tablets, .. } => tablets.to_vec(),
-            WorkItem::Switched { .. } | WorkItem::Left { .. } => self.map.tablets.iter().map(|tablet| tablet.id).collect(),
-            WorkItem::Local(item) => {
-                self.map.tablets.iter().map(|tablet| tablet.id).filter(|id| item.concerns(*id)).collect()
+            WorkItem::Switched { .. } | WorkItem::Left { .. } => {
+                self.map.tablets.iter().map(|tablet| tablet.id).collect()
             }
-            WorkItem::Decided(_) | WorkItem::Late { .. } | WorkItem::Together(_) => tablets_of(self.branches_of(work_item)).to_vec(),
+            WorkItem::Local(item) => self
+                .map
+                .tablets
+                .iter()
+                .map(|tablet| tablet.id)
+                .filter(|id| item.concerns(*id))
+                .collect(),
+            WorkItem::Decided(_) | WorkItem::Late { .. } | WorkItem::Together(_) => {
+                tablets_of(self.branches_of(work_item)).to_vec()
+            }
         }
     }
 
     /// Returns a tablet's share of a work item, or `None` if it has none or has durably applied it.
-    pub(crate) fn work_for(&self, position: LogPosition, work_item: &WorkItem, tablet: ReplicaTabletId) -> Option<Work> {
+    pub(crate) fn work_for(
+        &self,
+        position: LogPosition,
+        work_item: &WorkItem,
+        tablet: ReplicaTabletId,
+    ) -> Option<Work> {
         if self.work.applied(tablet).is_some_and(|applied| applied >= position) {
             return None;
         }
         let late = match work_item {
             WorkItem::Discarded { branch, tablets } => {
-                return tablets.contains(&tablet).then(|| Work::Discard { branches: vec![*branch] });
+                return tablets
+                    .contains(&tablet)
+                    .then(|| Work::Discard { branches: vec![*branch] });
             }
             WorkItem::Switched { stream, table, switch } => {
                 return Some(Work::TableSwitch { stream: *stream, table: *table, switch: *switch });
             }
-            WorkItem::Left { stream, retained: kept } => return Some(Work::Left { stream: *stream, retained: kept.clone() }),
-            WorkItem::Local(item) => return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item))),
+            WorkItem::Left { stream, retained: kept } => {
+                return Some(Work::Left { stream: *stream, retained: kept.clone() });
+            }
+            WorkItem::Local(item) => {
+                return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item)));
+            }
             WorkItem::Decided(_) | WorkItem::Together(_) => None,
             WorkItem::Late { branch, .. } => Some(*branch),
         };
         let transaction = self.transactions.get(work_item.transaction()?)?;
-        let here = |b: &&Branch| b.tablets.contains(&tablet) && late.is_none_or(|late| b.id() == late);
-        let mut branches: Vec<BranchId> = self.branches_of(work_item).filter(here).map(Branch::id).collect();
+        let here =
+            |b: &&Branch| b.tablets.contains(&tablet) && late.is_none_or(|late| b.id() == late);
+        let mut branches: Vec<BranchId> =
+            self.branches_of(work_item).filter(here).map(Branch::id).collect();
         if branches.is_empty() {
             return None;
         }
         branches.sort_unstable();
         Some(match transaction.decision?.outcome {
             Outcome::Abort => Work::Discard { branches },
-            Outcome::Commit(time) => {
-                Work::Commit { transaction: transaction.id, time, branches, tablets: self.affected_tablets(work_item) }
-            }
+            Outcome::Commit(time) => Work::Commit {
+                transaction: transaction.id,
+                time,
+                branches,
+                tablets: self.affected_tablets(work_item),
+            },
         })
     }
 
     /// Whether every affected tablet has durably applied a work item.
     fn is_done(&self, position: LogPosition, work_item: &WorkItem) -> bool {
-        let done = |tablet: &ReplicaTabletId| self.work.applied(*tablet).is_none_or(|applied| applied >= position);
+        let done = |tablet: &ReplicaTabletId| {
+            self.work.applied(*tablet).is_none_or(|applied| applied >= position)
+        };
         match work_item {
             WorkItem::Discarded { tablets, .. } => tablets.iter().all(done),
-            WorkItem::Switched { .. } | WorkItem::Left { .. } => self.map.tablets.iter().all(|tablet| done(&tablet.id)),
-            WorkItem::Local(item) => self.map.tablets.iter().all(|tablet| !item.concerns(tablet.id) || done(&tablet.id)),
+            WorkItem::Switched { .. } | WorkItem::Left { .. } => {
+                self.map.tablets.iter().all(|tablet| done(&tablet.id))
+            }
+            WorkItem::Local(item) => {
+                self.map.tablets.iter().all(|tablet| !item.concerns(tablet.id) || done(&tablet.id))
+            }
             WorkItem::Decided(_) | WorkItem::Late { .. } | WorkItem::Together(_) => {
                 let mut tablets = self.branches_of(work_item).flat_map(|b| &b.tablets);
-                if planted(Bug::ForgottenWhenOneApplied) { tablets.any(done) } else { tablets.all(done) }
+                if planted(Bug::ForgottenWhenOneApplied) {
+                    tablets.any(done)
+                } else {
+                    tablets.all(done)
+                }
             }
         }
     }
 
-    /// Records that a tablet has durably applied the log up to `through`, and removes the work that was waiting only for this tablet.
+    /// Records that a tablet has durably applied the log up to `through`, and removes the work that
+    /// was waiting only for this tablet.
     pub(super) fn apply_tablet_progress(&mut self, tablet: ReplicaTabletId, through: LogPosition) {
         for (position, work_item) in self.work.advance(tablet, through) {
             if position > through || !self.is_done(position, &work_item) {

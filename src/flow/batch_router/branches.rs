@@ -17,20 +17,33 @@ pub(super) struct RoutedBranch {
     pub(super) records: u64,
     /// The tablets that those records went to.
     pub(super) tablets: SmallVec<[ReplicaTabletId; 4]>,
-    /// Where its writes in this run are: the tablet's index, and the index among that tablet's branches.
+    /// Where its writes in this run are: the tablet's index, and the index among that tablet's
+    /// branches.
     pub(super) locations: SmallVec<[(usize, usize); 4]>,
     /// The run that `locations` belongs to.
     pub(super) run: u64,
-    /// The total number of its records; `None` if the branch was already open when the stream was opened.
+    /// The total number of its records; `None` if the branch was already open when the stream was
+    /// opened.
     pub(super) total: Option<u64>,
-    /// Whether it waits for every earlier branch: either some of its records were stored before a crash, and their keys are not compared again, or (with a common clock) some omit unchanged columns.
+    /// Whether it waits for every earlier branch: either some of its records were stored before a
+    /// crash, and their keys are not compared again, or (with a common clock) some omit unchanged
+    /// columns.
     pub(super) follows_all: bool,
 }
 
 impl RoutedBranch {
     pub(super) fn at(opened: OpId) -> Self {
         let (tablets, places) = (SmallVec::new(), SmallVec::new());
-        Self { opened, xid: 0, records: 0, tablets, locations: places, run: 0, total: None, follows_all: false }
+        Self {
+            opened,
+            xid: 0,
+            records: 0,
+            tablets,
+            locations: places,
+            run: 0,
+            total: None,
+            follows_all: false,
+        }
     }
 
     pub(super) fn fact(
@@ -51,7 +64,8 @@ impl RoutedBranch {
     }
 }
 
-/// The most recent branches whose Applying record this stream carried. If the record is repeated, it refers to the same branch.
+/// The most recent branches whose Applying record this stream carried. If the record is repeated,
+/// it refers to the same branch.
 #[derive(Debug, Default)]
 pub(super) struct AppliedBranches {
     pub(super) opened: FxHashMap<SourceTransactionId, OpId>,

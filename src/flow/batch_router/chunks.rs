@@ -1,10 +1,11 @@
-//! Chunks of unfinished transactions: they are routed and numbered per tablet, then adopted by reference or dropped.
+//! Chunks of unfinished transactions: they are routed and numbered per tablet, then adopted by
+//! reference or dropped.
 
 use super::branches::RoutedBranch;
 use super::{BatchRouter, NO_TABLETS};
 use crate::record::{
-    Adopt, BranchId, BranchWrites, ChunkBatch, ChunkOrigin, DropChunks, DroppedChunks, FillRequest, ReplicaTabletId,
-    Row, StagedChunk, Write, WriteOp,
+    Adopt, BranchId, BranchWrites, ChunkBatch, ChunkOrigin, DropChunks, DroppedChunks, FillRequest,
+    ReplicaTabletId, Row, StagedChunk, Write, WriteOp,
 };
 
 /// A chunk, ready to be sent.
@@ -12,7 +13,8 @@ use crate::record::{
 pub struct RoutedChunk {
     /// The batch that each tablet must stage.
     pub parts: Vec<(ReplicaTabletId, ChunkBatch)>,
-    /// A request to send first, to this tablet, to fill in the row of the chunk's first write. It must not be sent until everything received before the chunk is stored.
+    /// A request to send first, to this tablet, to fill in the row of the chunk's first write. It
+    /// must not be sent until everything received before the chunk is stored.
     pub fill: Option<(ReplicaTabletId, FillRequest)>,
     /// The index of the part that contains the chunk's first write.
     first: usize,
@@ -47,10 +49,15 @@ impl BatchRouter {
                 None => routed.iter_mut().for_each(|writes| writes.push(write.clone())),
             }
         }
-        let numbers = self.chunks.entry((chunk.connection, chunk.xid)).or_insert_with(|| vec![0; self.tablets.len()]);
+        let numbers = self
+            .chunks
+            .entry((chunk.connection, chunk.xid))
+            .or_insert_with(|| vec![0; self.tablets.len()]);
         let mut parts = Vec::new();
         let mut first = 0;
-        for (index, ((tablet, number), writes)) in self.tablets.iter().zip(numbers).zip(routed).enumerate() {
+        for (index, ((tablet, number), writes)) in
+            self.tablets.iter().zip(numbers).zip(routed).enumerate()
+        {
             if writes.is_empty() {
                 continue;
             }
@@ -58,8 +65,10 @@ impl BatchRouter {
                 first = parts.len();
             }
             *number += 1;
-            // The writes accumulated for this tablet will be sent with this position or a later one.
-            let follows = if tablet.branches.is_empty() { tablet.watermark } else { self.gathering.upto };
+            // The writes accumulated for this tablet will be sent with this position or a later
+            // one.
+            let follows =
+                if tablet.branches.is_empty() { tablet.watermark } else { self.gathering.upto };
             let batch = ChunkBatch {
                 stream: self.stream,
                 owner: self.owner,
@@ -87,10 +96,14 @@ impl BatchRouter {
         };
         let drop = self.drop_chunks(dropped);
         let tablets = self.tablets.iter().zip(numbers.unwrap_or_default());
-        tablets.filter(|(_, last_chunk)| *last_chunk > 0).map(|(tablet, _)| (tablet.id, drop)).collect()
+        tablets
+            .filter(|(_, last_chunk)| *last_chunk > 0)
+            .map(|(tablet, _)| (tablet.id, drop))
+            .collect()
     }
 
-    /// Like [`BatchRouter::dropped`], for repeated chunks: those whose transaction was found, since the last call, to be stored at these tablets already.
+    /// Like [`BatchRouter::dropped`], for repeated chunks: those whose transaction was found, since
+    /// the last call, to be stored at these tablets already.
     pub fn take_repeated_chunks(&mut self) -> Vec<(ReplicaTabletId, DropChunks)> {
         std::mem::take(&mut self.repeated_chunks)
     }
@@ -99,15 +112,22 @@ impl BatchRouter {
         DropChunks { stream: self.stream, owner: self.owner, puller: self.puller, dropped }
     }
 
-    /// Returns the request to send before staging a chunk whose first write changed its key and omits unchanged cells.
-    fn fill_request(&self, chunk: &mut StagedChunk) -> Result<Option<(ReplicaTabletId, FillRequest)>, String> {
+    /// Returns the request to send before staging a chunk whose first write changed its key and
+    /// omits unchanged cells.
+    fn fill_request(
+        &self,
+        chunk: &mut StagedChunk,
+    ) -> Result<Option<(ReplicaTabletId, FillRequest)>, String> {
         if self.tablets.len() == 1 {
-            // The row stays on its tablet, which fills it in when it is applied. A PostgreSQL replica stores no earlier rows that could be requested.
+            // The row stays on its tablet, which fills it in when it is applied. A PostgreSQL
+            // replica stores no earlier rows that could be requested.
             return Ok(None);
         }
         let rolled_back = std::mem::take(&mut chunk.rolled_back);
         let schemas = chunk.schemas.clone();
-        let Some(Write { table, op: WriteOp::Put { row, fill_from, .. }, .. }) = chunk.writes.first_mut() else {
+        let Some(Write { table, op: WriteOp::Put { row, fill_from, .. }, .. }) =
+            chunk.writes.first_mut()
+        else {
             return Ok(None);
         };
         let Some(from) = fill_from.take() else { return Ok(None) };
@@ -132,7 +152,10 @@ impl BatchRouter {
     pub(super) fn adopt(&mut self, origin: ChunkOrigin) -> Result<(), String> {
         let numbers = self.chunks.remove(&(origin.connection, origin.xid)).unwrap_or_default();
         if self.open.contains_key(&origin.transaction) {
-            return Err(format!("transaction {} was sent in chunks and as a whole", origin.transaction));
+            return Err(format!(
+                "transaction {} was sent in chunks and as a whole",
+                origin.transaction
+            ));
         }
         let mut branch = RoutedBranch::at(origin.opened);
         branch.run = self.gathering.run;
@@ -147,7 +170,8 @@ impl BatchRouter {
             tablet.touched = true;
             branch.tablets.push(tablet.id);
             if tablet.watermark >= origin.opened {
-                // Stored before a crash, atomically with the end of the transaction, so the chunks must not be adopted again.
+                // Stored before a crash, atomically with the end of the transaction, so the chunks
+                // must not be adopted again.
                 branch.follows_all = self.report_conflicts;
                 self.repeated_chunks.push((tablet.id, drop));
                 continue;
@@ -159,7 +183,12 @@ impl BatchRouter {
                 rolled_back: origin.rolled_back.clone(),
                 last_chunk,
             };
-            tablet.branches.push(BranchWrites { branch: id, xid: 0, writes: Vec::new(), adopt: Some(adopt) });
+            tablet.branches.push(BranchWrites {
+                branch: id,
+                xid: 0,
+                writes: Vec::new(),
+                adopt: Some(adopt),
+            });
         }
         self.gathering.unreported.push(origin.transaction.clone());
         self.open.insert(origin.transaction, branch);

@@ -1,16 +1,21 @@
-//! Turns a stream's records into batches for the replica tablets and reports for the transaction log.
+//! Turns a stream's records into batches for the replica tablets and reports for the transaction
+//! log.
 
 mod branches;
 mod chunks;
 
 pub use chunks::RoutedChunk;
 
-use crate::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement, Report, TabletMap, StreamTerms, dispute_remedies};
+use crate::coordinator::{
+    ApplyingFact, Fact, InvolvedStream, Involvement, Report, StreamTerms, TabletMap,
+    dispute_remedies,
+};
 use crate::planted::{Bug, planted};
 use crate::problem::Problem;
 use crate::record::{
-    BranchId, BranchWrites, Cell, Conflict, DropChunks, Epoch, HybridTime, Involved, Key, OpId, ProvisionalBatch,
-    Record, ReplicaTabletId, SourceBatch, SourceTabletId, SourceTransactionId, TableId, TableSchema, Write, WriteOp,
+    BranchId, BranchWrites, Cell, Conflict, DropChunks, Epoch, HybridTime, Involved, Key, OpId,
+    ProvisionalBatch, Record, ReplicaTabletId, SourceBatch, SourceTabletId, SourceTransactionId,
+    TableId, TableSchema, Write, WriteOp,
 };
 use crate::router::Router;
 use branches::{AppliedBranches, RoutedBranch};
@@ -32,11 +37,14 @@ pub struct Opening {
     pub streams: BTreeMap<String, SourceTabletId>,
     /// The checkpoint that the first report follows.
     pub checkpoint: OpId,
-    /// Branches that were reported and still accept records, as their transaction and opening position.
+    /// Branches that were reported and still accept records, as their transaction and opening
+    /// position.
     pub open: Vec<(SourceTransactionId, OpId)>,
-    /// Branches whose Applying record may be repeated, which can happen if the source identifies a branch by its transaction.
+    /// Branches whose Applying record may be repeated, which can happen if the source identifies a
+    /// branch by its transaction.
     pub applied: Vec<(SourceTransactionId, OpId)>,
-    /// Each tablet's watermark for this stream. It may be after the checkpoint, following a crash between storing and reporting.
+    /// Each tablet's watermark for this stream. It may be after the checkpoint, following a crash
+    /// between storing and reporting.
     pub watermarks: Vec<(ReplicaTabletId, OpId)>,
     /// Set for a source with a common clock.
     pub terms: Option<StreamTerms>,
@@ -45,10 +53,12 @@ pub struct Opening {
 /// The error message for an empty map.
 const NO_TABLETS: &str = "the log's map names no replica tablets";
 
-/// A run of a stream, ready to be sent: first the parts to their tablets and then, when all are durable, the report.
+/// A run of a stream, ready to be sent: first the parts to their tablets and then, when all are
+/// durable, the report.
 #[derive(Debug, Default, PartialEq)]
 pub struct RoutedRun {
-    /// The batch that each tablet must store. Tablets that already have all of their writes are omitted.
+    /// The batch that each tablet must store. Tablets that already have all of their writes are
+    /// omitted.
     pub parts: Vec<(ReplicaTabletId, ProvisionalBatch)>,
     /// The report for the log; the sender fills in `acknowledged`.
     pub report: Report,
@@ -78,7 +88,9 @@ impl RoutedRun {
     }
 }
 
-/// Accumulates a stream's batches until they are taken. Everything that arrives while one run is being stored forms the next run, so a slow log or tablet makes batches larger rather than more numerous.
+/// Accumulates a stream's batches until they are taken. Everything that arrives while one run is
+/// being stored forms the next run, so a slow log or tablet makes batches larger rather than more
+/// numerous.
 #[derive(Debug)]
 pub struct BatchRouter {
     stream: SourceTabletId,
@@ -94,7 +106,8 @@ pub struct BatchRouter {
     applied: AppliedBranches,
     /// The number of the last chunk at each tablet, by connection and transaction.
     chunks: FxHashMap<(u64, u32), Vec<u64>>,
-    /// Chunks that will not be adopted because their transaction was stored earlier, and their tablets.
+    /// Chunks that will not be adopted because their transaction was stored earlier, and their
+    /// tablets.
     repeated_chunks: Vec<(ReplicaTabletId, DropChunks)>,
     /// Table names, for messages.
     names: FxHashMap<TableId, String>,
@@ -106,7 +119,8 @@ pub struct BatchRouter {
     /// The xids of the transactions whose branches open in the current batch, in reverse order.
     xids: Vec<(OpId, u32)>,
     terms: Option<StreamTerms>,
-    /// How many positions the current batch has skipped so far, counting only gaps within one term of `OpId`.
+    /// How many positions the current batch has skipped so far, counting only gaps within one term
+    /// of `OpId`.
     skipped: u64,
 }
 
@@ -141,7 +155,8 @@ struct GatheringRun {
 }
 
 impl BatchRouter {
-    /// Creates a router for a newly opened stream, with the map's tablets. A tablet without a watermark has stored nothing yet.
+    /// Creates a router for a newly opened stream, with the map's tablets. A tablet without a
+    /// watermark has stored nothing yet.
     #[must_use]
     pub fn new(opening: Opening) -> Self {
         let watermarks: FxHashMap<_, _> = opening.watermarks.into_iter().collect();
@@ -157,7 +172,10 @@ impl BatchRouter {
             })
             .collect();
         let mut applied = AppliedBranches::default();
-        opening.applied.into_iter().for_each(|(transaction, opened)| applied.remember(transaction, opened));
+        opening
+            .applied
+            .into_iter()
+            .for_each(|(transaction, opened)| applied.remember(transaction, opened));
         Self {
             stream: opening.stream,
             owner: opening.owner,
@@ -167,7 +185,11 @@ impl BatchRouter {
             router: Router::new(opening.map),
             streams: opening.streams,
             tablets,
-            open: opening.open.into_iter().map(|(t, opened)| (t, RoutedBranch::at(opened))).collect(),
+            open: opening
+                .open
+                .into_iter()
+                .map(|(t, opened)| (t, RoutedBranch::at(opened)))
+                .collect(),
             applied,
             chunks: FxHashMap::default(),
             repeated_chunks: Vec::new(),
@@ -184,10 +206,15 @@ impl BatchRouter {
     /// Adds a batch to the current run.
     ///
     /// # Errors
-    /// The batch is inconsistent, or needs something that this replica cannot do. The stream must stop.
+    /// The batch is inconsistent, or needs something that this replica cannot do. The stream must
+    /// stop.
     pub fn push(&mut self, batch: SourceBatch) -> Result<(), Problem> {
         if batch.upto < self.gathering.upto {
-            return Err(format!("the stream went back from {} to {}", self.gathering.upto, batch.upto).into());
+            return Err(format!(
+                "the stream went back from {} to {}",
+                self.gathering.upto, batch.upto
+            )
+            .into());
         }
         self.gathering.has_content |= batch.upto > self.gathering.upto
             || batch.head > self.gathering.head
@@ -204,7 +231,8 @@ impl BatchRouter {
         for (at, record) in batch.records {
             if at < self.last || at > batch.upto {
                 return Err(format!(
-                    "the stream's positions are out of order: a record at {at} after {} in a batch up to {}",
+                    "the stream's positions are out of order: a record at {at} after {} in a \
+                     batch up to {}",
                     self.last, batch.upto
                 )
                 .into());
@@ -225,19 +253,28 @@ impl BatchRouter {
         Ok(())
     }
 
-    /// Writes that a batch omits can be resent at their positions only if nothing after them is stored. So if positions are missing, an Applying record's count is checked here, before the log checks it.
+    /// Writes that a batch omits can be resent at their positions only if nothing after them is
+    /// stored. So if positions are missing, an Applying record's count is checked here, before the
+    /// log checks it.
     fn check_no_writes_omitted(&self, at: OpId, record: &Record) -> Result<(), Problem> {
-        let (Record::Applying { transaction, records: Some(counted), .. }, Some(terms)) = (record, &self.terms) else {
+        let (Record::Applying { transaction, records: Some(counted), .. }, Some(terms)) =
+            (record, &self.terms)
+        else {
             return Ok(());
         };
         let received = match self.open.get(transaction) {
             Some(branch) => branch.total,
             None => self.applied.opened(transaction).is_none().then_some(0),
         };
-        let is_short = |received: &u64| (1..=self.skipped).contains(&counted.saturating_sub(*received));
+        let is_short =
+            |received: &u64| (1..=self.skipped).contains(&counted.saturating_sub(*received));
         match received.filter(is_short) {
-            Some(received) if terms.safe_time >= terms.copied_at && !terms.skipped.contains(transaction) => {
-                let what = format!("counts {counted} writes of transaction {transaction}, but {received} came");
+            Some(received)
+                if terms.safe_time >= terms.copied_at && !terms.skipped.contains(transaction) =>
+            {
+                let what = format!(
+                    "counts {counted} writes of transaction {transaction}, but {received} came"
+                );
                 Err(self.miscounted(at, transaction, &what))
             }
             _ => Ok(()),
@@ -245,11 +282,19 @@ impl BatchRouter {
     }
 
     fn miscounted(&self, at: OpId, transaction: &SourceTransactionId, what: &str) -> Problem {
-        let name = self.streams.iter().find(|(_, stream)| **stream == self.stream).map_or("?", |(name, _)| name);
+        let name = self
+            .streams
+            .iter()
+            .find(|(_, stream)| **stream == self.stream)
+            .map_or("?", |(name, _)| name);
         Problem::from(format!(
-            "stream {name}: the record at {at} {what} (rule \"counts\"); nothing of that answer was taken"
+            "stream {name}: the record at {at} {what} (rule \"counts\"); nothing of that answer \
+             was taken"
         ))
-        .with_remedy(format!("fix the service and run `untorn retry`, {}", dispute_remedies(name, transaction)))
+        .with_remedy(format!(
+            "fix the service and run `untorn retry`, {}",
+            dispute_remedies(name, transaction)
+        ))
         .with_transaction(transaction)
     }
 
@@ -258,7 +303,8 @@ impl BatchRouter {
         self.streams.extend(streams);
     }
 
-    /// Reports that these transactions are not running at the source, as of a position that the stream has passed.
+    /// Reports that these transactions are not running at the source, as of a position that the
+    /// stream has passed.
     pub fn push_not_running(&mut self, transactions: Vec<SourceTransactionId>) {
         self.gathering.has_content = true;
         self.gathering.facts.push(Fact::NotRunning { transactions });
@@ -300,19 +346,33 @@ impl BatchRouter {
                 self.gathering.facts.push(fact);
             }
         }
-        let GatheringRun { run, mut facts, schemas, safe_time, last_commit, rolled_back, upto, head, bytes, .. } =
-            std::mem::take(&mut self.gathering);
-        // A run that does not advance the stream is sent to no tablet, so its schemas wait for one that does.
-        let (schemas, waiting) = if upto > self.follows { (schemas, Vec::new()) } else { (Vec::new(), schemas) };
+        let GatheringRun {
+            run,
+            mut facts,
+            schemas,
+            safe_time,
+            last_commit,
+            rolled_back,
+            upto,
+            head,
+            bytes,
+            ..
+        } = std::mem::take(&mut self.gathering);
+        // A run that does not advance the stream is sent to no tablet, so its schemas wait for one
+        // that does.
+        let (schemas, waiting) =
+            if upto > self.follows { (schemas, Vec::new()) } else { (Vec::new(), schemas) };
         self.gathering.schemas = waiting;
-        // The last SafeTime record subsumes the run's earlier ones, and everything before it is in the same entry.
+        // The last SafeTime record subsumes the run's earlier ones, and everything before it is in
+        // the same entry.
         facts.extend(safe_time.map(|time| Fact::SafeTime { time }));
         facts.extend(last_commit.map(Fact::LastCommit));
         let mut parts = Vec::new();
         let mut stored = Vec::new();
         for tablet in &mut self.tablets {
             let branches = std::mem::take(&mut tablet.branches);
-            let has_content = !branches.is_empty() || !schemas.is_empty() || !rolled_back.is_empty();
+            let has_content =
+                !branches.is_empty() || !schemas.is_empty() || !rolled_back.is_empty();
             if has_content && tablet.watermark < upto {
                 let batch = ProvisionalBatch {
                     stream: self.stream,
@@ -329,7 +389,8 @@ impl BatchRouter {
                 parts.push((tablet.id, batch));
             }
             if std::mem::take(&mut tablet.touched) {
-                // If all of the run's writes were stored earlier, the tablet's watermark may be less than `upto`.
+                // If all of the run's writes were stored earlier, the tablet's watermark may be
+                // less than `upto`.
                 stored.push((tablet.id, tablet.watermark.min(upto)));
             }
         }
@@ -356,16 +417,26 @@ impl BatchRouter {
             Record::Applying { transaction, records, prepared_at, label } => {
                 let known = self.open.remove(&transaction);
                 let again = || self.applied.opened(&transaction).filter(|_| prepared_at.is_none());
-                let mut branch =
-                    known.or_else(|| again().map(RoutedBranch::at)).unwrap_or_else(|| RoutedBranch::at(at));
+                let mut branch = known
+                    .or_else(|| again().map(RoutedBranch::at))
+                    .unwrap_or_else(|| RoutedBranch::at(at));
                 if prepared_at.is_none() {
                     self.applied.remember(transaction.clone(), branch.opened);
                 }
-                let applying = ApplyingFact { at, records, prepared_at: prepared_at.unwrap_or_default(), label };
+                let applying = ApplyingFact {
+                    at,
+                    records,
+                    prepared_at: prepared_at.unwrap_or_default(),
+                    label,
+                };
                 self.gathering.facts.push(branch.fact(self.stream, transaction, Some(applying)));
             }
-            Record::Created { transaction } => self.gathering.facts.push(Fact::Created { transaction, at }),
-            Record::Pending { transaction } => self.gathering.facts.push(Fact::Pending { transaction }),
+            Record::Created { transaction } => {
+                self.gathering.facts.push(Fact::Created { transaction, at })
+            }
+            Record::Pending { transaction } => {
+                self.gathering.facts.push(Fact::Pending { transaction })
+            }
             Record::Marked { transaction, marker } => {
                 self.gathering.facts.push(Fact::Marked { transaction, at, marker })
             }
@@ -421,19 +492,22 @@ impl BatchRouter {
             std::collections::hash_map::Entry::Vacant(entry) => {
                 if self.applied.opened(entry.key()).is_some() {
                     let transaction = entry.into_key();
-                    let what = format!("a write of transaction {transaction} came after its Applying record");
+                    let what = format!(
+                        "a write of transaction {transaction} came after its Applying record"
+                    );
                     return match &self.terms {
                         Some(terms) if terms.skipped.contains(&transaction) => Ok(()),
-                        Some(_) => {
-                            Err(self.miscounted(write.at, &transaction, &format!("is late: {what}")).to_string())
-                        }
+                        Some(_) => Err(self
+                            .miscounted(write.at, &transaction, &format!("is late: {what}"))
+                            .to_string()),
                         None => Err(what),
                     };
                 }
                 unreported.push(entry.key().clone());
                 let mut branch = RoutedBranch::at(write.at);
                 (branch.run, branch.total) = (run, Some(0));
-                while let Some((opened, xid)) = self.xids.pop_if(|(opened, _)| *opened <= write.at) {
+                while let Some((opened, xid)) = self.xids.pop_if(|(opened, _)| *opened <= write.at)
+                {
                     branch.xid = if opened == write.at { xid } else { 0 };
                 }
                 entry.insert(branch)
@@ -467,7 +541,8 @@ impl BatchRouter {
     /// Returns the index of the tablet that a write goes to, or `None` for all tablets.
     fn target(&self, write: &mut Write) -> Result<Option<usize>, String> {
         let route = |key: &Key| {
-            let tablet = self.router.route(write.table, key).and_then(|id| self.index.get(&id).copied());
+            let tablet =
+                self.router.route(write.table, key).and_then(|id| self.index.get(&id).copied());
             tablet.ok_or_else(|| NO_TABLETS.to_owned())
         };
         match &mut write.op {
@@ -481,8 +556,9 @@ impl BatchRouter {
                     } else if route(old)? != tablet {
                         let table = self.names.get(&write.table).map_or("?", String::as_str);
                         return Err(format!(
-                            "an update of {table} moved key {old:?} to {:?}, on another replica tablet, without its \
-                             unchanged columns; the source must send every column where a key changes",
+                            "an update of {table} moved key {old:?} to {:?}, on another replica \
+                             tablet, without its unchanged columns; the source must send every \
+                             column where a key changes",
                             write.key
                         ));
                     }
@@ -502,14 +578,20 @@ impl BatchRouter {
         }
     }
 
-    fn involvement(&self, transaction: &SourceTransactionId, involved: Involved) -> Result<Involvement, String> {
+    fn involvement(
+        &self,
+        transaction: &SourceTransactionId,
+        involved: Involved,
+    ) -> Result<Involvement, String> {
         Ok(match involved {
             Involved::OnlyThisStream => Involvement::OnlyThisStream,
             Involved::Discovered => Involvement::Discovered,
             Involved::Listed(tablets) => {
                 let streams = tablets.into_iter().map(|tablet| {
-                    let stream =
-                        self.stream_id(&tablet.tablet, format_args!("transaction {transaction} wrote to"))?;
+                    let stream = self.stream_id(
+                        &tablet.tablet,
+                        format_args!("transaction {transaction} wrote to"),
+                    )?;
                     Ok(InvolvedStream { stream, records: tablet.records })
                 });
                 Involvement::Listed(streams.collect::<Result<_, String>>()?)
@@ -517,9 +599,16 @@ impl BatchRouter {
         })
     }
 
-    fn stream_id(&self, name: &str, what: impl std::fmt::Display) -> Result<SourceTabletId, String> {
+    fn stream_id(
+        &self,
+        name: &str,
+        what: impl std::fmt::Display,
+    ) -> Result<SourceTabletId, String> {
         self.streams.get(name).copied().ok_or_else(|| {
-            format!("{what} source tablet {name:?}, which is not in the configuration; add it to [[source.tablets]]")
+            format!(
+                "{what} source tablet {name:?}, which is not in the configuration; add it to \
+                 [[source.tablets]]"
+            )
         })
     }
 }
@@ -534,11 +623,18 @@ impl RoutedTablet {
         if write.at <= self.watermark {
             return;
         }
-        if let Some(&(_, branch_index)) = branch.locations.iter().find(|(tablet, _)| *tablet == index) {
+        if let Some(&(_, branch_index)) =
+            branch.locations.iter().find(|(tablet, _)| *tablet == index)
+        {
             self.branches[branch_index].writes.push(write);
         } else {
             branch.locations.push((index, self.branches.len()));
-            self.branches.push(BranchWrites { branch: id, xid: branch.xid, writes: vec![write], adopt: None });
+            self.branches.push(BranchWrites {
+                branch: id,
+                xid: branch.xid,
+                writes: vec![write],
+                adopt: None,
+            });
         }
     }
 }

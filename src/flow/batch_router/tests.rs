@@ -37,7 +37,12 @@ fn at(n: u64) -> OpId {
 fn put(n: u64, key: u64) -> Write {
     let row = Row { schema_version: 1, cells: vec![Cell::Null] };
     let key = Key::from_columns([key.to_string().as_bytes()]);
-    Write { at: at(n), table: TableId(0), key, op: WriteOp::Put { row, fill_from: None, is_insert: false } }
+    Write {
+        at: at(n),
+        table: TableId(0),
+        key,
+        op: WriteOp::Put { row, fill_from: None, is_insert: false },
+    }
 }
 
 fn write(n: u64, transaction: u64, key: u64) -> (OpId, Record) {
@@ -45,8 +50,12 @@ fn write(n: u64, transaction: u64, key: u64) -> (OpId, Record) {
 }
 
 fn applying(n: u64, transaction: u64, records: u64) -> (OpId, Record) {
-    let record =
-        Record::Applying { transaction: id(transaction), records: Some(records), prepared_at: None, label: None };
+    let record = Record::Applying {
+        transaction: id(transaction),
+        records: Some(records),
+        prepared_at: None,
+        label: None,
+    };
     (at(n), record)
 }
 
@@ -89,7 +98,9 @@ fn stream() -> impl Strategy<Value = Vec<(OpId, Record)>> {
 }
 
 proptest! {
-    /// However a stream is divided into batches and runs, and whatever each tablet already stores: a tablet receives each write after its watermark once and in order, and the facts count every write once.
+    /// However a stream is divided into batches and runs, and whatever each tablet already stores:
+    /// a tablet receives each write after its watermark once and in order, and the facts count
+    /// every write once.
     #[test]
     fn every_write_goes_once_and_counts_once(
         records in stream(),
@@ -182,7 +193,10 @@ fn a_repeated_applying_record_refers_to_the_same_branch() {
     assembler.push(batch(vec![write(1, 1, 1), applying(2, 1, 1), applying(3, 1, 1)])).unwrap();
     let report = assembler.take().unwrap().report;
     assert_eq!(branches(&report), [(id(1), at(1), 1, true), (id(1), at(1), 0, true)]);
-    assert!(assembler.push(batch(vec![write(4, 1, 1)])).is_err(), "a write after the Applying record");
+    assert!(
+        assembler.push(batch(vec![write(4, 1, 1)])).is_err(),
+        "a write after the Applying record"
+    );
 }
 
 #[test]
@@ -199,8 +213,10 @@ fn inconsistent_batches_fail_with_an_explicit_error() {
     assembler.push(batch(vec![write(5, 1, 1)])).unwrap();
     assert!(assembler.push(batch(vec![write(5, 1, 1), write(4, 1, 1)])).is_err());
     let involved = Involved::Listed(vec![InvolvedTablet { tablet: "gone".into(), records: None }]);
-    let commit = Record::Commit { transaction: id(2), branch: None, time: HybridTime::MIN, involved };
-    let error = BatchRouter::new(opening(2, Vec::new())).push(batch(vec![(at(1), commit)])).unwrap_err();
+    let commit =
+        Record::Commit { transaction: id(2), branch: None, time: HybridTime::MIN, involved };
+    let error =
+        BatchRouter::new(opening(2, Vec::new())).push(batch(vec![(at(1), commit)])).unwrap_err();
     assert!(error.message.contains("\"gone\""), "{error}");
 }
 
@@ -208,7 +224,9 @@ fn inconsistent_batches_fail_with_an_explicit_error() {
 fn outside_of_chunks_a_fill_from_another_tablet_fails_unless_nothing_is_omitted() {
     let router = Router::new(map(2));
     let key = |n: u32| Key::from_columns([n.to_string().as_bytes()]);
-    let other = (1..).find(|n| router.route(TableId(0), &key(*n)) != router.route(TableId(0), &key(0))).unwrap();
+    let other = (1..)
+        .find(|n| router.route(TableId(0), &key(*n)) != router.route(TableId(0), &key(0)))
+        .unwrap();
     let moved = |cell| {
         let row = Row { schema_version: 1, cells: vec![cell] };
         let op = WriteOp::Put { row, fill_from: Some(key(other)), is_insert: false };
@@ -228,20 +246,29 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
     let other = (1..).find(|n| of(*n) != of(0)).unwrap();
     let row = |cell| Row { schema_version: 1, cells: vec![cell] };
     let mut moved = put(1, 0);
-    moved.op = WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)), is_insert: false };
+    moved.op =
+        WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)), is_insert: false };
     let deleted = Write { at: at(2), table: TableId(0), key: key(other), op: WriteOp::Delete };
     let writes = vec![moved, deleted];
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     assembler.push(batch(vec![write(1, 1, 1), applying(2, 1, 1)])).unwrap();
     assert!(!assembler.is_empty());
-    let chunk =
-        StagedChunk { connection: 9, xid: 7, sub_xid: 8, schemas: Vec::new(), writes, rolled_back: vec![5], bytes: 0 };
+    let chunk = StagedChunk {
+        connection: 9,
+        xid: 7,
+        sub_xid: 8,
+        schemas: Vec::new(),
+        writes,
+        rolled_back: vec![5],
+        bytes: 0,
+    };
     let mut routed = assembler.chunk(chunk).unwrap();
     let (old_tablet, request) = routed.fill.take().unwrap();
     assert_eq!((old_tablet, &request.from, request.upto), (of(other), &key(other), at(2)));
     assert_eq!((request.connection, request.xid, &request.rolled_back[..]), (9, 7, &[5][..]));
     routed.set_filled_row(row(Cell::Null));
-    let ops: Vec<_> = routed.parts.iter().map(|(tablet, part)| (*tablet, part.writes[0].op.clone())).collect();
+    let ops: Vec<_> =
+        routed.parts.iter().map(|(tablet, part)| (*tablet, part.writes[0].op.clone())).collect();
     let mut expected = vec![
         (of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None, is_insert: false }),
         (of(other), WriteOp::Delete),
@@ -256,14 +283,19 @@ fn a_rollback_is_sent_to_every_tablet() {
     let branch = Some(BranchId { stream: STREAM, opened: at(1) });
     assembler.push(batch(vec![(at(2), Record::Aborted { transaction: id(1), branch })])).unwrap();
     let parts = assembler.take().unwrap().parts;
-    assert_eq!(parts.iter().map(|(_, part)| &part.rolled_back[..]).collect::<Vec<_>>(), [[at(1)], [at(1)]]);
+    assert_eq!(
+        parts.iter().map(|(_, part)| &part.rolled_back[..]).collect::<Vec<_>>(),
+        [[at(1)], [at(1)]]
+    );
 }
 
 #[test]
 fn a_truncate_goes_to_every_tablet_and_counts_once() {
     let mut assembler = BatchRouter::new(opening(3, Vec::new()));
     let write = Write { at: at(1), table: TableId(0), key: Key::default(), op: WriteOp::Truncate };
-    assembler.push(batch(vec![(at(1), Record::Write { transaction: id(1), write }), applying(2, 1, 1)])).unwrap();
+    assembler
+        .push(batch(vec![(at(1), Record::Write { transaction: id(1), write }), applying(2, 1, 1)]))
+        .unwrap();
     let run = assembler.take().unwrap();
     assert_eq!(run.parts.len(), 3);
     assert_eq!(branches(&run.report), [(id(1), at(1), 1, true)]);
@@ -283,14 +315,24 @@ fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
         bytes: 0,
     };
     assert_eq!(assembler.chunk(chunk).unwrap().parts.len(), 2);
-    let origin =
-        ChunkOrigin { transaction: id(1), opened: at(5), connection: 9, xid: 77, rolled_back: Vec::new(), records: 20 };
+    let origin = ChunkOrigin {
+        transaction: id(1),
+        opened: at(5),
+        connection: 9,
+        xid: 77,
+        rolled_back: Vec::new(),
+        records: 20,
+    };
     let adopting = SourceBatch { adopted: vec![origin], ..batch(vec![applying(5, 1, 20)]) };
     assembler.push(adopting).unwrap();
     let dropped = assembler.take_repeated_chunks();
-    assert_eq!(dropped.iter().map(|(tablet, drop)| (*tablet, drop.dropped.xid)).collect::<Vec<_>>(), [(stored, 77)]);
+    assert_eq!(
+        dropped.iter().map(|(tablet, drop)| (*tablet, drop.dropped.xid)).collect::<Vec<_>>(),
+        [(stored, 77)]
+    );
     assert_eq!(assembler.take_repeated_chunks(), []);
-    let adopted: Vec<_> = assembler.take().unwrap().parts.into_iter().map(|(tablet, _)| tablet).collect();
+    let adopted: Vec<_> =
+        assembler.take().unwrap().parts.into_iter().map(|(tablet, _)| tablet).collect();
     assert_eq!(adopted, [ReplicaTabletId(0)]);
 }
 
@@ -315,12 +357,21 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     }
     let both: Vec<_> = last.keys().copied().collect();
     let dropped = |xid, sub_xid| DroppedChunks { connection: 9, xid, sub_xid };
-    let mut notified = |dropped| assembler.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>();
+    let mut notified = |dropped| {
+        assembler.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>()
+    };
     assert_eq!(notified(dropped(77, Some(78))), both, "and the transaction goes on");
     assert_eq!(notified(dropped(76, None)), []);
-    let origin =
-        ChunkOrigin { transaction: id(1), opened: at(1), connection: 9, xid: 77, rolled_back: vec![78], records: 41 };
-    let adopting = SourceBatch { adopted: vec![origin], ..batch(vec![write(42, 1, 3), applying(43, 1, 42)]) };
+    let origin = ChunkOrigin {
+        transaction: id(1),
+        opened: at(1),
+        connection: 9,
+        xid: 77,
+        rolled_back: vec![78],
+        records: 41,
+    };
+    let adopting =
+        SourceBatch { adopted: vec![origin], ..batch(vec![write(42, 1, 3), applying(43, 1, 42)]) };
     assembler.push(adopting).unwrap();
     let run = assembler.take().unwrap();
     assert_eq!(branches(&run.report), [(id(1), at(1), 42, true)]);
@@ -346,13 +397,26 @@ fn a_keepalive_only_reports_the_stream_position() {
 #[test]
 fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
-    let schema = TableSchema { table: TableId(0), name: "public.t".into(), version: 2, columns: Vec::new() };
+    let schema =
+        TableSchema { table: TableId(0), name: "public.t".into(), version: 2, columns: Vec::new() };
     let schema_record = (at(1), Record::Schema(schema.clone()));
     assembler.push(batch(vec![schema_record, write(1, 1, 1), applying(2, 1, 1)])).unwrap();
     let parts = assembler.take().unwrap().parts;
     assert_eq!(parts.len(), 2);
     assert!(parts.iter().all(|(_, part)| part.schemas == std::slice::from_ref(&schema)));
     let (schemas, writes) = (vec![schema.clone()], vec![put(1, 1)]);
-    let chunk = StagedChunk { connection: 1, xid: 1, sub_xid: 1, schemas, writes, rolled_back: Vec::new(), bytes: 1 };
-    assert_eq!(assembler.chunk(chunk).unwrap().parts[0].1.schemas, [schema], "and to whoever stages a chunk");
+    let chunk = StagedChunk {
+        connection: 1,
+        xid: 1,
+        sub_xid: 1,
+        schemas,
+        writes,
+        rolled_back: Vec::new(),
+        bytes: 1,
+    };
+    assert_eq!(
+        assembler.chunk(chunk).unwrap().parts[0].1.schemas,
+        [schema],
+        "and to whoever stages a chunk"
+    );
 }

@@ -12,15 +12,27 @@ fn a_url_is_parsed_like_libpq() {
     assert_eq!(parameters.password(), Some(&b"p%a:ss?w#rd/"[..]));
     assert_eq!((parameters.text("user"), parameters.text("dbname")), (Some("u@x"), Some("a b")));
     assert_eq!(parameters.file("sslrootcert"), Some(Path::new("/a b.crt")));
-    let hosts: Vec<String> = parameters.host_addresses().unwrap().iter().map(ToString::to_string).collect();
+    let hosts: Vec<String> =
+        parameters.host_addresses().unwrap().iter().map(ToString::to_string).collect();
     assert_eq!(hosts, ["h1:5433", "::1:5432", "h3:5432"]);
 
-    let parameters = parse("postgres:///app?host=%2Frun%2Fa,db&hostaddr=,10.0.0.7&port=5433&user=u&password=x=y").unwrap();
+    let parameters = parse(
+        "postgres:///app?host=%2Frun%2Fa,db&hostaddr=,10.0.0.7&port=5433&user=u&password=x=y",
+    )
+    .unwrap();
     let hosts = parameters.host_addresses().unwrap();
-    assert_eq!(hosts[0], HostAddress { host: Host::Unix("/run/a".into()), address: None, port: 5433 });
+    assert_eq!(
+        hosts[0],
+        HostAddress { host: Host::Unix("/run/a".into()), address: None, port: 5433 }
+    );
     assert_eq!(hosts[1].address, Some("10.0.0.7".parse().unwrap()));
     assert_eq!(parameters.password(), Some(&b"x=y"[..]));
-    assert_eq!(parse("postgres://u@h/d?ssl=true&client_encoding=UTF8&gssencmode=prefer").unwrap().ssl_mode(), "require");
+    assert_eq!(
+        parse("postgres://u@h/d?ssl=true&client_encoding=UTF8&gssencmode=prefer")
+            .unwrap()
+            .ssl_mode(),
+        "require"
+    );
     assert_eq!(parse("postgres://u@h/d?sslrootcert=system").unwrap().ssl_mode(), "verify-full");
 }
 

@@ -1,4 +1,5 @@
-//! Adopts tablets that a service reports but the transaction log does not know: children of splits and merges, and any others that the store lists.
+//! Adopts tablets that a service reports but the transaction log does not know: children of splits
+//! and merges, and any others that the store lists.
 
 use super::client::TabletClient;
 use super::decode::CdcDecoder;
@@ -22,7 +23,8 @@ pub(super) struct Adopter {
     root: String,
     /// The tablets whose streams the transaction log knows.
     known: FxHashSet<String>,
-    /// Whether reading a log from its beginning yields every row. After a copy it does not: whatever committed before the copy is discarded.
+    /// Whether reading a log from its beginning yields every row. After a copy it does not:
+    /// whatever committed before the copy is discarded.
     is_from_beginning: bool,
     next_list_at: Instant,
 }
@@ -36,24 +38,40 @@ impl Adopter {
         client.entries.iter().for_each(|entry| _ = adopted.remove(&entry.name));
         known.extend(adopted);
         let is_from_beginning = resume.terms.copied_at == HybridTime::MIN;
-        Self { client, configured, root: root.to_owned(), known, is_from_beginning, next_list_at: Instant::now() }
+        Self {
+            client,
+            configured,
+            root: root.to_owned(),
+            known,
+            is_from_beginning,
+            next_list_at: Instant::now(),
+        }
     }
 
     /// Returns the stream names for these tablets, which the record at `at` refers to.
     pub(super) fn streams(&self, at: OpId, tablets: &[String]) -> Result<NewTablets, SourceError> {
         let stream = |tablet: &String| {
             let is_taken = || self.client.entries.iter().any(|entry| entry.name == *tablet);
-            let is_valid_name = (1..=CDC_NAME_BYTES_MAX).contains(&tablet.len()) && !tablet.contains(char::is_control);
+            let is_valid_name = (1..=CDC_NAME_BYTES_MAX).contains(&tablet.len())
+                && !tablet.contains(char::is_control);
             match self.configured.get(tablet) {
                 Some(stream) => Ok(stream.clone()),
                 None if is_valid_name && !is_taken() => Ok(tablet.clone()),
-                None => Err(self.client.errors().unreadable_tablet(at, tablet, "whose name no new stream can have")),
+                None => Err(self.client.errors().unreadable_tablet(
+                    at,
+                    tablet,
+                    "whose name no new stream can have",
+                )),
             }
         };
-        Ok(NewTablets { names: tablets.iter().map(stream).collect::<Result<_, _>>()?, root: self.root.clone() })
+        Ok(NewTablets {
+            names: tablets.iter().map(stream).collect::<Result<_, _>>()?,
+            root: self.root.clone(),
+        })
     }
 
-    /// Returns the notice of new tablets that must be logged before these records, which follow `after`.
+    /// Returns the notice of new tablets that must be logged before these records, which follow
+    /// `after`.
     pub(super) async fn discover(
         &mut self,
         after: OpId,
@@ -65,10 +83,21 @@ impl Adopter {
             let at = record.at.map_or(after, OpId::from);
             match &record.record {
                 Some(Record::Split(split)) => {
-                    new.extend(split.children.iter().filter(|child| self.known.insert((*child).clone())).cloned());
+                    new.extend(
+                        split
+                            .children
+                            .iter()
+                            .filter(|child| self.known.insert((*child).clone()))
+                            .cloned(),
+                    );
                 }
                 Some(Record::Commit(commit)) => {
-                    let is_relevant = || commit.transaction.clone().is_some_and(|id| !decoder.discards(&id.into(), commit));
+                    let is_relevant = || {
+                        commit
+                            .transaction
+                            .clone()
+                            .is_some_and(|id| !decoder.discards(&id.into(), commit))
+                    };
                     for pb::InvolvedTablet { tablet, .. } in &commit.involved {
                         if !self.known.contains(tablet) && is_relevant() {
                             self.check_exists(at, tablet).await?;
@@ -87,7 +116,8 @@ impl Adopter {
         Ok(Some(Notice::Children(identity.to_string(), self.streams(after, &new)?)))
     }
 
-    /// Returns the new tablets in the store's list. It is the only way to discover a tablet that shares no transaction with others.
+    /// Returns the new tablets in the store's list. It is the only way to discover a tablet that
+    /// shares no transaction with others.
     async fn newly_listed(&mut self) -> Vec<String> {
         if Instant::now() < self.next_list_at {
             return Vec::new();
@@ -98,14 +128,24 @@ impl Adopter {
         all
     }
 
-    /// Checks that a tablet exists. A Commit record may name a child before its parent's Split record is read. But a stream holds back safe time as soon as it is adopted, so a mistaken name must not create one.
+    /// Checks that a tablet exists. A Commit record may name a child before its parent's Split
+    /// record is read. But a stream holds back safe time as soon as it is adopted, so a mistaken
+    /// name must not create one.
     async fn check_exists(&self, at: OpId, tablet: &String) -> Result<(), SourceError> {
         let errors = self.client.errors();
-        match self.client.find(tablet).await.map_err(|status| errors.status(&status, "ListTablets"))? {
+        match self
+            .client
+            .find(tablet)
+            .await
+            .map_err(|status| errors.status(&status, "ListTablets"))?
+        {
             None => Err(errors.unreadable_tablet(at, tablet, "no server lists")),
-            Some(listed) if listed.all_tablets.is_empty() && !self.is_from_beginning => {
-                Err(errors.unreadable_tablet(at, tablet, "whose rows the copy may lack, because `all_tablets` is empty"))
-            }
+            Some(listed) if listed.all_tablets.is_empty() && !self.is_from_beginning => Err(errors
+                .unreadable_tablet(
+                    at,
+                    tablet,
+                    "whose rows the copy may lack, because `all_tablets` is empty",
+                )),
             Some(_) => Ok(()),
         }
     }

@@ -1,6 +1,7 @@
 //! Calls to one tablet, on whichever server hosts it.
 //!
-//! When a call fails, the tablet is searched for at its configured addresses, at those that the store's servers advertise, and at those of other entries.
+//! When a call fails, the tablet is searched for at its configured addresses, at those that the
+//! store's servers advertise, and at those of other entries.
 
 use super::entry::CdcTablet;
 use super::error::ServiceErrors;
@@ -39,8 +40,14 @@ impl CdcServer {
     }
 
     async fn list(&self) -> Result<pb::ListTabletsResponse, Status> {
-        let listed = timeout(UNRESPONSIVE_AFTER, self.client.clone().list_tablets(pb::ListTabletsRequest {})).await;
-        listed.map_err(|_| Status::unavailable("ListTablets has no answer"))?.map(Response::into_inner)
+        let listed = timeout(
+            UNRESPONSIVE_AFTER,
+            self.client.clone().list_tablets(pb::ListTabletsRequest {}),
+        )
+        .await;
+        listed
+            .map_err(|_| Status::unavailable("ListTablets has no answer"))?
+            .map(Response::into_inner)
     }
 }
 
@@ -57,14 +64,28 @@ pub(super) struct TabletClient {
 
 impl TabletClient {
     pub(super) fn new(entry: CdcTablet, entries: Arc<[CdcTablet]>) -> Result<Self, BadAddress> {
-        let server = Mutex::new(CdcServer::new(entry.urls.first().map_or("", String::as_str), entry.keys.clone())?);
-        Ok(Self { entry, entries, server, advertised: Mutex::default(), identity: Mutex::default() })
+        let server = Mutex::new(CdcServer::new(
+            entry.urls.first().map_or("", String::as_str),
+            entry.keys.clone(),
+        )?);
+        Ok(Self {
+            entry,
+            entries,
+            server,
+            advertised: Mutex::default(),
+            identity: Mutex::default(),
+        })
     }
 
-    /// Returns a client for another tablet of the same store, starting from this tablet's addresses.
+    /// Returns a client for another tablet of the same store, starting from this tablet's
+    /// addresses.
     pub(super) fn for_tablet(&self, tablet: &str) -> Self {
         Self {
-            entry: CdcTablet { name: tablet.to_owned(), tablet: tablet.to_owned(), ..self.entry.clone() },
+            entry: CdcTablet {
+                name: tablet.to_owned(),
+                tablet: tablet.to_owned(),
+                ..self.entry.clone()
+            },
             entries: Arc::clone(&self.entries),
             server: Mutex::new(self.server()),
             advertised: Mutex::new(self.advertised.lock().clone()),
@@ -78,7 +99,11 @@ impl TabletClient {
 
     pub(super) fn errors(&self) -> ServiceErrors {
         let CdcTablet { name, tablet, .. } = &self.entry;
-        ServiceErrors { name: name.clone(), url: self.server.lock().url.clone(), tablet: tablet.clone() }
+        ServiceErrors {
+            name: name.clone(),
+            url: self.server.lock().url.clone(),
+            tablet: tablet.clone(),
+        }
     }
 
     /// Makes a call to the server that hosts the tablet.
@@ -93,13 +118,18 @@ impl TabletClient {
             complete_response(call(self.server().client, request))
         };
         let response = match once(message.clone()).await {
-            Err(status) if status.code() != Code::Unimplemented && self.relocate(&status).await? => once(message).await,
+            Err(status)
+                if status.code() != Code::Unimplemented && self.relocate(&status).await? =>
+            {
+                once(message).await
+            }
             response => response,
         };
         response.map(Response::into_inner)
     }
 
-    /// Checks that a response outside the stream belongs to the stream's history. A mismatch is retried: the stream itself determines what it means.
+    /// Checks that a response outside the stream belongs to the stream's history. A mismatch is
+    /// retried: the stream itself determines what it means.
     pub(super) fn check_history(&self, call: &str, history: &str) -> Result<(), SourceError> {
         let known = self.identity.lock().history.clone();
         if history == known {
@@ -107,7 +137,11 @@ impl TabletClient {
         }
         let name = &self.entry.name;
         Err(SourceError::Retry(
-            format!("stream {name}: {call} answers of history {history:?}, and the stream reads {known:?}").into(),
+            format!(
+                "stream {name}: {call} answers of history {history:?}, and the stream reads \
+                 {known:?}"
+            )
+            .into(),
         ))
     }
 
@@ -119,11 +153,16 @@ impl TabletClient {
     }
 
     /// Returns the list of a server that knows this tablet, if there is one.
-    pub(super) async fn find(&self, tablet: &String) -> Result<Option<pb::ListTabletsResponse>, Status> {
+    pub(super) async fn find(
+        &self,
+        tablet: &String,
+    ) -> Result<Option<pb::ListTabletsResponse>, Status> {
         let mut failed = Ok(None);
         for (_, listed) in self.list_all(true).await {
             match listed {
-                Ok(listed) if listed.tablets.contains(tablet) || listed.all_tablets.contains(tablet) => {
+                Ok(listed)
+                    if listed.tablets.contains(tablet) || listed.all_tablets.contains(tablet) =>
+                {
                     return Ok(Some(listed));
                 }
                 Ok(_) => {}
@@ -133,19 +172,26 @@ impl TabletClient {
         failed
     }
 
-    /// Searches other servers for the tablet after a call failed with `status`. Returns whether it was found.
+    /// Searches other servers for the tablet after a call failed with `status`. Returns whether it
+    /// was found.
     ///
     /// # Errors
     /// The tablet has moved, and a server that may host it does not respond.
     pub(super) async fn relocate(&self, status: &Status) -> Result<bool, Status> {
-        let (from, has_moved, started_at) = (self.server().url, status.code() == Code::NotFound, Instant::now());
-        // Another entry's server may belong to another store. Without a history, its tablet cannot be distinguished from this one.
-        let is_unique = self.entries.iter().filter(|entry| entry.tablet == self.entry.tablet).count() <= 1;
+        let (from, has_moved, started_at) =
+            (self.server().url, status.code() == Code::NotFound, Instant::now());
+        // Another entry's server may belong to another store. Without a history, its tablet cannot
+        // be distinguished from this one.
+        let is_unique =
+            self.entries.iter().filter(|entry| entry.tablet == self.entry.tablet).count() <= 1;
         let everywhere = is_unique && (has_moved || !self.identity.lock().history.is_empty());
         while has_moved || self.addresses(everywhere).len() > 1 {
             let mut lists = self.list_all(everywhere).await;
             // If several servers list the tablet, they are tried in turn.
-            let next = lists.iter().position(|(server, _)| server.url == from).map_or(0, |index| index + 1);
+            let next = lists
+                .iter()
+                .position(|(server, _)| server.url == from)
+                .map_or(0, |index| index + 1);
             lists.rotate_left(next);
             let (is_alone, mut unreachable) = (lists.len() <= 1, None);
             for (server, listed) in lists {
@@ -153,7 +199,12 @@ impl TabletClient {
                     Ok(listed) if !listed.tablets.contains(&self.entry.tablet) => {}
                     Ok(_) if server.url == from => return Ok(has_moved && !is_alone),
                     Ok(_) => {
-                        info!(stream = self.entry.name, from, to = server.url, "the tablet is read at another server");
+                        info!(
+                            stream = self.entry.name,
+                            from,
+                            to = server.url,
+                            "the tablet is read at another server"
+                        );
                         *self.server.lock() = server;
                         return Ok(true);
                     }
@@ -161,7 +212,9 @@ impl TabletClient {
                 }
             }
             if let Some(url) = unreachable.filter(|_| has_moved) {
-                return Err(Status::unavailable(format!("the tablet is not here, and {url} does not answer")));
+                return Err(Status::unavailable(format!(
+                    "the tablet is not here, and {url} does not answer"
+                )));
             }
             if !has_moved || is_alone || started_at.elapsed() > UNRESPONSIVE_AFTER {
                 break;
@@ -172,13 +225,18 @@ impl TabletClient {
     }
 
     /// Lists the tablets of every server, including the servers that the first responses advertise.
-    async fn list_all(&self, everywhere: bool) -> Vec<(CdcServer, Result<pb::ListTabletsResponse, Status>)> {
+    async fn list_all(
+        &self,
+        everywhere: bool,
+    ) -> Vec<(CdcServer, Result<pb::ListTabletsResponse, Status>)> {
         let mut lists: Vec<(CdcServer, _)> = Vec::new();
         for _ in 0..2 {
             let mut addresses = self.addresses(everywhere);
             addresses.retain(|(url, _)| lists.iter().all(|(queried, _)| queried.url != *url));
-            let servers: Vec<_> =
-                addresses.into_iter().filter_map(|(url, keys)| CdcServer::new(&url, keys).ok()).collect();
+            let servers: Vec<_> = addresses
+                .into_iter()
+                .filter_map(|(url, keys)| CdcServer::new(&url, keys).ok())
+                .collect();
             let responses = join_all(servers.iter().map(CdcServer::list)).await;
             responses.iter().flatten().for_each(|listed| self.store_addresses(listed));
             lists.extend(servers.into_iter().zip(responses));
@@ -197,7 +255,8 @@ impl TabletClient {
             .collect()
     }
 
-    /// Stores the addresses that a server advertises. Without TLS, remote addresses are accepted only if the configuration has one too.
+    /// Stores the addresses that a server advertises. Without TLS, remote addresses are accepted
+    /// only if the configuration has one too.
     fn store_addresses(&self, listed: &pb::ListTabletsResponse) {
         let is_local = |url: &String| Address::from(url).is_loopback();
         let allows_remote = self.entry.keys.is_some() || !self.entry.urls.iter().all(is_local);
@@ -228,6 +287,9 @@ impl PollTimer {
 
     /// Returns how long the stream has waited, if that is long enough to report.
     pub(super) fn overdue(&self) -> Option<Duration> {
-        self.failing_since.or(self.sent_at).map(|since| since.elapsed()).filter(|waited| *waited >= UNRESPONSIVE_AFTER)
+        self.failing_since
+            .or(self.sent_at)
+            .map(|since| since.elapsed())
+            .filter(|waited| *waited >= UNRESPONSIVE_AFTER)
     }
 }

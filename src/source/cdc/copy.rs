@@ -7,7 +7,7 @@ use crate::coordinator::PublishedTable;
 use crate::limits::COPY_PAGE_BYTES;
 use crate::proto::cdc as pb;
 use crate::proto::wire::required;
-use crate::record::{HybridTime, Key, OpId, Row, XidSnapshot, TableSchema};
+use crate::record::{HybridTime, Key, OpId, Row, TableSchema, XidSnapshot};
 use crate::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use async_trait::async_trait;
 use prost::Message;
@@ -44,8 +44,13 @@ fn request(client: &TabletClient, time: HybridTime, table: &str) -> pb::GetRowsR
     }
 }
 
-async fn get_rows(client: &TabletClient, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, Status> {
-    client.call(request, |mut service, request| async move { service.get_rows(request).await }).await
+async fn get_rows(
+    client: &TabletClient,
+    request: pb::GetRowsRequest,
+) -> Result<pb::GetRowsResponse, Status> {
+    client
+        .call(request, |mut service, request| async move { service.get_rows(request).await })
+        .await
 }
 
 pub(super) async fn serves_copies(client: &TabletClient) -> Result<bool, SourceError> {
@@ -54,7 +59,12 @@ pub(super) async fn serves_copies(client: &TabletClient) -> Result<bool, SourceE
     match result {
         Err(status) if status.code() == Code::Unimplemented => Ok(false),
         // A server that does not respond has not shown that it implements the call.
-        Err(status) if matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded) => {
+        Err(status)
+            if matches!(
+                status.code(),
+                Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
+            ) =>
+        {
             Err(client.errors().status(&status, "GetRows"))
         }
         _ => Ok(true),
@@ -65,19 +75,31 @@ pub(super) async fn check_serves_copies(client: &TabletClient) -> Result<(), Sou
     if serves_copies(client).await? { Ok(()) } else { Err(client.errors().no_copies()) }
 }
 
-async fn fetch_page(client: &TabletClient, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, SourceError> {
-    let response = get_rows(client, request).await.map_err(|status| client.errors().status(&status, "GetRows"))?;
+async fn fetch_page(
+    client: &TabletClient,
+    request: pb::GetRowsRequest,
+) -> Result<pb::GetRowsResponse, SourceError> {
+    let response = get_rows(client, request)
+        .await
+        .map_err(|status| client.errors().status(&status, "GetRows"))?;
     client.check_history("GetRows", &response.history).map(|()| response)
 }
 
 impl CdcSnapshot {
-    pub(super) async fn at(client: Arc<TabletClient>, time: HybridTime) -> Result<Self, SourceError> {
+    pub(super) async fn at(
+        client: Arc<TabletClient>,
+        time: HybridTime,
+    ) -> Result<Self, SourceError> {
         let mut listed = fetch_page(&client, request(&client, time, "")).await?.schemas;
         listed.sort_by_key(|schema| schema.version);
         let mut schemas: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        listed.into_iter().for_each(|schema| schemas.entry(schema.table.clone()).or_default().push(schema));
-        let published = schemas.keys().map(|name| PublishedTable { name: name.clone(), ..Default::default() });
-        let tables = published.map(|published| SnapshotTable { published, estimate: None }).collect();
+        listed
+            .into_iter()
+            .for_each(|schema| schemas.entry(schema.table.clone()).or_default().push(schema));
+        let published =
+            schemas.keys().map(|name| PublishedTable { name: name.clone(), ..Default::default() });
+        let tables =
+            published.map(|published| SnapshotTable { published, estimate: None }).collect();
         Ok(Self { client, time, schemas, tables, visible_xids: XidSnapshot::default() })
     }
 }
@@ -96,12 +118,24 @@ impl SourceSnapshot for CdcSnapshot {
         &self.tables
     }
 
-    async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError> {
-        let (mut tables, mut older, errors) = (AnnouncedTables::new(catalog), Vec::new(), self.client.errors());
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError> {
+        let (mut tables, mut older, errors) =
+            (AnnouncedTables::new(catalog), Vec::new(), self.client.errors());
         for schema in self.schemas.get(table).cloned().unwrap_or_default() {
-            older.push(tables.register(schema).await.map_err(|error| errors.reject("GetRows", error, None))?);
+            older.push(
+                tables
+                    .register(schema)
+                    .await
+                    .map_err(|error| errors.reject("GetRows", error, None))?,
+            );
         }
-        let newest = older.pop().ok_or_else(|| errors.violation("GetRows", format!("it has no table {table:?}")))?;
+        let newest = older
+            .pop()
+            .ok_or_else(|| errors.violation("GetRows", format!("it has no table {table:?}")))?;
         let request = Some(request(&self.client, self.time, table));
         Ok(Box::new(TableRows { client: Arc::clone(&self.client), request, tables, newest, older }))
     }
@@ -111,7 +145,10 @@ impl TableRows {
     fn row(&self, keyed: pb::KeyedRow) -> Result<(Key, Row), RecordError> {
         let row = required("rows.row", keyed.row)?;
         if !row.unchanged_columns.is_empty() {
-            return Err(RecordError::Violation("rows", "a copied row leaves out columns".to_owned()));
+            return Err(RecordError::Violation(
+                "rows",
+                "a copied row leaves out columns".to_owned(),
+            ));
         }
         Ok((key_of(&keyed.key), self.tables.get(&self.newest.name)?.row(&keyed.key, row)?.0))
     }

@@ -9,7 +9,8 @@ use crate::proto::cdc as pb;
 use crate::proto::cdc::cdc_record::Record as PbRecord;
 use crate::proto::wire::{Malformed, op_id, required};
 use crate::record::{
-    HybridTime, Involved, InvolvedTablet, OpId, Record, SourceBatch, SourceTransactionId, TableSchema, Write, WriteOp,
+    HybridTime, Involved, InvolvedTablet, OpId, Record, SourceBatch, SourceTransactionId,
+    TableSchema, Write, WriteOp,
 };
 use crate::source::{Catalog, SourceError};
 use prost::Message;
@@ -21,7 +22,8 @@ pub struct CdcDecoder {
     renamed: ServiceNames,
     terms: StreamTerms,
     tables: AnnouncedTables,
-    /// Schemas that arrived without a position. They take the next record's, so that they reach every tablet before that record.
+    /// Schemas that arrived without a position. They take the next record's, so that they reach
+    /// every tablet before that record.
     pending_schemas: Vec<TableSchema>,
     /// Whether the stream's Split record has been decoded. Nothing may follow it.
     pub(super) has_ended: bool,
@@ -44,7 +46,8 @@ impl CdcDecoder {
         }
     }
 
-    /// Decodes the response to a request for the records after `after`. If any part is invalid, the entire response is rejected.
+    /// Decodes the response to a request for the records after `after`. If any part is invalid, the
+    /// entire response is rejected.
     ///
     /// # Errors
     /// A protocol violation, or the catalog's error.
@@ -62,19 +65,30 @@ impl CdcDecoder {
             _ => HybridTime::MAX,
         };
         for schema in response.schemas {
-            let registered = self.tables.register(schema).await.map_err(|error| errors.record(after, error, None))?;
+            let registered = self
+                .tables
+                .register(schema)
+                .await
+                .map_err(|error| errors.record(after, error, None))?;
             self.pending_schemas.push(registered);
         }
-        let mut batch =
-            SourceBatch { records: Vec::with_capacity(response.records.len()), upto: after, ..SourceBatch::default() };
+        let mut batch = SourceBatch {
+            records: Vec::with_capacity(response.records.len()),
+            upto: after,
+            ..SourceBatch::default()
+        };
         for record in response.records {
             let bytes = record.encoded_len();
-            let at = op_id("records.at", record.at).map_err(|error| errors.record(batch.upto, error.into(), None))?;
+            let at = op_id("records.at", record.at)
+                .map_err(|error| errors.record(batch.upto, error.into(), None))?;
             let reject = |error| errors.record(at, error, None);
-            self.check_position(after, batch.upto, at).map_err(|error| reject(RecordError::Violation("order", error)))?;
+            self.check_position(after, batch.upto, at)
+                .map_err(|error| reject(RecordError::Violation("order", error)))?;
             batch.upto = at;
             let record = match record.record {
-                Some(PbRecord::Schema(schema)) => Record::Schema(self.tables.register(schema).await.map_err(reject)?),
+                Some(PbRecord::Schema(schema)) => {
+                    Record::Schema(self.tables.register(schema).await.map_err(reject)?)
+                }
                 Some(PbRecord::Write(mut write)) => {
                     let transaction = transaction("write.transaction", write.transaction.take());
                     let transaction = transaction.map_err(|error| reject(error.into()))?;
@@ -87,19 +101,23 @@ impl CdcDecoder {
                 Some(PbRecord::Commit(mut commit)) => {
                     let transaction = transaction("commit.transaction", commit.transaction.take());
                     let transaction = transaction.map_err(|error| reject(error.into()))?;
-                    self.commit(&transaction, commit).map_err(|error| errors.record(at, error, Some(&transaction)))?
+                    self.commit(&transaction, commit)
+                        .map_err(|error| errors.record(at, error, Some(&transaction)))?
                 }
                 // The poller has already checked that the copy is newer.
                 Some(PbRecord::Recopy(_)) => continue,
                 other => self.record(other).map_err(reject)?,
             };
             if !self.pending_schemas.is_empty() {
-                batch.records.extend(self.pending_schemas.drain(..).map(|schema| (at, Record::Schema(schema))));
+                batch.records.extend(
+                    self.pending_schemas.drain(..).map(|schema| (at, Record::Schema(schema))),
+                );
             }
             batch.records.push((at, record));
             batch.bytes += bytes + size_of::<(OpId, Record)>();
         }
-        let upto = op_id("upto", response.upto).map_err(|error| errors.record(batch.upto, error.into(), None))?;
+        let upto = op_id("upto", response.upto)
+            .map_err(|error| errors.record(batch.upto, error.into(), None))?;
         if upto < batch.upto {
             let error = format!("`upto` is {upto}, below {}, which was reached", batch.upto);
             return Err(errors.record(batch.upto, RecordError::Violation("order", error), None));
@@ -127,7 +145,9 @@ impl CdcDecoder {
 
     fn check_time(&self, time: HybridTime) -> Result<(), RecordError> {
         if time > self.max_time {
-            let error = format!("its time {time} lies more than {CDC_AHEAD_SECONDS_MAX} s after `sent_at_micros`");
+            let error = format!(
+                "its time {time} lies more than {CDC_AHEAD_SECONDS_MAX} s after `sent_at_micros`"
+            );
             return Err(RecordError::Violation("limits", error));
         }
         Ok(())
@@ -135,25 +155,30 @@ impl CdcDecoder {
 
     fn record(&mut self, record: Option<PbRecord>) -> Result<Record, RecordError> {
         Ok(match record {
-            Some(PbRecord::Created(created)) => {
-                Record::Created { transaction: transaction("created.transaction", created.transaction)? }
-            }
-            Some(PbRecord::Pending(pending)) => {
-                Record::Pending { transaction: transaction("pending.transaction", pending.transaction)? }
-            }
+            Some(PbRecord::Created(created)) => Record::Created {
+                transaction: transaction("created.transaction", created.transaction)?,
+            },
+            Some(PbRecord::Pending(pending)) => Record::Pending {
+                transaction: transaction("pending.transaction", pending.transaction)?,
+            },
             Some(PbRecord::Applying(applying)) => Record::Applying {
                 transaction: transaction("applying.transaction", applying.transaction)?,
                 records: applying.records,
                 prepared_at: None,
                 label: None,
             },
-            Some(PbRecord::Aborted(aborted)) => {
-                Record::Aborted { transaction: transaction("aborted.transaction", aborted.transaction)?, branch: None }
-            }
+            Some(PbRecord::Aborted(aborted)) => Record::Aborted {
+                transaction: transaction("aborted.transaction", aborted.transaction)?,
+                branch: None,
+            },
             Some(PbRecord::SafeTime(safe)) => {
                 let time = HybridTime::from_u64(safe.hybrid_time);
                 if time == HybridTime::MAX {
-                    return Err(Malformed::new("safe_time.hybrid_time", "promises that nothing ever comes").into());
+                    return Err(Malformed::new(
+                        "safe_time.hybrid_time",
+                        "promises that nothing ever comes",
+                    )
+                    .into());
                 }
                 self.check_time(time)?;
                 self.terms.safe_time = self.terms.safe_time.max(time);
@@ -164,7 +189,13 @@ impl CdcDecoder {
                     return Err(Malformed::new("split.children", "is empty").into());
                 }
                 self.has_ended = true;
-                Record::Split { children: split.children.into_iter().map(|child| self.stream_of(child)).collect() }
+                Record::Split {
+                    children: split
+                        .children
+                        .into_iter()
+                        .map(|child| self.stream_of(child))
+                        .collect(),
+                }
             }
             _ => return Err(RecordError::Unknown("a record")),
         })
@@ -175,37 +206,55 @@ impl CdcDecoder {
         self.renamed.get(&tablet).cloned().unwrap_or(tablet)
     }
 
-    /// Whether the transaction is discarded, because the copy contains it or an operator skipped it.
+    /// Whether the transaction is discarded, because the copy contains it or an operator skipped
+    /// it.
     pub(super) fn discards(&self, transaction: &SourceTransactionId, commit: &pb::Commit) -> bool {
         let StreamTerms { copied_at, safe_time, skipped: given_up, .. } = &self.terms;
-        // Once safe time has reached the copy's time, such a commit comes from a clock that went backward, and is not in the copy.
-        let is_copied = safe_time < copied_at && (1..=copied_at.to_u64()).contains(&commit.commit_hybrid_time);
+        // Once safe time has reached the copy's time, such a commit comes from a clock that went
+        // backward, and is not in the copy.
+        let is_copied =
+            safe_time < copied_at && (1..=copied_at.to_u64()).contains(&commit.commit_hybrid_time);
         is_copied || given_up.contains(transaction)
     }
 
-    fn commit(&self, transaction: &SourceTransactionId, commit: pb::Commit) -> Result<Record, RecordError> {
+    fn commit(
+        &self,
+        transaction: &SourceTransactionId,
+        commit: pb::Commit,
+    ) -> Result<Record, RecordError> {
         if self.discards(transaction, &commit) {
             return Ok(Record::Aborted { transaction: transaction.clone(), branch: None });
         }
         let time = HybridTime::from_u64(commit.commit_hybrid_time);
         if time == HybridTime::MIN || time == HybridTime::MAX {
-            return Err(Malformed::new("commit.commit_hybrid_time", "is no time that something commits at").into());
+            return Err(Malformed::new(
+                "commit.commit_hybrid_time",
+                "is no time that something commits at",
+            )
+            .into());
         }
         self.check_time(time)?;
         let mut tablets = commit.involved;
         tablets.sort_unstable_by(|one, other| one.tablet.cmp(&other.tablet));
         if let Some(duplicate) = tablets.windows(2).find(|pair| pair[0].tablet == pair[1].tablet) {
-            return Err(Malformed::new("commit.involved", format!("names tablet {:?} twice", duplicate[0].tablet)).into());
+            return Err(Malformed::new(
+                "commit.involved",
+                format!("names tablet {:?} twice", duplicate[0].tablet),
+            )
+            .into());
         }
-        let to_involved =
-            |one: pb::InvolvedTablet| InvolvedTablet { tablet: self.stream_of(one.tablet), records: one.records };
+        let to_involved = |one: pb::InvolvedTablet| InvolvedTablet {
+            tablet: self.stream_of(one.tablet),
+            records: one.records,
+        };
         let involved = Involved::Listed(tablets.into_iter().map(to_involved).collect());
         Ok(Record::Commit { transaction: transaction.clone(), branch: None, time, involved })
     }
 
     fn write(&self, at: OpId, write: pb::Write, bytes: usize) -> Result<Write, RecordError> {
         if bytes > CDC_RECORD_BYTES_MAX {
-            let error = format!("the record has {bytes} bytes, at most {CDC_RECORD_BYTES_MAX} are taken");
+            let error =
+                format!("the record has {bytes} bytes, at most {CDC_RECORD_BYTES_MAX} are taken");
             return Err(RecordError::Violation("limits", error));
         }
         let table = self.tables.get(&write.table)?;
@@ -214,13 +263,15 @@ impl CdcDecoder {
                 let (row, fill_from) = table.row(&write.key, row)?;
                 WriteOp::Put { row, fill_from, is_insert: false }
             }
-            pb::write::Operation::Delete(pb::Delete {}) => table.check_deleted(&write.key).map(|()| WriteOp::Delete)?,
+            pb::write::Operation::Delete(pb::Delete {}) => {
+                table.check_deleted(&write.key).map(|()| WriteOp::Delete)?
+            }
             pb::write::Operation::Truncate(_) if !write.key.is_empty() => {
                 return Err(Malformed::new("write.key", "must be empty for a truncate").into());
             }
             pb::write::Operation::Truncate(_) if self.terms.is_child => {
-                let error =
-                    "a child's truncate would leave its parent's rows: it must come as deletes, or as a Recopy record";
+                let error = "a child's truncate would leave its parent's rows: it must come as deletes, \
+                     or as a Recopy record";
                 return Err(RecordError::Violation("rows", error.to_owned()));
             }
             pb::write::Operation::Truncate(pb::Truncate {}) => WriteOp::Truncate,
@@ -239,7 +290,9 @@ fn transaction(
         1..=SOURCE_TRANSACTION_ID_BYTES_MAX => Ok(transaction.into()),
         bytes => Err(Malformed::new(
             field,
-            format!("has an id of {bytes} bytes, at most {SOURCE_TRANSACTION_ID_BYTES_MAX} are taken"),
+            format!(
+                "has an id of {bytes} bytes, at most {SOURCE_TRANSACTION_ID_BYTES_MAX} are taken"
+            ),
         )),
     }
 }

@@ -23,12 +23,22 @@ impl CdcTablet {
     /// A tablet that is read under its own name, without TLS.
     #[must_use]
     pub fn at(url: &str, name: &str) -> Self {
-        Self { name: name.to_owned(), urls: vec![url.to_owned()], keys: None, tablet: name.to_owned() }
+        Self {
+            name: name.to_owned(),
+            urls: vec![url.to_owned()],
+            keys: None,
+            tablet: name.to_owned(),
+        }
     }
 
-    /// Resolves the tablet names in this tablet's records. If two stores use the same name, the entry that shares a server with this one wins.
+    /// Resolves the tablet names in this tablet's records. If two stores use the same name, the
+    /// entry that shares a server with this one wins.
     pub(super) fn stream_names(&self, all: &[Self]) -> ServiceNames {
-        let neighbors = all.iter().filter(|other| other.urls.iter().any(|url| self.urls.contains(url)));
-        all.iter().chain(neighbors).map(|entry| (entry.tablet.clone(), entry.name.clone())).collect()
+        let neighbors =
+            all.iter().filter(|other| other.urls.iter().any(|url| self.urls.contains(url)));
+        all.iter()
+            .chain(neighbors)
+            .map(|entry| (entry.tablet.clone(), entry.name.clone()))
+            .collect()
     }
 }

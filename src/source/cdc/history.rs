@@ -1,4 +1,5 @@
-//! A CDC stream's identity in the transaction log: the reader's name, and the history of the tablet's log.
+//! A CDC stream's identity in the transaction log: the reader's name, and the history of the
+//! tablet's log.
 
 use crate::limits::CDC_NAME_BYTES_MAX;
 use crate::record::OpId;
@@ -17,21 +18,31 @@ impl Identity {
         Self { reader: reader.to_owned(), history: history.to_owned() }
     }
 
-    /// Switches to the history that a response names, which shares this one's records up to `shared`. Returns whether the history changed.
+    /// Switches to the history that a response names, which shares this one's records up to
+    /// `shared`. Returns whether the history changed.
     ///
     /// # Errors
     /// The replica has the records up to `stored`, and that history may lack some of them.
-    pub(super) fn follow(&mut self, history: &str, shared: Option<OpId>, stored: OpId) -> Result<bool, String> {
+    pub(super) fn follow(
+        &mut self,
+        history: &str,
+        shared: Option<OpId>,
+        stored: OpId,
+    ) -> Result<bool, String> {
         if history == self.history {
             return Ok(false);
         }
         if history.len() > CDC_NAME_BYTES_MAX {
-            return Err(format!("names a history of {} bytes, and {CDC_NAME_BYTES_MAX} are taken", history.len()));
+            return Err(format!(
+                "names a history of {} bytes, and {CDC_NAME_BYTES_MAX} are taken",
+                history.len()
+            ));
         }
         if !self.history.is_empty() && shared.is_none_or(|shared| shared < stored) {
             let shares = shared.map_or_else(String::new, |shared| format!(" after {shared}"));
             return Err(format!(
-                "has another history{shares}: {history:?}, and the replica has read {:?} up to {stored}",
+                "has another history{shares}: {history:?}, and the replica has read {:?} up to \
+                 {stored}",
                 self.history
             ));
         }
@@ -59,7 +70,10 @@ mod tests {
         assert_eq!(identity.follow("first one", None, at(5)), Ok(true), "it learns to");
         assert_eq!(Identity::parse(&identity.to_string()), identity);
         for (history, shared) in [("second", None), ("second", Some(at(4))), ("", None)] {
-            assert!(identity.follow(history, shared, at(5)).is_err(), "{history:?} up to {shared:?}");
+            assert!(
+                identity.follow(history, shared, at(5)).is_err(),
+                "{history:?} up to {shared:?}"
+            );
         }
         assert_eq!(identity.follow("second", Some(at(5)), at(5)), Ok(true));
         assert_eq!(identity.to_string(), "untorn-1 second");

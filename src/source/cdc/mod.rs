@@ -1,6 +1,9 @@
 //! Streams of a CDC service: any system that serves `untorn.cdc.v1.CdcService`.
 //!
-//! A stream is pulled by position with long polling. Everything that can be validated is: a record that is out of order, repeated, undecodable or inconsistent with earlier ones stops the stream ([`SourceError::Stop`]) with its position and a remedy, and the entire response is discarded. An unreachable service is retried ([`SourceError::Retry`]).
+//! A stream is pulled by position with long polling. Everything that can be validated is: a record
+//! that is out of order, repeated, undecodable or inconsistent with earlier ones stops the stream
+//! ([`SourceError::Stop`]) with its position and a remedy, and the entire response is discarded. An
+//! unreachable service is retried ([`SourceError::Retry`]).
 //!
 //! | what | files |
 //! |---|---|
@@ -23,7 +26,9 @@ mod tests;
 
 pub use entry::{CdcTablet, ServiceNames};
 
-use super::{Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, SourceSnapshot, Stream};
+use super::{
+    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, SourceSnapshot, Stream,
+};
 use crate::access::BadAddress;
 use crate::coordinator::{Notice, Subscription};
 use crate::limits::CHECK_TRANSACTIONS_MAX;
@@ -33,7 +38,7 @@ use crate::proto::wire::op_id;
 use crate::record::{HybridTime, OpId, SourceTransactionId};
 use adoption::Adopter;
 use async_trait::async_trait;
-use client::{TabletClient, PollTimer};
+use client::{PollTimer, TabletClient};
 use copy::CdcSnapshot;
 use decode::CdcDecoder;
 use history::Identity;
@@ -76,14 +81,20 @@ impl CdcSource {
     /// No server responds.
     pub async fn list(&self) -> Result<pb::ListTabletsResponse, SourceError> {
         match self.client.list().await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(pb::ListTabletsResponse::default()),
+            Err(status) if status.code() == Code::Unimplemented => {
+                Ok(pb::ListTabletsResponse::default())
+            }
             listed => listed.map_err(|status| self.client.errors().status(&status, "ListTablets")),
         }
     }
 
     fn identity(&self, logged: &str) -> Identity {
         let identity = Identity::parse(logged);
-        if self.peek { Identity { reader: "untorn-check".to_owned(), ..identity } } else { identity }
+        if self.peek {
+            Identity { reader: "untorn-check".to_owned(), ..identity }
+        } else {
+            identity
+        }
     }
 
     fn child(&self, name: &str) -> Self {
@@ -95,20 +106,27 @@ impl CdcSource {
     async fn subscription(&self, reader: String) -> Result<Option<Subscription>, SourceError> {
         let (tablet, peek) = (self.client.entry.tablet.clone(), self.peek);
         let request = pb::SubscribeRequest { tablet, reader: reader.clone(), peek };
-        let response = self.client.call(request, |mut client, request| async move { client.subscribe(request).await }).await;
+        let response = self
+            .client
+            .call(request, |mut client, request| async move { client.subscribe(request).await })
+            .await;
         let errors = self.client.errors();
         let pb::SubscribeResponse { history, start, since } = match response {
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             response => response.map_err(|status| errors.status(&status, "Subscribe"))?,
         };
-        let (start, since) = (start.map(OpId::from).unwrap_or_default(), HybridTime::from_u64(since));
+        let (start, since) =
+            (start.map(OpId::from).unwrap_or_default(), HybridTime::from_u64(since));
         if since == HybridTime::MAX || since == HybridTime::MIN && start.index > 0 {
-            return Err(
-                errors.violation("Subscribe", format!("`since` is {since}, and the log is to be read after {start}"))
-            );
+            return Err(errors.violation(
+                "Subscribe",
+                format!("`since` is {since}, and the log is to be read after {start}"),
+            ));
         }
         let mut identity = Identity { reader, history: String::new() };
-        identity.follow(&history, None, start).map_err(|error| errors.violation("Subscribe", format!("it {error}")))?;
+        identity
+            .follow(&history, None, start)
+            .map_err(|error| errors.violation("Subscribe", format!("it {error}")))?;
         Ok(Some(Subscription { start, since, identity: identity.to_string() }))
     }
 }
@@ -119,7 +137,10 @@ impl Source for CdcSource {
         &self.client.entry.name
     }
 
-    /// Only generates the reader's name: a service without copies retains all its records, or reports that they are lost. The name is stored in the transaction log, so that every process that pulls the stream uses the same one. A second name would retain records that are never read.
+    /// Only generates the reader's name: a service without copies retains all its records, or
+    /// reports that they are lost. The name is stored in the transaction log, so that every process
+    /// that pulls the stream uses the same one. A second name would retain records that are never
+    /// read.
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         let identity = format!("untorn-{:016x}", rand::rngs::SmallRng::from_os_rng().next_u64());
         Ok(NewSlot { start: OpId::ZERO, identity, snapshot: None, creation_guard: None })
@@ -145,7 +166,11 @@ impl Source for CdcSource {
         Some(Arc::new(self.child(name)))
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         let client = Arc::clone(&self.client);
         self.set_expected_identity(&resume.identity);
         let mut terms = resume.terms.clone();
@@ -169,8 +194,10 @@ impl Probe for CdcSource {
 
     fn stall_reason(&self) -> Option<Problem> {
         let (seconds, errors) = (self.poll_timer.lock().overdue()?.as_secs(), self.client.errors());
-        let message =
-            format!("tablet {:?} of the CDC service at {} has not answered for {seconds} s", errors.tablet, errors.url);
+        let message = format!(
+            "tablet {:?} of the CDC service at {} has not answered for {seconds} s",
+            errors.tablet, errors.url
+        );
         Some(Problem::new(Kind::SourceUnavailable, message))
     }
 
@@ -189,17 +216,22 @@ impl Probe for CdcSource {
                 tablet: self.client.entry.tablet.clone(),
                 transactions: requested.iter().map(Into::into).collect(),
             };
+            let response = self.client.call(request, |mut client, request| async move {
+                client.check_transactions(request).await
+            });
             let response =
-                self.client.call(request, |mut client, request| async move { client.check_transactions(request).await });
-            let response = response.await.map_err(|status| errors.status(&status, "CheckTransactions"))?;
+                response.await.map_err(|status| errors.status(&status, "CheckTransactions"))?;
             self.client.check_history("CheckTransactions", &response.history)?;
             // The results are valid only once the stream has passed the highest of their positions.
-            let position = op_id("as_of", response.as_of).map_err(|error| errors.violation("CheckTransactions", error))?;
+            let position = op_id("as_of", response.as_of)
+                .map_err(|error| errors.violation("CheckTransactions", error))?;
             as_of = as_of.max(position);
             let requested: BTreeSet<&SourceTransactionId> = requested.iter().collect();
             for transaction in response.not_running.into_iter().map(SourceTransactionId::from) {
                 if !requested.contains(&transaction) {
-                    let error = format!("the answer names transaction {transaction}, which was not asked for");
+                    let error = format!(
+                        "the answer names transaction {transaction}, which was not asked for"
+                    );
                     return Err(errors.violation("CheckTransactions", error));
                 }
                 not_running.push(transaction);

@@ -1,7 +1,8 @@
-//! A stream pulled by position. The connection task polls and decodes one batch ahead of the stream's consumer.
+//! A stream pulled by position. The connection task polls and decodes one batch ahead of the
+//! stream's consumer.
 
 use super::adoption::Adopter;
-use super::client::{TabletClient, PollTimer};
+use super::client::{PollTimer, TabletClient};
 use super::decode::CdcDecoder;
 use crate::coordinator::{Notice, StreamPhase};
 use crate::limits::{BATCH_BYTES, EMPTY_POLL_PAUSE_MS, EMPTY_POLL_PAUSE_MS_MAX, LONG_POLL_MS};
@@ -58,8 +59,16 @@ impl Stream for CdcStream {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
-        let task_exited = || Err(SourceError::Retry("the task that polls the CDC service has ended".to_owned().into()));
-        self.events.recv().await.unwrap_or_else(task_exited).inspect_err(|error| self.error = Some(error.clone()))
+        let task_exited = || {
+            Err(SourceError::Retry(
+                "the task that polls the CDC service has ended".to_owned().into(),
+            ))
+        };
+        self.events
+            .recv()
+            .await
+            .unwrap_or_else(task_exited)
+            .inspect_err(|error| self.error = Some(error.clone()))
     }
 
     fn acknowledge(&mut self, upto: OpId) {
@@ -83,7 +92,11 @@ impl Poller {
         let (sender, events) = mpsc::channel(1);
         let (acknowledge, to_acknowledge) = watch::channel(None);
         let (acknowledged_tx, acknowledged) = watch::channel(OpId::ZERO);
-        let channels = Channels { events: sender.clone(), acknowledge: to_acknowledge, acknowledged: acknowledged_tx };
+        let channels = Channels {
+            events: sender.clone(),
+            acknowledge: to_acknowledge,
+            acknowledged: acknowledged_tx,
+        };
         self.poll_timer.lock().start();
         let task = async move {
             tokio::select! {
@@ -110,12 +123,17 @@ impl Poller {
                 // If the service long-polled as requested, this time has already passed.
                 tokio::time::sleep_until(started_at + Duration::from_millis(pause)).await;
             }
-            pause = if is_idle { (pause * 2).min(EMPTY_POLL_PAUSE_MS_MAX) } else { EMPTY_POLL_PAUSE_MS };
+            pause = if is_idle {
+                (pause * 2).min(EMPTY_POLL_PAUSE_MS_MAX)
+            } else {
+                EMPTY_POLL_PAUSE_MS
+            };
         }
         let end = self.resume.after;
         if channels.acknowledge.wait_for(|upto| *upto >= Some(end)).await.is_ok() {
             // A tablet that no longer exists needs no acknowledgment.
-            let request = pb::GetCdcRecordsRequest { acknowledged: Some(end.into()), ..self.request(end) };
+            let request =
+                pb::GetCdcRecordsRequest { acknowledged: Some(end.into()), ..self.request(end) };
             if let Err(error @ SourceError::Retry(_)) = self.poll(request).await {
                 return Err(error);
             }
@@ -124,8 +142,13 @@ impl Poller {
         Ok(())
     }
 
-    /// Returns the next batch, after sending the notices that must be logged before it. Returns `None` if the service requests a recopy.
-    async fn next(&mut self, channels: &Channels, need_schemas: bool) -> Result<Option<SourceBatch>, SourceError> {
+    /// Returns the next batch, after sending the notices that must be logged before it. Returns
+    /// `None` if the service requests a recopy.
+    async fn next(
+        &mut self,
+        channels: &Channels,
+        need_schemas: bool,
+    ) -> Result<Option<SourceBatch>, SourceError> {
         let (after, acknowledged) = (self.resume.after, *channels.acknowledge.borrow());
         let request = pb::GetCdcRecordsRequest {
             acknowledged: acknowledged.map(Into::into),
@@ -163,10 +186,12 @@ impl Poller {
         Ok(Some(batch))
     }
 
-    /// Whether the response shows that a tablet which was adopted after the copy already existed before it.
+    /// Whether the response shows that a tablet which was adopted after the copy already existed
+    /// before it.
     fn is_older_than_the_copy(&self, response: &pb::GetCdcRecordsResponse) -> bool {
         let terms = &self.resume.terms;
-        let is_late = terms.is_child && terms.to_copy.is_none() && terms.safe_time == HybridTime::MIN;
+        let is_late =
+            terms.is_child && terms.to_copy.is_none() && terms.safe_time == HybridTime::MIN;
         let before = 1..terms.copied_at.to_u64();
         let is_before = |record: &pb::CdcRecord| matches!(record.record, Some(Record::SafeTime(safe)) if before.contains(&safe.hybrid_time));
         is_late && response.records.iter().any(is_before)
@@ -185,21 +210,36 @@ impl Poller {
         }
     }
 
-    async fn poll(&self, request: pb::GetCdcRecordsRequest) -> Result<pb::GetCdcRecordsResponse, SourceError> {
+    async fn poll(
+        &self,
+        request: pb::GetCdcRecordsRequest,
+    ) -> Result<pb::GetCdcRecordsResponse, SourceError> {
         let after = request.after.map(OpId::from).unwrap_or_default();
         self.poll_timer.lock().start();
         let response =
-            self.client.call(request, |mut client, request| async move { client.get_cdc_records(request).await }).await;
-        let response =
-            response.map_err(|status| self.client.errors().status(&status, &format!("GetCdcRecords after {after}")));
+            self.client
+                .call(request, |mut client, request| async move {
+                    client.get_cdc_records(request).await
+                })
+                .await;
+        let response = response.map_err(|status| {
+            self.client.errors().status(&status, &format!("GetCdcRecords after {after}"))
+        });
         self.poll_timer.lock().finish(!matches!(response, Err(SourceError::Retry(_))));
         response
     }
 
     /// Returns the stream's new identity, if the response changes it.
-    async fn follow_history(&self, response: &pb::GetCdcRecordsResponse) -> Result<Option<String>, SourceError> {
+    async fn follow_history(
+        &self,
+        response: &pb::GetCdcRecordsResponse,
+    ) -> Result<Option<String>, SourceError> {
         let stored = self.resume.after.max(self.resume.stored);
-        let followed = self.client.identity.lock().follow(&response.history, response.shared_upto.map(Into::into), stored);
+        let followed = self.client.identity.lock().follow(
+            &response.history,
+            response.shared_upto.map(Into::into),
+            stored,
+        );
         match followed {
             Ok(has_changed) => Ok(has_changed.then(|| self.client.identity.lock().to_string())),
             Err(cause) => {
@@ -211,9 +251,15 @@ impl Poller {
         }
     }
 
-    /// Replaces each disputed Commit record in the response with the last one for that transaction in the service's log. The stream is stopped at a rejected record, so it would never reach the correction otherwise.
-    async fn apply_corrections(&self, response: &mut pb::GetCdcRecordsResponse) -> Result<(), SourceError> {
-        let disputed: Vec<_> = self.resume.terms.disputed.iter().map(|id| Some(id.into())).collect();
+    /// Replaces each disputed Commit record in the response with the last one for that transaction
+    /// in the service's log. The stream is stopped at a rejected record, so it would never reach
+    /// the correction otherwise.
+    async fn apply_corrections(
+        &self,
+        response: &mut pb::GetCdcRecordsResponse,
+    ) -> Result<(), SourceError> {
+        let disputed: Vec<_> =
+            self.resume.terms.disputed.iter().map(|id| Some(id.into())).collect();
         let commits = response.records.iter_mut().filter_map(|record| match &mut record.record {
             Some(Record::Commit(commit)) if disputed.contains(&commit.transaction) => Some(commit),
             _ => None,
@@ -229,7 +275,9 @@ impl Poller {
             for record in ahead.records {
                 match record.record {
                     Some(Record::Commit(later)) => {
-                        let earlier = commits.iter_mut().filter(|commit| commit.transaction == later.transaction);
+                        let earlier = commits
+                            .iter_mut()
+                            .filter(|commit| commit.transaction == later.transaction);
                         earlier.for_each(|commit| commit.clone_from(&later));
                     }
                     Some(Record::SafeTime(safe)) => is_done |= now > 0 && safe.hybrid_time >= now,

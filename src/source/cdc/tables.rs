@@ -41,41 +41,70 @@ impl AnnouncedTables {
     }
 
     /// Registers a table's schema. The catalog assigns its ID and version.
-    pub(super) async fn register(&mut self, schema: pb::Schema) -> Result<TableSchema, RecordError> {
+    pub(super) async fn register(
+        &mut self,
+        schema: pb::Schema,
+    ) -> Result<TableSchema, RecordError> {
         let pb::Schema { table: name, version, columns } = schema;
         if name.is_empty() {
             return Err(Malformed::new("schema.table", "is empty").into());
         }
         let known = self.known.get(&name).and_then(|table| table.versions.get(&version));
         if known.is_some_and(|layout| layout.columns != columns) {
-            return Err(violation(format!("version {version} of table {name:?} has other columns than before")));
+            return Err(violation(format!(
+                "version {version} of table {name:?} has other columns than before"
+            )));
         }
         let catalog_columns = columns.iter().cloned().map(Column::from).collect();
         let relation_info = RelationInfo { relation: version, content: Vec::new() };
-        let registered = self.catalog.table(&name, catalog_columns, Some(relation_info)).await.map_err(RecordError::Catalog)?;
-        let keys = columns.iter().enumerate().filter(|(_, column)| column.key).map(|(index, _)| index).collect();
+        let registered = self
+            .catalog
+            .table(&name, catalog_columns, Some(relation_info))
+            .await
+            .map_err(RecordError::Catalog)?;
+        let keys = columns
+            .iter()
+            .enumerate()
+            .filter(|(_, column)| column.key)
+            .map(|(index, _)| index)
+            .collect();
         let table = self.known.entry(name.clone());
-        let table = table.or_insert_with(|| KnownTable { id: registered.table, name, versions: FxHashMap::default() });
+        let table = table.or_insert_with(|| KnownTable {
+            id: registered.table,
+            name,
+            versions: FxHashMap::default(),
+        });
         table.versions.insert(version, KnownVersion { version: registered.version, columns, keys });
         Ok(registered)
     }
 
     pub(super) fn get(&self, name: &str) -> Result<&KnownTable, RecordError> {
-        let unknown = || violation(format!("no Schema record of table {name:?} came before this Write record"));
+        let unknown = || {
+            violation(format!("no Schema record of table {name:?} came before this Write record"))
+        };
         self.known.get(name).ok_or_else(unknown)
     }
 }
 
 impl KnownTable {
-    /// Converts a row to the catalog's schema version. Also returns the old key from which its unchanged columns are filled.
-    pub(super) fn row(&self, key: &[Bytes], mut row: pb::Row) -> Result<(Row, Option<Key>), RecordError> {
+    /// Converts a row to the catalog's schema version. Also returns the old key from which its
+    /// unchanged columns are filled.
+    pub(super) fn row(
+        &self,
+        key: &[Bytes],
+        mut row: pb::Row,
+    ) -> Result<(Row, Option<Key>), RecordError> {
         let (name, version) = (&self.name, row.schema_version);
         let Some(layout) = self.versions.get(&version) else {
-            return Err(violation(format!("no Schema record of version {version} of table {name:?} came before")));
+            return Err(violation(format!(
+                "no Schema record of version {version} of table {name:?} came before"
+            )));
         };
         if row.values.len() != layout.columns.len() {
             let (values, columns) = (row.values.len(), layout.columns.len());
-            return Err(violation(format!("`row.values` has {values} values, table {name:?} has {columns} columns")));
+            return Err(violation(format!(
+                "`row.values` has {values} values, table {name:?} has {columns} columns"
+            )));
         }
         let old_key = std::mem::take(&mut row.old_key);
         if !layout.accepts_key(key) {
@@ -85,8 +114,12 @@ impl KnownTable {
             return Err(self.wrong_key(&old_key));
         }
         if !layout.is_key_of(key, &row) {
-            let row_key = Key::from_columns(layout.keys.iter().map(|index| &row.values[*index][..]));
-            return Err(violation(format!("the key {:?} of table {name:?} is not its row's own, {row_key:?}", key_of(key))));
+            let row_key =
+                Key::from_columns(layout.keys.iter().map(|index| &row.values[*index][..]));
+            return Err(violation(format!(
+                "the key {:?} of table {name:?} is not its row's own, {row_key:?}",
+                key_of(key)
+            )));
         }
         let fill_from = (!old_key.is_empty() && old_key != key).then(|| key_of(&old_key));
         Ok((Row { schema_version: layout.version, ..row.try_into()? }, fill_from))
@@ -94,7 +127,11 @@ impl KnownTable {
 
     /// Checks a deleted key against every version, because a delete carries no schema version.
     pub(super) fn check_deleted(&self, key: &[Bytes]) -> Result<(), RecordError> {
-        if self.versions.values().any(|layout| layout.accepts_key(key)) { Ok(()) } else { Err(self.wrong_key(key)) }
+        if self.versions.values().any(|layout| layout.accepts_key(key)) {
+            Ok(())
+        } else {
+            Err(self.wrong_key(key))
+        }
     }
 
     fn wrong_key(&self, key: &[Bytes]) -> RecordError {
@@ -107,13 +144,15 @@ impl KnownVersion {
         !key.is_empty() && (self.keys.is_empty() || self.keys.len() == key.len())
     }
 
-    /// Whether `key` is this row's key. A Schema record does not specify the order of the key columns, so any order is accepted.
+    /// Whether `key` is this row's key. A Schema record does not specify the order of the key
+    /// columns, so any order is accepted.
     fn is_key_of(&self, key: &[Bytes], row: &pb::Row) -> bool {
         if self.keys.iter().zip(key).all(|(index, text)| row.values[*index] == *text) {
             return true;
         }
         let mut texts: Vec<&Bytes> = key.iter().collect();
-        let mut sent = self.keys.iter().filter(|index| !row.unchanged_columns.contains(&(**index as u32)));
+        let mut sent =
+            self.keys.iter().filter(|index| !row.unchanged_columns.contains(&(**index as u32)));
         sent.all(|index| {
             let found = texts.iter().position(|text| **text == row.values[*index]);
             found.map(|found| texts.swap_remove(found)).is_some()

@@ -1,4 +1,5 @@
-//! Every kind of misbehavior by a service must stop its stream with an explicit error. A correct service's records must arrive unchanged.
+//! Every kind of misbehavior by a service must stop its stream with an explicit error. A correct
+//! service's records must arrive unchanged.
 
 use super::decode::CdcDecoder;
 use super::error::ServiceErrors;
@@ -10,8 +11,8 @@ use crate::proto::cdc::cdc_record::Record as PbRecord;
 use crate::proto::cdc::cdc_service_server::{CdcService, CdcServiceServer};
 use crate::proto::cdc::write::Operation;
 use crate::record::{
-    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch, SourceTransactionId,
-    TableId, TableSchema, Write, WriteOp,
+    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch,
+    SourceTransactionId, TableId, TableSchema, Write, WriteOp,
 };
 use crate::source::{Catalog, Probe, Resume, Source, SourceError, Stream, StreamEvent};
 use async_trait::async_trait;
@@ -38,13 +39,19 @@ struct TestCatalog(Mutex<Vec<TableSchema>>);
 
 #[async_trait]
 impl Catalog for TestCatalog {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        _: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError> {
         let mut tables = self.0.lock();
         let of_name = || tables.iter().filter(|known| known.name == name);
         if let Some(known) = of_name().find(|known| known.columns == columns) {
             return Ok(known.clone());
         }
-        let others = || tables.iter().map(|known| known.table.0).max().map_or(7, |highest| highest + 1);
+        let others =
+            || tables.iter().map(|known| known.table.0).max().map_or(7, |highest| highest + 1);
         let table = TableId(of_name().next().map_or_else(others, |known| known.table.0));
         let version = of_name().count() as u32 + 1;
         tables.push(TableSchema { table, name: name.to_owned(), version, columns });
@@ -74,7 +81,10 @@ impl CdcService for Arc<ScriptedService> {
         }))
     }
 
-    async fn get_cdc_records(&self, request: Request<pb::GetCdcRecordsRequest>) -> Result<Response<Page>, Status> {
+    async fn get_cdc_records(
+        &self,
+        request: Request<pb::GetCdcRecordsRequest>,
+    ) -> Result<Response<Page>, Status> {
         self.requests.lock().push(request.into_inner());
         let page = self.pages.lock().pop_front();
         match page {
@@ -83,11 +93,17 @@ impl CdcService for Arc<ScriptedService> {
         }
     }
 
-    async fn subscribe(&self, _: Request<pb::SubscribeRequest>) -> Result<Response<pb::SubscribeResponse>, Status> {
+    async fn subscribe(
+        &self,
+        _: Request<pb::SubscribeRequest>,
+    ) -> Result<Response<pb::SubscribeResponse>, Status> {
         Err(Status::unimplemented("it knows the first version of the protocol"))
     }
 
-    async fn get_rows(&self, _: Request<pb::GetRowsRequest>) -> Result<Response<pb::GetRowsResponse>, Status> {
+    async fn get_rows(
+        &self,
+        _: Request<pb::GetRowsRequest>,
+    ) -> Result<Response<pb::GetRowsResponse>, Status> {
         Err(Status::unimplemented("it knows the first version of the protocol"))
     }
 
@@ -107,13 +123,17 @@ async fn listen() -> (TcpListener, String) {
 }
 
 fn source_at(url: &str) -> CdcSource {
-    let entry = |(tablet, name): (&str, &str)| CdcTablet { tablet: tablet.to_owned(), ..CdcTablet::at(url, name) };
+    let entry = |(tablet, name): (&str, &str)| CdcTablet {
+        tablet: tablet.to_owned(),
+        ..CdcTablet::at(url, name)
+    };
     CdcSource::all([("t1", "shard-a"), ("t2", "shard-b")].map(entry).into()).unwrap().remove(0)
 }
 
 /// Returns a source whose service returns these responses.
 async fn scripted(pages: Vec<Result<Page, Status>>) -> (CdcSource, Arc<ScriptedService>) {
-    let service = Arc::new(ScriptedService { pages: Mutex::new(pages.into()), ..ScriptedService::default() });
+    let service =
+        Arc::new(ScriptedService { pages: Mutex::new(pages.into()), ..ScriptedService::default() });
     let (listener, url) = listen().await;
     let server = tonic::transport::Server::builder()
         .add_service(CdcServiceServer::new(service.clone()).max_encoding_message_size(usize::MAX))
@@ -156,7 +176,8 @@ async fn read_until_error(source: &CdcSource) -> SourceError {
 fn stop_text(error: SourceError) -> String {
     match error {
         SourceError::Stop(text)
-            if text.message.contains("stream shard-a") && text.message.contains("http://127.0.0.1") =>
+            if text.message.contains("stream shard-a")
+                && text.message.contains("http://127.0.0.1") =>
         {
             text.to_string()
         }
@@ -193,11 +214,21 @@ fn row() -> pb::Row {
 fn write(index: u64, key: &[&'static [u8]], operation: Operation) -> pb::CdcRecord {
     let key = key.iter().map(|column| Bytes::from_static(column)).collect();
     let table = "public.accounts".to_owned();
-    at(index, PbRecord::Write(pb::Write { transaction: transaction(b"x1"), table, key, operation: Some(operation) }))
+    at(
+        index,
+        PbRecord::Write(pb::Write {
+            transaction: transaction(b"x1"),
+            table,
+            key,
+            operation: Some(operation),
+        }),
+    )
 }
 
 fn commit(index: u64, time: u64, tablets: &[&str]) -> pb::CdcRecord {
-    let involved = tablets.iter().map(|tablet| pb::InvolvedTablet { tablet: (*tablet).to_owned(), records: Some(2) });
+    let involved = tablets
+        .iter()
+        .map(|tablet| pb::InvolvedTablet { tablet: (*tablet).to_owned(), records: Some(2) });
     at(
         index,
         PbRecord::Commit(pb::Commit {
@@ -227,7 +258,10 @@ async fn records_arrive_as_they_were_sent() {
         write(8, &[b"42"], put),
         write(9, &[b"41"], Operation::Delete(pb::Delete {})),
         write(10, &[], Operation::Truncate(pb::Truncate {})),
-        at(11, PbRecord::Applying(pb::Applying { transaction: transaction(b"x1"), records: Some(3) })),
+        at(
+            11,
+            PbRecord::Applying(pb::Applying { transaction: transaction(b"x1"), records: Some(3) }),
+        ),
     ]);
     let second = page(vec![
         commit(12, 4096, &["t1", "t2"]),
@@ -241,7 +275,12 @@ async fn records_arrive_as_they_were_sent() {
     let x1 = SourceTransactionId::first(b"x1");
     let write_at = |index, key: &[u8], op| Record::Write {
         transaction: x1.clone(),
-        write: Write { at: OpId::new(1, index), table: TableId(7), key: Key::from_columns([key]), op },
+        write: Write {
+            at: OpId::new(1, index),
+            table: TableId(7),
+            key: Key::from_columns([key]),
+            op,
+        },
     };
     let cells = vec![Cell::Text(Bytes::from_static(b"42")), Cell::Unchanged, Cell::Null];
     let op = WriteOp::Put {
@@ -257,9 +296,15 @@ async fn records_arrive_as_they_were_sent() {
 
     stream.acknowledge(OpId::new(1, 9));
     let batch = next_batch(&mut stream).await;
-    let involved = ["shard-a", "shard-b"].map(|name| InvolvedTablet { tablet: name.to_owned(), records: Some(2) });
+    let involved = ["shard-a", "shard-b"]
+        .map(|name| InvolvedTablet { tablet: name.to_owned(), records: Some(2) });
     let involved = Involved::Listed(involved.to_vec());
-    let committed = Record::Commit { transaction: x1, branch: None, time: HybridTime::from_u64(4096), involved };
+    let committed = Record::Commit {
+        transaction: x1,
+        branch: None,
+        time: HybridTime::from_u64(4096),
+        involved,
+    };
     assert_eq!(batch.records[0].1, committed, "tablets by their streams' names");
     assert_eq!(batch.records[2].1, Record::Split { children: vec!["shard-b".to_owned()] });
 
@@ -271,7 +316,8 @@ async fn records_arrive_as_they_were_sent() {
 
 #[tokio::test]
 async fn an_acknowledgment_is_sent_with_a_later_poll() {
-    let (source, service) = scripted((6..40).map(|index| Ok(page(vec![created(index)]))).collect()).await;
+    let (source, service) =
+        scripted((6..40).map(|index| Ok(page(vec![created(index)]))).collect()).await;
     let mut stream = open(&source).await;
     assert_eq!(stream.acknowledged(), OpId::ZERO);
     next_batch(&mut stream).await;
@@ -281,13 +327,15 @@ async fn an_acknowledgment_is_sent_with_a_later_poll() {
         next_batch(&mut stream).await;
     }
     assert_eq!(stream.acknowledged(), OpId::new(1, 6));
-    let sent = service.requests.lock().iter().filter_map(|request| request.acknowledged).next_back();
+    let sent =
+        service.requests.lock().iter().filter_map(|request| request.acknowledged).next_back();
     assert_eq!(sent, Some(OpId::new(1, 6).into()));
 }
 
 #[tokio::test]
 async fn one_batch_is_prefetched_and_no_more() {
-    let (source, service) = scripted((6..40).map(|index| Ok(page(vec![created(index)]))).collect()).await;
+    let (source, service) =
+        scripted((6..40).map(|index| Ok(page(vec![created(index)]))).collect()).await;
     let mut stream = open(&source).await;
     next_batch(&mut stream).await;
     let polls = || service.requests.lock().len();
@@ -308,7 +356,8 @@ async fn every_slot_has_a_unique_reader_name() {
         (slot.start, slot.identity)
     };
     let another = source_at("http://127.0.0.1:1");
-    let ((start, identity), (_, other)) = (create(source_at("http://127.0.0.1:1")).await, create(another).await);
+    let ((start, identity), (_, other)) =
+        (create(source_at("http://127.0.0.1:1")).await, create(another).await);
     assert_eq!(start, OpId::ZERO);
     assert_ne!(identity, other);
     let resume = Resume { identity: identity.clone(), ..Resume::default() };
@@ -339,18 +388,37 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
     let described = at(6, PbRecord::Schema(schema(3)));
     let after_schema = |record: pb::CdcRecord| page(vec![described.clone(), record]);
     let put = |row: pb::Row| after_schema(write(7, &[b"42"], Operation::Put(row)));
-    let safe_time = |index, hybrid_time| at(index, PbRecord::SafeTime(pb::SafeTime { hybrid_time }));
-    let of = |id: &[u8]| page(vec![at(6, PbRecord::Pending(pb::Pending { transaction: transaction(id) }))]);
+    let safe_time =
+        |index, hybrid_time| at(index, PbRecord::SafeTime(pb::SafeTime { hybrid_time }));
+    let of = |id: &[u8]| {
+        page(vec![at(6, PbRecord::Pending(pb::Pending { transaction: transaction(id) }))])
+    };
     let other_columns = pb::Schema { columns: vec![column("id", true)], ..schema(3) };
-    let split = |child: &str| at(6, PbRecord::Split(pb::Split { children: vec![child.to_owned()] }));
-    let huge = pb::Row { values: vec![Bytes::from(vec![b'x'; CDC_RECORD_BYTES_MAX])], ..pb::Row::default() };
+    let split =
+        |child: &str| at(6, PbRecord::Split(pb::Split { children: vec![child.to_owned()] }));
+    let huge = pb::Row {
+        values: vec![Bytes::from(vec![b'x'; CDC_RECORD_BYTES_MAX])],
+        ..pb::Row::default()
+    };
     let cases: Vec<(&str, &str, Page)> = vec![
-        ("at 1.5: the record lies at or below 1.5", "a record at the checkpoint", page(vec![created(5)])),
+        (
+            "at 1.5: the record lies at or below 1.5",
+            "a record at the checkpoint",
+            page(vec![created(5)]),
+        ),
         ("at 0.9: the record lies at or below 1.5", "a record below the checkpoint", {
             page(vec![pb::CdcRecord { at: Some(pb::OpId { term: 0, index: 9 }), ..created(9) }])
         }),
-        ("at 1.7: two records have this position", "a repeated position", page(vec![created(7), created(7)])),
-        ("at 1.7: the positions go back from 1.8", "a position going back", page(vec![created(8), created(7)])),
+        (
+            "at 1.7: two records have this position",
+            "a repeated position",
+            page(vec![created(7), created(7)]),
+        ),
+        (
+            "at 1.7: the positions go back from 1.8",
+            "a position going back",
+            page(vec![created(8), created(7)]),
+        ),
         ("at 1.7: `upto` is 1.6, below 1.7", "an upto below the last record", {
             Page { upto: Some(pb::OpId { term: 1, index: 6 }), ..page(vec![created(7)]) }
         }),
@@ -358,20 +426,44 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             Page { upto: Some(pb::OpId::default()), ..page(vec![]) }
         }),
         ("field `upto` is missing", "no upto", Page { upto: None, ..page(vec![created(7)]) }),
-        ("field `records.at` is missing", "no position", page(vec![pb::CdcRecord { at: None, ..created(6) }])),
-        ("of no kind that", "an unknown kind", page(vec![pb::CdcRecord { record: None, ..created(6) }])),
-        ("at most 33554432 are taken", "an oversized record", page(vec![write(6, &[b"1"], Operation::Put(huge))])),
+        (
+            "field `records.at` is missing",
+            "no position",
+            page(vec![pb::CdcRecord { at: None, ..created(6) }]),
+        ),
+        (
+            "of no kind that",
+            "an unknown kind",
+            page(vec![pb::CdcRecord { record: None, ..created(6) }]),
+        ),
+        (
+            "at most 33554432 are taken",
+            "an oversized record",
+            page(vec![write(6, &[b"1"], Operation::Put(huge))]),
+        ),
         ("no Schema record of table \"public.accounts\"", "an unknown table", {
             page(vec![write(6, &[b"42"], Operation::Put(row()))])
         }),
-        ("no Schema record of version 9", "an unknown version", put(pb::Row { schema_version: 9, ..row() })),
-        ("has 2 values, table", "too few values", put(pb::Row { values: row().values[..2].to_vec(), ..row() })),
+        (
+            "no Schema record of version 9",
+            "an unknown version",
+            put(pb::Row { schema_version: 9, ..row() }),
+        ),
+        (
+            "has 2 values, table",
+            "too few values",
+            put(pb::Row { values: row().values[..2].to_vec(), ..row() }),
+        ),
         (
             "names column 9, which the row has not",
             "a null out of range",
             put(pb::Row { null_columns: vec![9], ..row() }),
         ),
-        ("names column 1, which has a value", "a null with a value", put(pb::Row { null_columns: vec![1], ..row() })),
+        (
+            "names column 1, which has a value",
+            "a null with a value",
+            put(pb::Row { null_columns: vec![1], ..row() }),
+        ),
         (
             "names column 2, which has a value",
             "null and unchanged",
@@ -398,21 +490,41 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             after_schema(at(7, PbRecord::Schema(other_columns)))
         }),
         ("has an empty id", "a transaction without an id", of(b"")),
-        ("has an id of 1025 bytes", "an endless id", of(&[b'x'; SOURCE_TRANSACTION_ID_BYTES_MAX + 1])),
+        (
+            "has an id of 1025 bytes",
+            "an endless id",
+            of(&[b'x'; SOURCE_TRANSACTION_ID_BYTES_MAX + 1]),
+        ),
         ("`pending.transaction` is missing", "a record of no transaction", {
             page(vec![at(6, PbRecord::Pending(pb::Pending { transaction: None }))])
         }),
-        ("names tablet \"t1\" twice", "a tablet involved twice", page(vec![commit(6, 9, &["t1", "t1"])])),
+        (
+            "names tablet \"t1\" twice",
+            "a tablet involved twice",
+            page(vec![commit(6, 9, &["t1", "t1"])]),
+        ),
         ("follows a Split record", "a record after the end", page(vec![split("t2"), created(7)])),
-        ("is no time that something commits at", "a commit without a time", page(vec![commit(6, 0, &["t1"])])),
-        ("promises that nothing ever comes", "the end of all times", page(vec![safe_time(6, u64::MAX)])),
+        (
+            "is no time that something commits at",
+            "a commit without a time",
+            page(vec![commit(6, 0, &["t1"])]),
+        ),
+        (
+            "promises that nothing ever comes",
+            "the end of all times",
+            page(vec![safe_time(6, u64::MAX)]),
+        ),
     ];
     for (expected, what, page) in cases {
         let (source, _) = scripted(vec![Ok(page)]).await;
         let text = stop_text(read_until_error(&source).await);
         assert!(text.contains(expected), "{what}: {text}");
-        let remedy = if expected.contains("no kind") { "run a newer untorn" } else { "fix the service" };
-        assert!(text.contains(&format!("nothing of that answer was taken; {remedy}")), "{what}: {text}");
+        let remedy =
+            if expected.contains("no kind") { "run a newer untorn" } else { "fix the service" };
+        assert!(
+            text.contains(&format!("nothing of that answer was taken; {remedy}")),
+            "{what}: {text}"
+        );
     }
 }
 
@@ -429,7 +541,10 @@ async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
     }
     let (source, _) = scripted(vec![Ok(page(vec![commit(6, 9, &["t1", "t9"])]))]).await;
     let text = stop_text(read_until_error(&source).await);
-    assert!(text.contains("names tablet \"t9\" at 1.6") && text.contains("no server lists"), "{text}");
+    assert!(
+        text.contains("names tablet \"t9\" at 1.6") && text.contains("no server lists"),
+        "{text}"
+    );
 }
 
 #[tokio::test]
@@ -454,10 +569,15 @@ async fn statuses_stop_or_are_tried_again() {
         let text = stop_text(read_until_error(&source).await);
         assert!(text.contains(expected) && text.contains("because"), "{text}");
     }
-    for code in [Code::Unavailable, Code::Aborted, Code::ResourceExhausted, Code::Internal, Code::Unknown] {
+    for code in
+        [Code::Unavailable, Code::Aborted, Code::ResourceExhausted, Code::Internal, Code::Unknown]
+    {
         let (source, _) = scripted(vec![Err(Status::new(code, "because"))]).await;
         let error = read_until_error(&source).await;
-        assert!(matches!(&error, SourceError::Retry(text) if text.message.contains("stream shard-a")), "{error:?}");
+        assert!(
+            matches!(&error, SourceError::Retry(text) if text.message.contains("stream shard-a")),
+            "{error:?}"
+        );
     }
 }
 
@@ -499,11 +619,21 @@ async fn not_running_queries_the_service_and_validates_its_response() {
         history: String::new(),
     };
     let as_of = Some(pb::OpId { term: 2, index: 9 });
-    service.check.lock().extend([response(b"x2", as_of), response(b"x3", as_of), response(b"x1", None)]);
+    service.check.lock().extend([
+        response(b"x2", as_of),
+        response(b"x3", as_of),
+        response(b"x1", None),
+    ]);
     let result = source.not_running(requested.clone()).await;
     assert_eq!(result, Ok((vec![SourceTransactionId::first(b"x2")], OpId::new(2, 9))));
-    assert!(stop_text(source.not_running(requested.clone()).await.unwrap_err()).contains("was not asked for"));
-    assert!(stop_text(source.not_running(requested.clone()).await.unwrap_err()).contains("`as_of` is missing"));
+    assert!(
+        stop_text(source.not_running(requested.clone()).await.unwrap_err())
+            .contains("was not asked for")
+    );
+    assert!(
+        stop_text(source.not_running(requested.clone()).await.unwrap_err())
+            .contains("`as_of` is missing")
+    );
     assert!(matches!(source.not_running(requested).await, Err(SourceError::Retry(_))));
 }
 

@@ -2,8 +2,8 @@
 
 use super::server::failover::{self, ServerIdentity};
 use super::server::inspect::ServerInfo;
-use super::server::tracker::Continuation;
 use super::server::slot::SlotReadOptions;
+use super::server::tracker::Continuation;
 use super::server::upgrade::{self, Evidence, UpgradeHistory};
 use super::server::wire::ReplicationSession;
 use super::server::{citus, history};
@@ -15,7 +15,8 @@ use crate::source::{Resume, SourceError};
 use std::ops::Range;
 
 impl PostgresSource {
-    /// Decodes the WAL between the slot and the checkpoint again, and compares it with the logged commit. See [`history`].
+    /// Decodes the WAL between the slot and the checkpoint again, and compares it with the logged
+    /// commit. See [`history`].
     pub(super) async fn check_history(
         &self,
         slot: &SlotReadOptions,
@@ -27,7 +28,9 @@ impl PostgresSource {
         let found = history::last_commit(&mut sql, slot, overlap.end).await;
         let found = found.map_err(|failure| failure.while_decoding(&server))?;
         history::difference(logged, found, overlap.start).map_or(Ok(()), |difference| {
-            let message = format!("the server was restored or replaced, and has another history: {difference}");
+            let message = format!(
+                "the server was restored or replaced, and has another history: {difference}"
+            );
             Err(SourceError::Stop(server.problem(Kind::SourceRewound, message)))
         })
     }
@@ -47,17 +50,26 @@ impl PostgresSource {
         let to_error = |failure: Failure| self.source_error(&failure);
         let stop = |problem: Problem| SourceError::Stop(problem.at(&self.target.label()));
         if resume.identity.is_empty() {
-            return Ok(Continuation { encoded_identity: ServerIdentity { xmin: 0, ..identity.clone() }.encode(), start: None });
+            return Ok(Continuation {
+                encoded_identity: ServerIdentity { xmin: 0, ..identity.clone() }.encode(),
+                start: None,
+            });
         }
         let mut kept = ServerIdentity::parse(&resume.identity);
-        // A slot stays with its database across a rename, so it identifies the database for an older transaction log that has no database OID.
-        let has_slot = server.slot.as_ref().is_some_and(|slot| slot.is_ours() && slot.database == identity.database);
+        // A slot stays with its database across a rename, so it identifies the database for an
+        // older transaction log that has no database OID.
+        let has_slot = server
+            .slot
+            .as_ref()
+            .is_some_and(|slot| slot.is_ours() && slot.database == identity.database);
         if kept.system == identity.system && kept.database_oid == 0 && has_slot {
             kept.database_oid = identity.database_oid;
         }
         if kept.system == identity.system {
-            let history = failover::timeline_history(session, identity.timeline).await.map_err(to_error)?;
-            // A tablet that is ahead of the transaction log would mistake the new server's writes for duplicates.
+            let history =
+                failover::timeline_history(session, identity.timeline).await.map_err(to_error)?;
+            // A tablet that is ahead of the transaction log would mistake the new server's writes
+            // for duplicates.
             let consumed = resume.after.max(resume.stored).max(resume.relied_on);
             identity.check_continues(&kept, &history, consumed.term).map_err(stop)?;
             if identity.timeline != kept.timeline && kept.timeline != 0 {
@@ -77,13 +89,32 @@ impl PostgresSource {
         let kept = last_read.unwrap_or(kept);
         let upgrade_history = UpgradeHistory::query(sql, kept.xmin).await.map_err(to_error)?;
         let after = resume.after.term;
-        if let Err(error) = upgrade::check_upgrade(identity, &kept, server.slot.as_ref(), after, upgrade_history, evidence) {
+        if let Err(error) = upgrade::check_upgrade(
+            identity,
+            &kept,
+            server.slot.as_ref(),
+            after,
+            upgrade_history,
+            evidence,
+        ) {
             self.server_tracker.require_confirmation(&identity.system);
-            return Err(stop(error.problem(identity, &kept, self.target.name(), &self.options.slot)));
+            return Err(stop(error.problem(
+                identity,
+                &kept,
+                self.target.name(),
+                &self.options.slot,
+            )));
         }
         self.server_tracker.accept(&identity.system);
         tracing::info!(stream = self.target.name(), %identity, before = %kept, "the server was upgraded; the stream continues");
         let start = server.slot.as_ref().map(|slot| OpId::end_of_term(slot.confirmed));
-        Ok(Continuation { encoded_identity: ServerIdentity { xmin: upgrade_history.upgraded_at, ..identity.clone() }.encode(), start })
+        Ok(Continuation {
+            encoded_identity: ServerIdentity {
+                xmin: upgrade_history.upgraded_at,
+                ..identity.clone()
+            }
+            .encode(),
+            start,
+        })
     }
 }

@@ -13,17 +13,26 @@ impl PostgresSource {
     ///
     /// # Errors
     /// The first reason why they cannot be replicated.
-    pub(super) async fn distributed_tables(&self, sql: &mut Sql) -> Result<Vec<PublishedRelation>, SourceError> {
+    pub(super) async fn distributed_tables(
+        &self,
+        sql: &mut Sql,
+    ) -> Result<Vec<PublishedRelation>, SourceError> {
         let SourceOptions { publication, tables: rules, gids, .. } = &self.options;
         let to_error = |failure| self.source_error(&failure);
         let tables = citus::replicated(sql, publication, rules).await.map_err(to_error)?;
-        let errors = citus::setup_errors(sql, publication, gids, &tables).await.map_err(to_error)?;
+        let errors =
+            citus::setup_errors(sql, publication, gids, &tables).await.map_err(to_error)?;
         let Some((cause, fix)) = errors.first() else { return Ok(tables) };
         Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, cause).with_sql(fix)))
     }
 
-    /// Reads the shard placements and reports them to the transaction log, which hides the tables that were copied under a different placement.
-    pub(super) async fn open_citus(&self, sql: &mut Sql, catalog: &dyn Catalog) -> Result<CitusStream, SourceError> {
+    /// Reads the shard placements and reports them to the transaction log, which hides the tables
+    /// that were copied under a different placement.
+    pub(super) async fn open_citus(
+        &self,
+        sql: &mut Sql,
+        catalog: &dyn Catalog,
+    ) -> Result<CitusStream, SourceError> {
         let stream = CitusStream::load(sql).await.map_err(|failure| self.source_error(&failure))?;
         for table in self.distributed_tables(sql).await? {
             let relation_id = table.distributed.map(|table| table.identity);

@@ -7,16 +7,19 @@ use crate::source::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable
 use crate::source::postgres::server::consistency::STREAM_GAP;
 
 impl Failure {
-    /// Converts an error that occurred while the server decoded its WAL. Decoding uses the catalog as of the time of each write, so changes written while the publication did not exist can never be decoded, even if it is created later.
+    /// Converts an error that occurred while the server decoded its WAL. Decoding uses the catalog
+    /// as of the time of each write, so changes written while the publication did not exist can
+    /// never be decoded, even if it is created later.
     #[must_use]
     pub fn while_decoding(&self, server: &Server) -> SourceError {
         let message = match &*self.code {
             _ if is_unencodable(self) => format!("{}; {ENCODING_REMEDY}", self.message),
             STREAM_GAP => self.message.clone(),
-            // The slot exists, so the undefined object is the publication, whatever the language of the message.
+            // The slot exists, so the undefined object is the publication, whatever the language of
+            // the message.
             "42704" => format!(
-                "the publication did not exist at the time of the next change, so PostgreSQL cannot decode that change ({}); \
-                 create the publication if it is missing",
+                "the publication did not exist at the time of the next change, so PostgreSQL \
+                 cannot decode that change ({}); create the publication if it is missing",
                 self.message
             ),
             _ => return self.to_source_error(server),
@@ -34,20 +37,21 @@ impl Failure {
             "" => SourceError::Retry(unavailable(format!("no connection: {message}"))),
             "28P01" | "28000" => SourceError::Retry(
                 unavailable(format!("the server rejected the login: {message}")).with_remedy(
-                    "check the user, the password in the URL, password_file or PGPASSFILE, and pg_hba.conf",
+                    "check the user, the password in the URL, password_file or PGPASSFILE, and \
+                     pg_hba.conf",
                 ),
             ),
             "3D000" => SourceError::Stop(
                 transient.with_remedy("correct the URL (a database that was renamed continues under its new name)"),
             ),
             "42501" => SourceError::Stop(server.problem(Kind::SourcePrivilege, message).with_remedy(
-                "the user needs REPLICATION (on Amazon RDS the role rds_replication), SELECT on the published tables, and \
-                 BYPASSRLS where they have row security",
+                "the user needs REPLICATION (on Amazon RDS the role rds_replication), SELECT on \
+                 the published tables, and BYPASSRLS where they have row security",
             )),
             "53300" => SourceError::Retry(transient.with_remedy("raise max_connections or max_wal_senders")),
             "53400" if self.origin.routine == "ReplicationSlotCreate" => SourceError::Retry(transient.with_remedy(
-                "raise max_replication_slots, or drop a slot that nobody reads: SELECT slot_name FROM pg_replication_slots \
-                 WHERE NOT active",
+                "raise max_replication_slots, or drop a slot that nobody reads: SELECT slot_name \
+                 FROM pg_replication_slots WHERE NOT active",
             )),
             "55006" => SourceError::Retry(unavailable(format!("the slot is in use: {message}"))),
             // Startup, shutdown, termination and lock timeouts are all transient.

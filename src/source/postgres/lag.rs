@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 const RESOLUTION: Duration = Duration::from_secs(1);
 const SAMPLES_MAX: usize = 4096;
 
-/// Flush positions that the stream has not reached, with the time at which each was first seen; oldest first.
+/// Flush positions that the stream has not reached, with the time at which each was first seen;
+/// oldest first.
 #[derive(Default)]
 pub struct FlushHistory(VecDeque<(u64, Instant)>);
 
@@ -15,7 +16,8 @@ impl FlushHistory {
     pub fn record(&mut self, flushed: u64, now: Instant) {
         // After a failover or an upgrade, the server may continue from a lower position.
         while self.0.pop_back_if(|(position, _)| *position > flushed).is_some() {}
-        if self.0.back().is_none_or(|(position, at)| *position < flushed && now - *at >= RESOLUTION) {
+        if self.0.back().is_none_or(|(position, at)| *position < flushed && now - *at >= RESOLUTION)
+        {
             if self.0.len() == SAMPLES_MAX {
                 self.0 = self.0.iter().copied().step_by(2).collect();
             }
@@ -38,10 +40,19 @@ mod tests {
     fn lag_is_the_age_of_the_oldest_position_that_is_not_reached() {
         let (mut history, start) = (FlushHistory::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        [(100, 0), (100, 2), (200, 4)].into_iter().for_each(|(flushed, time)| history.record(flushed, at(time)));
-        assert_eq!([99, 100, 200].map(|reached| history.lag(reached, at(10)).as_secs()), [10, 6, 0]);
+        [(100, 0), (100, 2), (200, 4)]
+            .into_iter()
+            .for_each(|(flushed, time)| history.record(flushed, at(time)));
+        assert_eq!(
+            [99, 100, 200].map(|reached| history.lag(reached, at(10)).as_secs()),
+            [10, 6, 0]
+        );
         history.record(300, at(10));
         history.record(50, at(12));
-        assert_eq!(history.lag(50, at(20)), Duration::ZERO, "the server counts from a lower position");
+        assert_eq!(
+            history.lag(50, at(20)),
+            Duration::ZERO,
+            "the server counts from a lower position"
+        );
     }
 }

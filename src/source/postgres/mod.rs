@@ -1,4 +1,5 @@
-//! PostgreSQL servers as a source. Each stream is one logical replication slot with two-phase decoding.
+//! PostgreSQL servers as a source. Each stream is one logical replication slot with two-phase
+//! decoding.
 //!
 //! | directory | what it does |
 //! |---|---|
@@ -22,7 +23,7 @@ mod stream;
 mod tables;
 mod wal;
 
-pub use check::{SourceCheck, CitusMember, ServerClock};
+pub use check::{CitusMember, ServerClock, SourceCheck};
 pub use decoding::gid::GidPattern;
 pub use decoding::gid_watch::GidWatch;
 pub use retention::DropOutcome;

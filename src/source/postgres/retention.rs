@@ -11,7 +11,8 @@ use crate::source::postgres::server::slot;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or reconnect immediately.
+/// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or
+/// reconnect immediately.
 const DROP_ATTEMPTS: u32 = 50;
 const DROP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -41,35 +42,45 @@ impl PostgresSource {
         let to_error = |failure: Failure| failure.to_source_error(&label);
         let mut sql = self.target.session().await?;
         for _ in 0..DROP_ATTEMPTS {
-            let found = inspect::inspect(&mut sql, &self.options.publication, name).await.map_err(to_error)?.slot;
+            let found = inspect::inspect(&mut sql, &self.options.publication, name)
+                .await
+                .map_err(to_error)?
+                .slot;
             let Some(Slot { plugin, database, active_pid, two_phase, .. }) = found else {
                 return Ok(DropOutcome::NotFound);
             };
             if plugin == "pgoutput" && !two_phase && !force {
                 return stop(format!(
-                    "slot {name:?} has no two-phase decoding, like the slots of Patroni and Debezium; if nobody reads it, use \
-                     --force"
+                    "slot {name:?} has no two-phase decoding, like the slots of Patroni and \
+                     Debezium; if nobody reads it, use --force"
                 ));
             }
             if plugin != "pgoutput" || database != self.target.database() {
                 return stop(format!(
-                    "slot {name:?} was not created by untorn for this database (plugin {plugin:?}, database \
-                     {database:?}); if nobody needs it: SELECT pg_drop_replication_slot({});",
+                    "slot {name:?} was not created by untorn for this database (plugin \
+                     {plugin:?}, database {database:?}); if nobody needs it: SELECT \
+                     pg_drop_replication_slot({});",
                     crate::postgres::literal(name)
                 ));
             }
             match active_pid {
                 Some(pid) if !force => {
-                    return stop(format!("process {pid} reads slot {name:?}: stop untorn first, or use --force"));
+                    return stop(format!(
+                        "process {pid} reads slot {name:?}: stop untorn first, or use --force"
+                    ));
                 }
                 Some(pid) => {
-                    sql.query("SELECT pg_catalog.pg_terminate_backend($1)", &[&pid]).await.map_err(to_error)?;
+                    sql.query("SELECT pg_catalog.pg_terminate_backend($1)", &[&pid])
+                        .await
+                        .map_err(to_error)?;
                     // The process exits within milliseconds, and the reader reconnects soon after.
                     for _ in 0..DROP_ATTEMPTS {
                         tokio::time::sleep(READER_EXIT_WAIT).await;
                         match drop_now(&mut sql, name).await {
                             Err(failure) if failure.code == "55006" => {}
-                            dropped => return dropped.map(|()| DropOutcome::Dropped).map_err(to_error),
+                            dropped => {
+                                return dropped.map(|()| DropOutcome::Dropped).map_err(to_error);
+                            }
                         }
                     }
                 }
@@ -81,10 +92,14 @@ impl PostgresSource {
             }
             tokio::time::sleep(DROP_RETRY_INTERVAL).await;
         }
-        stop(format!("slot {name:?} is in use again, because its reader reconnects; stop the reader first"))
+        stop(format!(
+            "slot {name:?} is in use again, because its reader reconnects; stop the reader first"
+        ))
     }
 
-    /// Drops a slot that this process created and whose copy failed: it would never be read, and would retain WAL. If it cannot be dropped now, the next start or `untorn source drop` drops it.
+    /// Drops a slot that this process created and whose copy failed: it would never be read, and
+    /// would retain WAL. If it cannot be dropped now, the next start or `untorn source drop` drops
+    /// it.
     pub(super) async fn drop_unfinished(&self) {
         if !self.has_unfinished_slot.swap(false, Ordering::AcqRel) {
             return;
@@ -100,7 +115,8 @@ impl PostgresSource {
         }
     }
 
-    /// Returns what the slot retains. Returns `None` before the slot exists and once it is lost, which stops the stream.
+    /// Returns what the slot retains. Returns `None` before the slot exists and once it is lost,
+    /// which stops the stream.
     pub(super) async fn slot_retention(&self) -> Result<Option<Retention>, SourceError> {
         let query =
             "SELECT greatest(pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), s.restart_lsn), 0)::int8,
@@ -111,12 +127,17 @@ impl PostgresSource {
         let name = self.options.slot.clone();
         let rows = self.query(async |sql| sql.query(query, &[&name]).await).await?;
         let to_retention = |row: &tokio_postgres::Row| {
-            let (retained, safe, status): (Option<i64>, Option<i64>, &str) = (row.get(0), row.get(1), row.get(2));
+            let (retained, safe, status): (Option<i64>, Option<i64>, &str) =
+                (row.get(0), row.get(1), row.get(2));
             // A slot that exceeds its limit survives only until the server's next checkpoint.
             let is_unreserved = status == "unreserved";
             Retention {
                 retained: retained.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or_default(),
-                safe: if is_unreserved { Some(0) } else { safe.map(|bytes| u64::try_from(bytes).unwrap_or_default()) },
+                safe: if is_unreserved {
+                    Some(0)
+                } else {
+                    safe.map(|bytes| u64::try_from(bytes).unwrap_or_default())
+                },
                 prepared_oldest_seconds: row.get(3),
             }
         };

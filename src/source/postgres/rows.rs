@@ -17,12 +17,19 @@ struct UnloggedCatalog;
 
 #[async_trait]
 impl Catalog for UnloggedCatalog {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        _: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError> {
         Ok(TableSchema { table: TableId::default(), name: name.to_owned(), version: 0, columns })
     }
 }
 
-/// Returns the expressions for comparing key columns with the replica's text values. An enum label or object name that no longer exists is invalid input for its type and would raise an error, so such columns are compared as text.
+/// Returns the expressions for comparing key columns with the replica's text values. An enum label
+/// or object name that no longer exists is invalid input for its type and would raise an error, so
+/// such columns are compared as text.
 async fn comparable(sql: &mut Sql, table: u32, columns: &[&str]) -> Result<Vec<String>, Failure> {
     let query = "SELECT a.attname::text FROM pg_catalog.pg_attribute a
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
@@ -31,7 +38,9 @@ async fn comparable(sql: &mut Sql, table: u32, columns: &[&str]) -> Result<Vec<S
            AND (b.oid >= 16384 AND (b.typtype <> 'b' OR b.typcategory = 'A') OR b.typname ~ '^_?reg' AND b.oid < 16384)";
     let rows = sql.query(query, &[&table]).await?;
     let text_columns: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
-    let column = |name: &&str| quote(name) + if text_columns.contains(name) { "::pg_catalog.text" } else { "" };
+    let column = |name: &&str| {
+        quote(name) + if text_columns.contains(name) { "::pg_catalog.text" } else { "" }
+    };
     Ok(columns.iter().map(column).collect())
 }
 
@@ -47,11 +56,14 @@ impl PostgresSource {
     pub(super) async fn schemas(&self, sql: &mut Sql) -> Result<Vec<TableSchema>, SourceError> {
         let label = self.target.label();
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
-        let tables = relation::published(sql, &self.options.publication).await.map_err(|failure| failure.to_source_error(&label))?;
+        let tables = relation::published(sql, &self.options.publication)
+            .await
+            .map_err(|failure| failure.to_source_error(&label))?;
         let mut schemas = Vec::new();
         for table in tables {
             if self.name_of(&table).is_some() {
-                schemas.push(table.relation.layout(sql, &label, catalog.as_ref(), None).await?.schema);
+                schemas
+                    .push(table.relation.layout(sql, &label, catalog.as_ref(), None).await?.schema);
             }
         }
         Ok(schemas)
@@ -61,7 +73,8 @@ impl PostgresSource {
         self.options.tables.name_of(&table.relation.namespace, &table.relation.name)
     }
 
-    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only those rows.
+    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
+    /// those rows.
     pub(super) async fn table_rows(
         &self,
         table: &str,
@@ -69,30 +82,48 @@ impl PostgresSource {
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
         let mut sql = self.target.session().await?;
-        let tables = relation::published(&mut sql, &self.options.publication).await.map_err(to_error)?;
-        let Some(mut found) = tables.into_iter().find(|published| self.name_of(published).as_deref() == Some(table))
+        let tables =
+            relation::published(&mut sql, &self.options.publication).await.map_err(to_error)?;
+        let Some(mut found) =
+            tables.into_iter().find(|published| self.name_of(published).as_deref() == Some(table))
         else {
             return Ok(None);
         };
         if let Some(keys) = keys {
             let columns = found.relation.columns.iter().filter(|column| column.key);
             let columns: Vec<&str> = columns.map(|column| &column.name[..]).collect();
-            settings::add_operator_schemas(&mut sql, &found.relation.quoted(), &columns).await.map_err(to_error)?;
-            let key_filter = key_condition(&comparable(&mut sql, found.relation.id, &columns).await.map_err(to_error)?, keys);
-            found.filter = Some(found.filter.map_or(key_filter.clone(), |filter| format!("({filter}) AND {key_filter}")));
+            settings::add_operator_schemas(&mut sql, &found.relation.quoted(), &columns)
+                .await
+                .map_err(to_error)?;
+            let key_filter = key_condition(
+                &comparable(&mut sql, found.relation.id, &columns).await.map_err(to_error)?,
+                keys,
+            );
+            found.filter = Some(
+                found
+                    .filter
+                    .map_or(key_filter.clone(), |filter| format!("({filter}) AND {key_filter}")),
+            );
         }
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
-        Ok(Some(Box::new(TableReader::begin(self.target.clone(), sql, found, catalog.as_ref()).await?)))
+        Ok(Some(Box::new(
+            TableReader::begin(self.target.clone(), sql, found, catalog.as_ref()).await?,
+        )))
     }
 
-    /// Returns the XID of the cluster's oldest open transaction, including prepared ones, and the next XID.
+    /// Returns the XID of the cluster's oldest open transaction, including prepared ones, and the
+    /// next XID.
     pub(super) async fn open_xid_range(&self) -> Result<(u64, u64), SourceError> {
         let query = "SELECT pg_catalog.pg_snapshot_xmin(s)::text || ' ' || pg_catalog.pg_snapshot_xmax(s)::text
              FROM pg_catalog.pg_current_snapshot() s";
         let text = self.query(async |sql| sql.text(query).await).await?.unwrap_or_default();
-        let xids = text.split_once(' ').and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
+        let xids = text
+            .split_once(' ')
+            .and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
         xids.ok_or_else(|| {
-            SourceError::Stop(self.target.label().problem(Kind::SourceError, format!("{text:?} is no snapshot")))
+            SourceError::Stop(
+                self.target.label().problem(Kind::SourceError, format!("{text:?} is no snapshot")),
+            )
         })
     }
 }

@@ -8,13 +8,13 @@ use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::server::failover::ServerIdentity;
-use super::server::tracker::{Continuation, ServerTracker};
 use super::server::slot::{self, GrowingTimeout, SlotReadOptions};
-use super::server::{slot_sessions, inspect};
+use super::server::tracker::{Continuation, ServerTracker};
+use super::server::{inspect, slot_sessions};
 use super::stream::connection::{BlockAttempts, Connection, Positions};
 use super::stream::decoded::{DecodeState, PostgresStream};
 use super::tables::copy::PostgresSnapshot;
-use super::tables::publication_watch::{Publication, PublicationWatch, PublicationError};
+use super::tables::publication_watch::{Publication, PublicationError, PublicationWatch};
 use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::unpublished;
 use crate::coordinator::PublishedTable;
@@ -27,8 +27,8 @@ use crate::record::{HybridTime, Key, OpId, SourceTransactionId};
 use crate::source::tables::{Absence, SourceTables};
 use crate::source::wal::Wal;
 use crate::source::{
-    Catalog, CopyReader, ConnectionTask, NewSlot, Prepared, Probe, Resume, SlotCreationGuard, SlotSession, Source, SourceError,
-    SourceSnapshot, Stream,
+    Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SlotCreationGuard,
+    SlotSession, Source, SourceError, SourceSnapshot, Stream,
 };
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -59,7 +59,8 @@ pub struct SourceOptions {
     pub gids: GidPattern,
     /// Tracks the gids that this source's servers prepare.
     pub gid_watch: GidWatch,
-    /// How long slot creation initially waits for any one transaction. Always [`limits::SLOT_LOCK_TIMEOUT`], except in tests.
+    /// How long slot creation initially waits for any one transaction. Always
+    /// [`limits::SLOT_LOCK_TIMEOUT`], except in tests.
     pub slot_lock_timeout: Duration,
 }
 
@@ -67,16 +68,22 @@ pub struct SourceOptions {
 pub struct PostgresSource {
     pub(super) target: Target,
     pub(super) options: SourceOptions,
-    /// A cached session for recurring queries, and the identity of its server. Used by one task at a time.
+    /// A cached session for recurring queries, and the identity of its server. Used by one task at
+    /// a time.
     pub(super) sql: tokio::sync::Mutex<Option<(Sql, ServerIdentity)>>,
-    /// The server that the stream is read from, once known. Responses from any other server are rejected: after a failover the old primary may still respond, and a transaction that is unknown to it may still be open.
+    /// The server that the stream is read from, once known. Responses from any other server are
+    /// rejected: after a failover the old primary may still respond, and a transaction that is
+    /// unknown to it may still be open.
     pub(super) followed: Mutex<Option<ServerIdentity>>,
     /// Tracks which server this process actually read, in order to recognize it after an upgrade.
     pub(super) server_tracker: ServerTracker,
     pub(super) positions: Mutex<Arc<Positions>>,
-    /// Whether this process created a slot, or may have, whose copy is not yet recorded in the transaction log.
+    /// Whether this process created a slot, or may have, whose copy is not yet recorded in the
+    /// transaction log.
     pub(super) has_unfinished_slot: AtomicBool,
-    /// The end of the WAL before this process took over the stream. A slot that starts here or later may belong to a successor, and is never dropped. `u64::MAX` if no other process can take over.
+    /// The end of the WAL before this process took over the stream. A slot that starts here or
+    /// later may belong to a successor, and is never dropped. `u64::MAX` if no other process can
+    /// take over.
     pub(super) successor_lsn: AtomicU64,
     /// How long slot creation waits for running transactions.
     pub(super) creation_timeout: GrowingTimeout,
@@ -147,14 +154,18 @@ impl PostgresSource {
             Some(known) => known,
             None => {
                 let mut sql = self.target.session().await?;
-                let identity = ServerIdentity::query(&mut sql).await.map_err(|failure| self.source_error(&failure))?;
+                let identity = ServerIdentity::query(&mut sql)
+                    .await
+                    .map_err(|failure| self.source_error(&failure))?;
                 check(&identity)?;
                 (sql, identity)
             }
         };
         let result = tokio::time::timeout(limits::CONNECT_TIMEOUT, run(&mut sql)).await;
-        let result = result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
-        // Do not cache a standby's session: it outlives a promotion, and would then match any primary.
+        let result =
+            result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+        // Do not cache a standby's session: it outlives a promotion, and would then match any
+        // primary.
         if result.is_ok() && identity.timeline != 0 {
             *cached = Some((sql, identity));
         }
@@ -172,7 +183,10 @@ impl PostgresSource {
             None => Ok(()),
             Some(followed) => Err(SourceError::Retry(self.target.label().problem(
                 Kind::SourceUnavailable,
-                format!("another server answers than the one that is followed: {identity} instead of {followed}"),
+                format!(
+                    "another server answers than the one that is followed: {identity} instead of \
+                     {followed}"
+                ),
             ))),
         }
     }
@@ -182,18 +196,29 @@ impl PostgresSource {
     }
 
     /// Wraps the snapshot that creating a slot exported.
-    pub(super) async fn wrap_snapshot(&self, session: Sql, position: u64) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+    pub(super) async fn wrap_snapshot(
+        &self,
+        session: Sql,
+        position: u64,
+    ) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
         let (target, rules) = (self.target.clone(), Arc::clone(tables));
         Ok(Box::new(PostgresSnapshot::new(target, session, publication, rules, position).await?))
     }
 
     async fn read_publication(&self) -> Result<Publication, SourceError> {
-        let (SourceOptions { publication, tables: rules, .. }, server) = (&self.options, self.target.label());
-        let read = self.query_followed(async |sql| self.publication_watch.read(sql, publication, rules).await).await?;
+        let (SourceOptions { publication, tables: rules, .. }, server) =
+            (&self.options, self.target.label());
+        let read = self
+            .query_followed(async |sql| self.publication_watch.read(sql, publication, rules).await)
+            .await?;
         let read = read.map_err(|unusable| match unusable {
-            PublicationError::Missing => SourceError::Retry(inspect::no_publication(&server, publication)),
-            PublicationError::NameClash(clash) => SourceError::Stop(server.problem(Kind::SourceError, clash)),
+            PublicationError::Missing => {
+                SourceError::Retry(inspect::no_publication(&server, publication))
+            }
+            PublicationError::NameClash(clash) => {
+                SourceError::Stop(server.problem(Kind::SourceError, clash))
+            }
         })?;
         *self.definitions.lock() = Some(Arc::clone(&read.definitions));
         Ok(read)
@@ -220,48 +245,75 @@ impl Source for PostgresSource {
         let SourceOptions { publication, slot, .. } = &self.options;
         let server = self.query(async |sql| inspect::inspect(sql, publication, slot).await).await?;
         // Other problems with the slot are reported when it is created or read.
-        Ok(server.slot.filter(|found| found.plugin == "pgoutput").map(|found| match found.active_pid {
-            Some(pid) => format!("slot {slot:?}, in use by process {pid},"),
-            None if !found.two_phase => format!(
-                "slot {slot:?}, without two-phase decoding, like the slots of Patroni and Debezium (only --force drops it),"
-            ),
-            None => format!("slot {slot:?}"),
+        Ok(server.slot.filter(|found| found.plugin == "pgoutput").map(|found| {
+            match found.active_pid {
+                Some(pid) => format!("slot {slot:?}, in use by process {pid},"),
+                None if !found.two_phase => format!(
+                    "slot {slot:?}, without two-phase decoding, like the slots of Patroni and \
+                 Debezium (only --force drops it),"
+                ),
+                None => format!("slot {slot:?}"),
+            }
         }))
     }
 
     async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
         self.successor_lsn.store(0, Ordering::Relaxed);
-        let end = self.query(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await).await?;
-        self.successor_lsn.store(end.as_deref().and_then(frame::parse_lsn).unwrap_or_default(), Ordering::Relaxed);
+        let end = self
+            .query(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await)
+            .await?;
+        self.successor_lsn.store(
+            end.as_deref().and_then(frame::parse_lsn).unwrap_or_default(),
+            Ordering::Relaxed,
+        );
         self.query(async |sql| slot_sessions::find(sql, &self.options.slot).await).await
     }
 
     async fn terminate_sessions(&self, sessions: &[SlotSession]) -> Result<(), SourceError> {
         // Without the privilege to terminate them, they eventually end on their own.
-        self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await.map_err(|error| {
-            SourceError::Retry(format!("an earlier leader's sessions at the slot could not be ended: {error}").into())
-        })
+        self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await.map_err(
+            |error| {
+                SourceError::Retry(
+                    format!("an earlier leader's sessions at the slot could not be ended: {error}")
+                        .into(),
+                )
+            },
+        )
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         let SourceOptions { publication, slot, .. } = &self.options;
         self.distributed_tables(&mut self.target.session().await?).await?;
-        let creation_guard: SlotCreationGuard = match slot::try_lock_creation(&self.target, slot).await? {
-            Some(creation_guard) => Some(Box::new(creation_guard)),
-            None => {
-                let label = self.target.label();
-                return Err(SourceError::Retry(
-                    label.problem(Kind::SourceUnavailable, format!("another process is making slot {slot:?}")),
-                ));
-            }
-        };
+        let creation_guard: SlotCreationGuard =
+            match slot::try_lock_creation(&self.target, slot).await? {
+                Some(creation_guard) => Some(Box::new(creation_guard)),
+                None => {
+                    let label = self.target.label();
+                    return Err(SourceError::Retry(label.problem(
+                        Kind::SourceUnavailable,
+                        format!("another process is making slot {slot:?}"),
+                    )));
+                }
+            };
         let successor_lsn = self.successor_lsn.load(Ordering::Relaxed);
-        let created =
-            slot::create(&self.target, publication, slot, successor_lsn, &self.creation_timeout, &self.has_unfinished_slot).await?;
+        let created = slot::create(
+            &self.target,
+            publication,
+            slot,
+            successor_lsn,
+            &self.creation_timeout,
+            &self.has_unfinished_slot,
+        )
+        .await?;
         self.follow(ServerIdentity::parse(&created.identity));
         let (start, session) = (created.start, created.snapshot);
         let snapshot = Some(self.wrap_snapshot(session, start).await?);
-        Ok(NewSlot { start: OpId::end_of_term(start), identity: created.identity, snapshot, creation_guard })
+        Ok(NewSlot {
+            start: OpId::end_of_term(start),
+            identity: created.identity,
+            snapshot,
+            creation_guard,
+        })
     }
 
     async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
@@ -274,49 +326,72 @@ impl Source for PostgresSource {
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         let tables = self.read_publication().await?.tables.to_vec();
-        // The WAL may be flushed up to the middle of a record, which the stream cannot reach until the rest is flushed.
+        // The WAL may be flushed up to the middle of a record, which the stream cannot reach until
+        // the rest is flushed.
         if self.lag() > Duration::ZERO && self.positions().has_newly_stalled() {
             self.nudge().await.ok();
         }
         let flushed = self.flushed().await?.unwrap_or(OpId::ZERO);
-        // The order matters: every change of a transaction before xmin then precedes the WAL position that is read next.
+        // The order matters: every change of a transaction before xmin then precedes the WAL
+        // position that is read next.
         let horizon = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text,
                 pg_catalog.pg_current_wal_insert_lsn()::text";
         let horizon = self.query_followed(async |sql| sql.query(horizon, &[]).await).await?;
         if let Some(row) = horizon.first()
-            && let (Ok(xmin), Some(wal_end)) = (row.get::<_, &str>(0).parse(), frame::parse_lsn(row.get(1)))
+            && let (Ok(xmin), Some(wal_end)) =
+                (row.get::<_, &str>(0).parse(), frame::parse_lsn(row.get(1)))
         {
             self.server_tracker.observe_xmin(xmin, wal_end);
         }
         Ok(Some((tables, flushed)))
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         let SourceOptions { publication, slot, gids, slot_lock_timeout, .. } = &self.options;
         let label = self.target.label();
         self.set_expected_identity(&resume.identity);
         let mut sql = self.target.session().await?;
-        let server = inspect::inspect(&mut sql, publication, slot).await.map_err(|failure| self.source_error(&failure))?;
+        let server = inspect::inspect(&mut sql, publication, slot)
+            .await
+            .map_err(|failure| self.source_error(&failure))?;
         server.check_usable(&label, publication)?;
         let mut session = self.target.replication(*slot_lock_timeout).await?;
-        let identity = ServerIdentity::identify(&mut session).await.map_err(|failure| self.source_error(&failure))?;
-        let Continuation { encoded_identity, start } = self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
+        let identity = ServerIdentity::identify(&mut session)
+            .await
+            .map_err(|failure| self.source_error(&failure))?;
+        let Continuation { encoded_identity, start } =
+            self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
         let resumes_at = start.unwrap_or(resume.after);
-        // Checked after the server's identity, because a changed server explains a missing slot or a lost position.
+        // Checked after the server's identity, because a changed server explains a missing slot or
+        // a lost position.
         server.check_resumable(&label, slot, resumes_at.term)?;
         let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
-        // The server cannot resume within a term. It resends that transaction, and the duplicate records are dropped here.
+        // The server cannot resume within a term. It resends that transaction, and the duplicate
+        // records are dropped here.
         let after = if resumes_at.index == u64::MAX { resumes_at.term } else { 0 };
         let in_binary = self.has_long_value.load(Ordering::Relaxed);
         let charset = if in_binary { None } else { Charset::load(&self.target, &mut sql).await? };
         if charset.is_some() {
-            session.command("SET client_encoding TO 'SQL_ASCII'").await.map_err(|failure| self.source_error(&failure))?;
+            session
+                .command("SET client_encoding TO 'SQL_ASCII'")
+                .await
+                .map_err(|failure| self.source_error(&failure))?;
         }
         let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
-        let resumed_at = resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(confirmed);
+        let resumed_at =
+            resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(confirmed);
         let has_long_value = self.has_long_value.clone();
-        let read_options = SlotReadOptions { slot: slot.clone(), publication: publication.clone(), in_binary, has_long_value };
+        let read_options = SlotReadOptions {
+            slot: slot.clone(),
+            publication: publication.clone(),
+            in_binary,
+            has_long_value,
+        };
         if let Some(logged) = resume.last_commit.filter(|_| confirmed < resumed_at) {
             self.check_history(&read_options, logged, confirmed..resumed_at).await?;
         }
@@ -334,7 +409,8 @@ impl Source for PostgresSource {
             received: after,
             resumed_at,
             feedback_interval: server.feedback_interval,
-            attempts: (server.supports_blocks() && !in_binary && charset.is_none()).then(|| self.block_attempts.clone()),
+            attempts: (server.supports_blocks() && !in_binary && charset.is_none())
+                .then(|| self.block_attempts.clone()),
         };
         let may_begin = connection.attempts.as_ref().is_some_and(|attempts| attempts.may_begin());
         let copy = match may_begin && server.is_far_ahead_of(after) {
@@ -364,7 +440,12 @@ impl Source for PostgresSource {
             gid_watch: self.options.gid_watch.clone(),
             columns: self.publication_watch.columns.clone(),
             sql: Some(sql),
-            assembler: TransactionAssembler::new(self.target.name(), gids.clone(), connection_id, &resume),
+            assembler: TransactionAssembler::new(
+                self.target.name(),
+                gids.clone(),
+                connection_id,
+                &resume,
+            ),
             state: DecodeState::new(in_binary.then(|| self.has_long_value.clone()), charset),
             commits: CommitWatch::new(resumed_at, resume.last_commit),
             identity: encoded_identity,
@@ -423,13 +504,19 @@ impl Probe for PostgresSource {
         // Two statements, because both calls lock the positions.
         let is_behind = self.lag() > Duration::ZERO;
         let warning = self.positions().standby_warning().filter(|_| is_behind)?;
-        let problem =
-            self.target.label().problem(Kind::SourceWaitsForStandby, format!("it sends no changes: {warning}"));
-        Some(problem.with_remedy("start that standby, or remove its slot from synchronized_standby_slots and reload"))
+        let problem = self
+            .target
+            .label()
+            .problem(Kind::SourceWaitsForStandby, format!("it sends no changes: {warning}"));
+        Some(problem.with_remedy(
+            "start that standby, or remove its slot from synchronized_standby_slots and reload",
+        ))
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
-        let query = self.query_followed(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await);
+        let query = self.query_followed(async |sql| {
+            sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await
+        });
         let text = query.await?;
         let position = text.as_deref().and_then(frame::parse_lsn).unwrap_or_default();
         self.note_flushed(position);
@@ -442,14 +529,17 @@ impl Probe for PostgresSource {
         let rows = self.query_followed(async |sql| sql.query(query, &[]).await).await?;
         let to_prepared = |row: &tokio_postgres::Row| {
             let gid: String = row.get(0);
-            let transaction = SourceTransactionId::first(self.options.gids.transaction(&gid).as_bytes());
-            let since = HybridTime::from_micros(u64::try_from(row.get::<_, i64>(1)).unwrap_or_default());
+            let transaction =
+                SourceTransactionId::first(self.options.gids.transaction(&gid).as_bytes());
+            let since =
+                HybridTime::from_micros(u64::try_from(row.get::<_, i64>(1)).unwrap_or_default());
             Prepared { gid, transaction, since }
         };
         Ok(rows.iter().map(to_prepared).collect())
     }
 
-    /// A PostgreSQL stream carries the end of each of its branches, so there is never anything to query.
+    /// A PostgreSQL stream carries the end of each of its branches, so there is never anything to
+    /// query.
     async fn not_running(
         &self,
         _transactions: Vec<SourceTransactionId>,
@@ -467,7 +557,11 @@ impl Probe for PostgresSource {
         self.published_names().await.map(Some)
     }
 
-    async fn rows(&self, table: &str, keys: Option<&[Key]>) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
+    async fn rows(
+        &self,
+        table: &str,
+        keys: Option<&[Key]>,
+    ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         self.table_rows(table, keys).await
     }
 
@@ -496,15 +590,23 @@ impl SourceTables for PostgresSource {
     }
 
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError> {
-        let (SourceOptions { publication, tables: rules, .. }, server) = (&self.options, self.target.label());
-        self.query_followed(async |sql| unpublished::absences(sql, &server, publication, rules, names).await).await
+        let (SourceOptions { publication, tables: rules, .. }, server) =
+            (&self.options, self.target.label());
+        self.query_followed(async |sql| {
+            unpublished::absences(sql, &server, publication, rules, names).await
+        })
+        .await
     }
 
     fn restricted_problem(&self) -> Problem {
         let publication = &self.options.publication;
-        let message = format!("publication {publication:?} has stopped sending some kinds of changes");
+        let message =
+            format!("publication {publication:?} has stopped sending some kinds of changes");
         (self.target.label().problem(Kind::PublicationRestricted, message))
-            .with_remedy("if that is intended, say so with `untorn skip --table '*'`; otherwise send them again")
+            .with_remedy(
+                "if that is intended, say so with `untorn skip --table '*'`; otherwise send them \
+                 again",
+            )
             .with_sql(format!(
                 "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",
                 quote(publication)
@@ -534,6 +636,9 @@ mod tests {
         assert_eq!(source.stall_reason(), None);
         source.note_flushed(100);
         tokio::time::sleep(Duration::from_millis(2)).await;
-        assert_eq!(source.stall_reason().map(|problem| problem.kind), Some(Kind::SourceWaitsForStandby));
+        assert_eq!(
+            source.stall_reason().map(|problem| problem.kind),
+            Some(Kind::SourceWaitsForStandby)
+        );
     }
 }

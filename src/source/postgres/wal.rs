@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep};
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
 pub(super) const EMIT_MESSAGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
     SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', ''); COMMIT";
-const MAY_SWITCH: &str = "pg_catalog.has_function_privilege('pg_catalog.pg_switch_wal()', 'EXECUTE')";
+const MAY_SWITCH: &str =
+    "pg_catalog.has_function_privilege('pg_catalog.pg_switch_wal()', 'EXECUTE')";
 
 #[async_trait]
 impl Wal for PostgresSource {
@@ -37,12 +38,16 @@ impl Wal for PostgresSource {
         );
         let rows = self.query_followed(async |sql| sql.query(query.as_str(), &[]).await).await?;
         let message = match rows.first().map(|row| (row.get(0), row.get(1))) {
-            Some((false, _)) => "archive_mode is off, so a backup cannot be recovered to a cut. Set archive_mode and \
-                 archive_command; or use --no-archive-wait if another program, such as pg_receivewal, keeps the WAL"
-                .to_owned(),
+            Some((false, _)) => {
+                "archive_mode is off, so a backup cannot be recovered to a cut. Set archive_mode \
+                 and archive_command; or use --no-archive-wait if another program, such as \
+                 pg_receivewal, keeps the WAL"
+                    .to_owned()
+            }
             Some((_, false)) => format!(
-                "the role may not switch WAL files, so an idle server would never archive the cut. Set archive_timeout, or \
-                 run in that database:\nGRANT EXECUTE ON FUNCTION pg_catalog.pg_switch_wal() TO {};",
+                "the role may not switch WAL files, so an idle server would never archive the \
+                 cut. Set archive_timeout, or run in that database:\nGRANT EXECUTE ON FUNCTION \
+                 pg_catalog.pg_switch_wal() TO {};",
                 quote(self.target.user())
             ),
             _ => return Ok(()),
@@ -50,16 +55,25 @@ impl Wal for PostgresSource {
         Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, message)))
     }
 
-    async fn wait_for_archive(&self, point: &WalPoint, deadline: Instant) -> Result<(), SourceError> {
-        let failed = |what: String| SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, what));
+    async fn wait_for_archive(
+        &self,
+        point: &WalPoint,
+        deadline: Instant,
+    ) -> Result<(), SourceError> {
+        let failed = |what: String| {
+            SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, what))
+        };
         let mut switched: Option<Instant> = None;
         loop {
             let ArchiverStatus { needed, last, failing } =
                 self.query_followed(async |sql| archiver_status(sql, point.position).await).await?;
             if !needed.starts_with(&format!("{:08X}", point.timeline)) {
-                return Err(failed("a standby took over while the cut was taken; run the command again".into()));
+                return Err(failed(
+                    "a standby took over while the cut was taken; run the command again".into(),
+                ));
             }
-            // Segments are archived in name order. A backup label or timeline history file hides which segment was archived last.
+            // Segments are archived in name order. A backup label or timeline history file hides
+            // which segment was archived last.
             let is_segment = last.len() == needed.len();
             if is_segment && last >= needed {
                 return Ok(());
@@ -83,10 +97,13 @@ impl Wal for PostgresSource {
 
 async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
     let position = sql.text(EMIT_MESSAGE).await?.as_deref().and_then(parse_lsn);
-    let ServerIdentity { system, timeline, database, database_oid: database_id, .. } = ServerIdentity::query(sql).await?;
+    let ServerIdentity { system, timeline, database, database_oid: database_id, .. } =
+        ServerIdentity::query(sql).await?;
     // Shards that were cloned from one backup have one system identifier.
-    let started = sql.text("SELECT pg_catalog.pg_postmaster_start_time()").await?.unwrap_or_default();
-    let (position, system_identifier) = position.zip(system.parse().ok()).ok_or_else(no_wal_position)?;
+    let started =
+        sql.text("SELECT pg_catalog.pg_postmaster_start_time()").await?.unwrap_or_default();
+    let (position, system_identifier) =
+        position.zip(system.parse().ok()).ok_or_else(no_wal_position)?;
     Ok(WalPoint {
         position,
         system_identifier,
@@ -98,8 +115,8 @@ async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
 }
 
 async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
-    let flushed_end =
-        "SELECT at FROM pg_catalog.pg_current_wal_insert_lsn() at WHERE at <= pg_catalog.pg_current_wal_flush_lsn()";
+    let flushed_end = "SELECT at FROM pg_catalog.pg_current_wal_insert_lsn() at WHERE at <= \
+         pg_catalog.pg_current_wal_flush_lsn()";
     let end = match sql.text(flushed_end).await? {
         None => sql.text(EMIT_MESSAGE).await?,
         end => end,
@@ -107,7 +124,8 @@ async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
     end.as_deref().and_then(parse_lsn).ok_or_else(no_wal_position)
 }
 
-/// Switches to a new WAL file if the role may do so. Otherwise `archive_timeout` does. Neither switches away from an empty file.
+/// Switches to a new WAL file if the role may do so. Otherwise `archive_timeout` does. Neither
+/// switches away from an empty file.
 async fn switch(sql: &mut Sql) -> Result<(), Failure> {
     if sql.text(&format!("{EMIT_MESSAGE}; SELECT {MAY_SWITCH}")).await?.as_deref() == Some("t") {
         sql.text("SELECT pg_catalog.pg_switch_wal()").await?;

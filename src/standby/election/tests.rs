@@ -22,7 +22,12 @@ struct World {
 }
 
 fn daemon(name: &str, home: usize) -> Election {
-    let profile = Profile { name: name.into(), home: home.to_string(), admin: "here".into(), version: "0.9.0".into() };
+    let profile = Profile {
+        name: name.into(),
+        home: home.to_string(),
+        admin: "here".into(),
+        version: "0.9.0".into(),
+    };
     let mut election = Election::new(profile);
     election.handle_unreachable(Vec::new());
     election
@@ -33,7 +38,13 @@ impl World {
     fn of(count: usize) -> Self {
         let daemons = (0..count).map(|index| daemon(&format!("d{index}"), index)).collect();
         let links = vec![Link::Up; count];
-        let mut world = Self { now: Duration::ZERO, log: WatchState::default(), daemons, links, ends: Vec::new() };
+        let mut world = Self {
+            now: Duration::ZERO,
+            log: WatchState::default(),
+            daemons,
+            links,
+            ends: Vec::new(),
+        };
         assert_eq!(world.after(SECOND), (1, vec![0]));
         world
     }
@@ -46,8 +57,13 @@ impl World {
             (0..self.daemons.len()).for_each(|index| self.round(index));
             (0..self.daemons.len()).for_each(|index| self.act(index));
         }
-        let leads = |index: &usize| self.daemons[*index].term.is_some() && self.links[*index] != Link::Frozen;
-        (self.log.owner.as_ref().map_or(0, |(epoch, _)| epoch.0), (0..self.daemons.len()).filter(leads).collect())
+        let leads = |index: &usize| {
+            self.daemons[*index].term.is_some() && self.links[*index] != Link::Frozen
+        };
+        (
+            self.log.owner.as_ref().map_or(0, |(epoch, _)| epoch.0),
+            (0..self.daemons.len()).filter(leads).collect(),
+        )
     }
 
     fn round(&mut self, index: usize) {
@@ -72,7 +88,8 @@ impl World {
             let after = daemon.epoch();
             daemon.handle_claimed(after, 1_000_000);
             if after == self.log.owner.as_ref().map(|(epoch, _)| *epoch) {
-                self.log.owner = Some((Epoch(after.unwrap_or_default().0 + 1), daemon.name().into()));
+                self.log.owner =
+                    Some((Epoch(after.unwrap_or_default().0 + 1), daemon.name().into()));
             } else {
                 daemon.handle_resigned();
             }
@@ -143,9 +160,12 @@ fn a_daemon_that_reaches_fewer_servers_leads_last_and_hands_over() {
     world.daemons[1].handle_unreachable(vec!["shard-b".into()]);
     world.after(SECOND);
     let roster = world.daemons[0].roster().to_string();
-    let standbys = "standby: d2 (here, version 0.9.0) would follow\n\
-                    standby: d1 (here, version 0.9.0) would not follow: it does not reach shard-b\n";
-    assert!(roster.starts_with("leader:  d0 (this daemon, version 0.9.0) since 1970-01-01 00:00:01"), "{roster}");
+    let standbys = "standby: d2 (here, version 0.9.0) would follow\nstandby: d1 (here, version 0.9.0) would \
+         not follow: it does not reach shard-b\n";
+    assert!(
+        roster.starts_with("leader:  d0 (this daemon, version 0.9.0) since 1970-01-01 00:00:01"),
+        "{roster}"
+    );
     assert!(roster.ends_with(standbys), "{roster}");
     world.links[0] = Link::Frozen;
     assert_eq!(world.after(3 * SECOND), (2, vec![2]));

@@ -1,8 +1,11 @@
-//! Rules for copies: they become visible at their switch, and are hidden when a table part is removed.
+//! Rules for copies: they become visible at their switch, and are hidden when a table part is
+//! removed.
 
 use super::*;
 
-/// Copied rows are visible from the position and time of their switch, and those of an interrupted attempt never are. Writes decided after the base override the copy. The stream's rows from before the base disappear, but other streams' rows stay.
+/// Copied rows are visible from the position and time of their switch, and those of an interrupted
+/// attempt never are. Writes decided after the base override the copy. The stream's rows from
+/// before the base disappear, but other streams' rows stay.
 pub async fn a_copy_is_visible_from_its_switch(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -29,7 +32,8 @@ pub async fn a_copy_is_visible_from_its_switch(rig: Rig) {
     assert_eq!(rig.rows(7, LATEST).await, pairs(&[("a", "new"), ("b", "newer"), ("other", "1")]));
 }
 
-/// A hidden table part has no visible rows until a copy becomes visible, and its rows from before the copy never return.
+/// A hidden table part has no visible rows until a copy becomes visible, and its rows from before
+/// the copy never return.
 pub async fn hides_a_table_until_it_is_copied_again(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -46,7 +50,9 @@ pub async fn hides_a_table_until_it_is_copied_again(rig: Rig) {
     assert_eq!(rig.rows(6, 30).await, pairs(&[("other", "1")]));
 }
 
-/// Copied rows need to be durable only once the last batch is acknowledged. After a restart, the next batch does not follow the tablet's row count and is rejected. The restarted copy is complete even if batches arrive twice.
+/// Copied rows need to be durable only once the last batch is acknowledged. After a restart, the
+/// next batch does not follow the tablet's row count and is rejected. The restarted copy is
+/// complete even if batches arrive twice.
 pub async fn detects_lost_copied_rows(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -69,7 +75,8 @@ pub async fn detects_lost_copied_rows(rig: Rig) {
     assert_eq!(rig.rows(3, LATEST).await, pairs(&[("a", "1"), ("b", "1"), ("c", "1")]));
 }
 
-/// Cells that a stream omits during a copy are filled from the copy, whether the copied row arrives before or after the write. If the copy lacks the row, it was deleted before the snapshot.
+/// Cells that a stream omits during a copy are filled from the copy, whether the copied row arrives
+/// before or after the write. If the copy lacks the row, it was deleted before the snapshot.
 pub async fn fills_cells_from_a_copy_in_progress(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -77,8 +84,10 @@ pub async fn fills_cells_from_a_copy_in_progress(rig: Rig) {
     // Before the copy starts, omitted cells have no source, and no reader will see them.
     rig.switch(S1, 2, TableSwitch::Started { base: base(20) }).await;
     rig.copy(S1, 20, false, &[("early", "copied")]).await;
-    rig.transaction(S1, 3, 21, 0, vec![unchanged(1, "early", None), unchanged(2, "late", None)]).await;
-    rig.transaction(S1, 4, 22, 2, vec![unchanged(3, "late", None), unchanged(4, "gone", None)]).await;
+    rig.transaction(S1, 3, 21, 0, vec![unchanged(1, "early", None), unchanged(2, "late", None)])
+        .await;
+    rig.transaction(S1, 4, 22, 2, vec![unchanged(3, "late", None), unchanged(4, "gone", None)])
+        .await;
     let moved = vec![unchanged(5, "moved", Some("from")), delete(6, "from")];
     rig.transaction(S1, 5, 23, 4, moved).await;
     rig.transaction(S1, 6, 24, 6, vec![delete(7, "gone")]).await;
@@ -92,12 +101,18 @@ pub async fn fills_cells_from_a_copy_in_progress(rig: Rig) {
     assert_eq!(rig.rows(8, LATEST).await, expected);
 }
 
-/// When a row moves to another tablet while its table is copied, the fill request is retried until the copy has delivered the old row. It does not wait for a copy that has not started, and the stream's own writes are used even before they are visible.
+/// When a row moves to another tablet while its table is copied, the fill request is retried until
+/// the copy has delivered the old row. It does not wait for a copy that has not started, and the
+/// stream's own writes are used even before they are visible.
 pub async fn fills_a_row_that_moves_while_its_table_is_copied(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
     rig.switch(S1, 1, TableSwitch::Hidden { time: base(10) }).await;
-    assert_eq!(rig.filled("a", 0, &[]).await, Ok("Unchanged".into()), "the copy will have it under its new key");
+    assert_eq!(
+        rig.filled("a", 0, &[]).await,
+        Ok("Unchanged".into()),
+        "the copy will have it under its new key"
+    );
     rig.switch(S1, 2, TableSwitch::Started { base: base(20) }).await;
     let not_yet = rig.filled("a", 0, &[]).await;
     assert!(matches!(not_yet, Err(TabletError::Indeterminate(_))), "{not_yet:?}");
@@ -113,18 +128,25 @@ pub async fn fills_a_row_that_moves_while_its_table_is_copied(rig: Rig) {
     assert_eq!(rig.rows(5, LATEST).await, pairs(&[("a", "copied"), ("c", "own")]));
 }
 
-/// Transactions that a copy's snapshot includes are decided after the copy started, both before and after its first rows arrive. They change keys, reuse the old keys and omit unchanged cells. The copied rows take precedence over their writes.
+/// Transactions that a copy's snapshot includes are decided after the copy started, both before and
+/// after its first rows arrive. They change keys, reuse the old keys and omit unchanged cells. The
+/// copied rows take precedence over their writes.
 pub async fn ignores_writes_that_the_copy_includes(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
     rig.switch(S1, 1, TableSwitch::Hidden { time: base(10) }).await;
     rig.switch(S1, 2, TableSwitch::Started { base: base(20) }).await;
     // Initially: a, b, c, d. Row b is deleted, row a moves to key b, and key a is reused.
-    let moved = vec![delete(1, "b"), unchanged(2, "b", Some("a")), delete(3, "a"), put(4, "a", "new")];
+    let moved =
+        vec![delete(1, "b"), unchanged(2, "b", Some("a")), delete(3, "a"), put(4, "a", "new")];
     rig.transaction(S1, 3, 21, 0, moved).await;
     rig.seen = XidSnapshot { xmin: 6, xmax: 9, running: vec![7, 8] };
     rig.copy(S1, 20, false, &[("a", "new"), ("b", "of a")]).await;
-    assert_eq!(rig.filled_by(5, "a", 4).await, Ok("Unchanged".into()), "the copy has it under its new key");
+    assert_eq!(
+        rig.filled_by(5, "a", 4).await,
+        Ok("Unchanged".into()),
+        "the copy has it under its new key"
+    );
     // The same with c and d, after the copy has delivered c, which is a different row by then.
     rig.copy(S1, 20, false, &[("c", "new"), ("d", "of c")]).await;
     let moved = vec![delete(5, "d"), unchanged(6, "d", Some("c")), put(6, "c", "new")];
@@ -140,11 +162,19 @@ pub async fn ignores_writes_that_the_copy_includes(rig: Rig) {
     assert_eq!(rig.filled_by(7, "b", 7).await, Ok("of a".into()));
     rig.copy(S1, 20, true, &[("late", "of late")]).await;
     rig.switch(S1, 7, TableSwitch::Visible { base: base(20), time: base(30) }).await;
-    let old = [("a", "new"), ("b", "of a"), ("c", "new"), ("e", "of c"), ("f", "of late"), ("late", "again")];
+    let old = [
+        ("a", "new"),
+        ("b", "of a"),
+        ("c", "new"),
+        ("e", "of c"),
+        ("f", "of late"),
+        ("late", "again"),
+    ];
     assert_eq!(rig.rows(7, LATEST).await, pairs(&old));
 }
 
-/// While a visible table is recopied, cells are filled from the visible rows at first, and from the copy in the end.
+/// While a visible table is recopied, cells are filled from the visible rows at first, and from the
+/// copy in the end.
 pub async fn a_copy_repairs_wrongly_filled_cells(rig: Rig) {
     let rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -158,7 +188,8 @@ pub async fn a_copy_repairs_wrongly_filled_cells(rig: Rig) {
     assert_eq!(rig.rows(5, LATEST).await, pairs(&[("a", "right")]));
 }
 
-/// The same for a row that changes its key while its old key is reused, in a transaction that the copy includes.
+/// The same for a row that changes its key while its old key is reused, in a transaction that the
+/// copy includes.
 pub async fn a_copy_repairs_rows_that_moved_before_it(mut rig: Rig) {
     rig.seen = XidSnapshot { xmin: 3, xmax: 3, running: vec![] };
     let rig = rig.announced().await;
@@ -188,7 +219,8 @@ pub async fn a_copy_repairs_rows_that_moved_before_it_and_changed_after(mut rig:
     assert_eq!(rig.rows(6, LATEST).await, pairs(&[("a", "again"), ("b", "right")]));
 }
 
-/// A row changes its key twice during a recopy, in two transactions or in one. Its cells come from the same row in the copy, not from another row that had one of the intermediate keys.
+/// A row changes its key twice during a recopy, in two transactions or in one. Its cells come from
+/// the same row in the copy, not from another row that had one of the intermediate keys.
 pub async fn a_copy_repairs_a_row_that_moved_twice(rig: Rig) {
     let rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -204,10 +236,12 @@ pub async fn a_copy_repairs_a_row_that_moved_twice(rig: Rig) {
     assert_eq!(rig.rows(7, LATEST).await, pairs(&[("a", "a"), ("e", "c"), ("f", "new")]));
 }
 
-/// Row d is deleted. Row c moves to d, then to e, and is partially updated. Row f is partially updated, then replaced by a new row that is partially updated as well.
+/// Row d is deleted. Row c moves to d, then to e, and is partially updated. Row f is partially
+/// updated, then replaced by a new row that is partially updated as well.
 fn moved_twice(at: u64) -> Vec<Write> {
     let first_move = [delete(at, "d"), unchanged(at, "d", Some("c")), delete(at, "c")];
-    let second_move = [delete(at, "e"), delete(at, "d"), unchanged(at, "e", Some("d")), unchanged(at, "e", None)];
+    let second_move =
+        [delete(at, "e"), delete(at, "d"), unchanged(at, "e", Some("d")), unchanged(at, "e", None)];
     let new = [unchanged(at, "f", None), delete(at, "f"), put(at, "new", "new")];
     let takeover = [unchanged(at, "f", Some("new")), delete(at, "new"), unchanged(at, "f", None)];
     [&first_move[..], &second_move, &new, &takeover].concat()
@@ -228,7 +262,8 @@ pub async fn a_copy_fills_a_row_that_moved_twice(rig: Rig) {
     assert_eq!(rig.rows(6, LATEST).await, pairs(&[("a", "a"), ("e", "c"), ("f", "new")]));
 }
 
-/// Rows written during one copy stay readable during the next copy, and cells are filled from them, even though the next snapshot includes them too.
+/// Rows written during one copy stay readable during the next copy, and cells are filled from them,
+/// even though the next snapshot includes them too.
 pub async fn writes_during_a_copy_survive_the_next_copy(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -247,7 +282,8 @@ pub async fn writes_during_a_copy_survive_the_next_copy(rig: Rig) {
     assert_eq!(rig.rows(7, LATEST).await, pairs(&[("a", "beside")]));
 }
 
-/// Another stream writes a key and truncates its table part before the row moves to this stream. The copy includes all of this.
+/// Another stream writes a key and truncates its table part before the row moves to this stream.
+/// The copy includes all of this.
 pub async fn another_streams_truncation_hides_no_copied_row(rig: Rig) {
     let mut rig = rig.announced().await;
     rig.seen = XidSnapshot { xmin: 9, xmax: 9, running: vec![] };
@@ -268,20 +304,27 @@ pub async fn another_streams_truncation_hides_no_copied_row(rig: Rig) {
     assert_eq!(rig.rows(7, LATEST).await, pairs(&[("early", "1"), ("late", "1")]));
 }
 
-/// The last of a transaction's writes to a row wins, even if an earlier one had cells waiting for a copy.
+/// The last of a transaction's writes to a row wins, even if an earlier one had cells waiting for a
+/// copy.
 pub async fn the_last_write_wins_during_a_copy(rig: Rig) {
     let rig = rig.announced().await;
     let base = HybridTime::from_u64;
     rig.switch(S1, 1, TableSwitch::Hidden { time: base(10) }).await;
     rig.switch(S1, 2, TableSwitch::Started { base: base(20) }).await;
-    let writes = vec![unchanged(1, "gone", None), delete(2, "gone"), unchanged(3, "own", None), put(4, "own", "own")];
+    let writes = vec![
+        unchanged(1, "gone", None),
+        delete(2, "gone"),
+        unchanged(3, "own", None),
+        put(4, "own", "own"),
+    ];
     rig.transaction(S1, 3, 21, 0, writes).await;
     rig.copy(S1, 20, true, &[("gone", "copied"), ("own", "copied")]).await;
     rig.switch(S1, 4, TableSwitch::Visible { base: base(20), time: base(30) }).await;
     assert_eq!(rig.rows(4, LATEST).await, pairs(&[("own", "own")]));
 }
 
-/// While a visible table is recopied, readers never see a later transaction's values, even if the copy already has them: cells that a write leaves unchanged keep their old values.
+/// While a visible table is recopied, readers never see a later transaction's values, even if the
+/// copy already has them: cells that a write leaves unchanged keep their old values.
 pub async fn readers_during_a_copy_see_no_later_write(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -302,12 +345,17 @@ pub async fn readers_during_a_copy_see_no_later_write(rig: Rig) {
     rig.switch(S1, 7, TableSwitch::Visible { base: base(20), time: base(30) }).await;
     rig.tablet().sync().await.unwrap();
     rig.resume().await;
-    assert_eq!(rig.rows(7, LATEST).await, pairs(&[("a", "second"), ("b", "second"), ("d", "mended")]));
+    assert_eq!(
+        rig.rows(7, LATEST).await,
+        pairs(&[("a", "second"), ("b", "second"), ("d", "mended")])
+    );
     assert_eq!(rig.rows(7, 29).await, pairs(&[("a", "second"), ("b", "second"), ("d", "first")]));
     assert_eq!(rig.rows(7, 22).await, first);
 }
 
-/// A delete permanently removes its own stream's row, even if another stream's row under the key stays visible. That other row may be hidden later or not be visible yet, and a copy in progress may deliver the deleted row again at an earlier time.
+/// A delete permanently removes its own stream's row, even if another stream's row under the key
+/// stays visible. That other row may be hidden later or not be visible yet, and a copy in progress
+/// may deliver the deleted row again at an earlier time.
 pub async fn rows_deleted_during_copies_do_not_reappear(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -328,7 +376,8 @@ pub async fn rows_deleted_during_copies_do_not_reappear(rig: Rig) {
     // The table part that now has the row is hidden, and its rows disappear.
     rig.switch(S1, 6, TableSwitch::Hidden { time: base(60) }).await;
     assert_eq!(rig.rows(6, LATEST).await, visible);
-    // A row in one part's copy is deleted in the other part, whose copy still contains it and becomes visible later.
+    // A row in one part's copy is deleted in the other part, whose copy still contains it and
+    // becomes visible later.
     rig.switch(S2, 7, TableSwitch::Started { base: base(70) }).await;
     rig.copied(S1, 8, 80, &[("both", "1")]).await;
     rig.copy(S2, 70, false, &[("both", "2")]).await;
@@ -342,7 +391,9 @@ pub async fn rows_deleted_during_copies_do_not_reappear(rig: Rig) {
     assert_eq!(rig.rows(11, LATEST).await, pairs(&[("both", "1")]));
 }
 
-/// A row moved from one server to another, and the destination's copy, which is not visible yet, already contains it. The delete in the origin's stream does not hide the row, whether it arrives before or after the copied row.
+/// A row moved from one server to another, and the destination's copy, which is not visible yet,
+/// already contains it. The delete in the origin's stream does not hide the row, whether it arrives
+/// before or after the copied row.
 pub async fn a_copy_keeps_rows_that_moved_here_before_it(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -368,7 +419,8 @@ pub async fn a_copy_keeps_rows_that_moved_here_before_it(rig: Rig) {
     rig.switch(S1, 8, TableSwitch::Visible { base: base(3), time: base(81) }).await;
     rig.switch(S2, 9, TableSwitch::Visible { base: base(4), time: base(91) }).await;
     assert_eq!(rig.rows(9, LATEST).await, pairs(&[("early", "1"), ("last", "1"), ("late", "1")]));
-    // An interrupted attempt whose last batch arrives after another copy became visible restores no rows.
+    // An interrupted attempt whose last batch arrives after another copy became visible restores no
+    // rows.
     rig.copied(S1, 10, 110, &[("late", "1")]).await;
     rig.copy(S1, 3, true, &[]).await;
     rig.store(batch(S2, 5, vec![(6, vec![delete(6, "early")])])).await;
@@ -376,7 +428,8 @@ pub async fn a_copy_keeps_rows_that_moved_here_before_it(rig: Rig) {
     assert_eq!(rig.rows(12, LATEST).await, pairs(&[("late", "1")]));
 }
 
-/// A row moves between servers in one transaction, which the destination's copy includes. The row keeps its copied contents, whether or not the copy's last batch has arrived by then.
+/// A row moves between servers in one transaction, which the destination's copy includes. The row
+/// keeps its copied contents, whether or not the copy's last batch has arrived by then.
 pub async fn a_copy_keeps_rows_that_moved_here_in_a_transaction_that_it_has(rig: Rig) {
     let mut rig = rig.announced().await;
     rig.seen = XidSnapshot { xmin: 9, xmax: 9, running: vec![] };
@@ -409,7 +462,9 @@ pub async fn a_copy_keeps_rows_that_moved_here_in_a_transaction_that_it_has(rig:
     );
 }
 
-/// A row that was written during an earlier copy is reinserted because of another stream's delete, while its table is being recopied and read. It stays visible even though the next copy includes the transaction that wrote it.
+/// A row that was written during an earlier copy is reinserted because of another stream's delete,
+/// while its table is being recopied and read. It stays visible even though the next copy includes
+/// the transaction that wrote it.
 pub async fn a_reinserted_row_survives_the_next_copy(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -430,7 +485,8 @@ pub async fn a_reinserted_row_survives_the_next_copy(rig: Rig) {
     assert_eq!(rig.rows(8, LATEST).await, pairs(&[("a", "1")]));
 }
 
-/// A copy's last batch may arrive before the tablet learns that the table is hidden and that the copy has started. The copy still counts as complete.
+/// A copy's last batch may arrive before the tablet learns that the table is hidden and that the
+/// copy has started. The copy still counts as complete.
 pub async fn a_copy_may_complete_before_its_table_is_hidden(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -448,7 +504,9 @@ pub async fn a_copy_may_complete_before_its_table_is_hidden(rig: Rig) {
     assert_eq!(rig.rows(5, LATEST).await, pairs(&[("moved", "1"), ("stays", "1")]));
 }
 
-/// A lagging tablet may have every row of the next copy before it receives that copy's start. Decisions received until then belong to the previous copy, and readers of both copies see the correct rows.
+/// A lagging tablet may have every row of the next copy before it receives that copy's start.
+/// Decisions received until then belong to the previous copy, and readers of both copies see the
+/// correct rows.
 pub async fn the_next_copy_may_complete_before_its_start_is_received(rig: Rig) {
     let mut rig = rig.announced().await;
     let base = HybridTime::from_u64;
@@ -468,7 +526,8 @@ pub async fn the_next_copy_may_complete_before_its_start_is_received(rig: Rig) {
     assert_eq!(rig.rows(4, LATEST).await, pairs(&[("a", "first"), ("b", "first")]));
 }
 
-/// A late write to a hidden table part does not conflict with another stream's write of the key, even within one step.
+/// A late write to a hidden table part does not conflict with another stream's write of the key,
+/// even within one step.
 pub async fn hidden_writes_do_not_conflict_with_other_streams(rig: Rig) {
     let rig = rig.announced().await;
     rig.transaction(S1, 1, 10, 0, vec![put(1, "a", "left")]).await;
@@ -481,7 +540,8 @@ pub async fn hidden_writes_do_not_conflict_with_other_streams(rig: Rig) {
     assert_eq!(rig.rows(4, LATEST).await, pairs(&[("a", "other")]));
 }
 
-/// A batch that is rejected midway is resent entry by entry, as after a crash. State recorded after a switch in the first attempt is preserved.
+/// A batch that is rejected midway is resent entry by entry, as after a crash. State recorded after
+/// a switch in the first attempt is preserved.
 pub async fn a_resent_switch_discards_nothing(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "first")])])).await;
@@ -491,7 +551,8 @@ pub async fn a_resent_switch_discards_nothing(rig: Rig) {
     rig.copy(S2, 20, true, &[("b", "copied")]).await;
     let writes = vec![(1, vec![put(1, "a", "second")]), (2, vec![unchanged(2, "nowhere", None)])];
     rig.store(batch(S2, 0, writes)).await;
-    let make_visible = Work::TableSwitch { stream: S2, table: TABLE, switch: TableSwitch::Visible { base, time } };
+    let make_visible =
+        Work::TableSwitch { stream: S2, table: TABLE, switch: TableSwitch::Visible { base, time } };
     let work = [
         Decided { position: LogPosition(3), work: make_visible },
         commit(4, 40, vec![branch(S2, 1)]),
@@ -504,6 +565,7 @@ pub async fn a_resent_switch_discards_nothing(rig: Rig) {
     assert!(matches!(send(2, 5, &work).await, Err(TabletError::MissingRow { .. })));
     send(2, 3, &work[..1]).await.unwrap();
     send(3, 4, &work[1..2]).await.unwrap();
-    let next = rig.tablet().write_provisional(batch(S2, 2, vec![(3, vec![put(3, "next", "1")])])).await;
+    let next =
+        rig.tablet().write_provisional(batch(S2, 2, vec![(3, vec![put(3, "next", "1")])])).await;
     assert!(matches!(next, Err(TabletError::WrittenTwice { .. })), "{next:?}");
 }

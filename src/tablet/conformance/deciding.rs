@@ -8,11 +8,15 @@ pub async fn applies_in_order_and_idempotently(rig: Rig) {
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")])])).await;
     rig.decide(0, vec![commit(2, 10, vec![branch(S1, 1)])]).await;
     let wrong = rig.tablet().apply(decisions(0, 3, vec![])).await;
-    assert_eq!(wrong, Err(TabletError::ApplyOutOfOrder { received: LogPosition(2), follows: LogPosition(0) }));
+    assert_eq!(
+        wrong,
+        Err(TabletError::ApplyOutOfOrder { received: LogPosition(2), follows: LogPosition(0) })
+    );
     let applied = rig.tablet().sync().await.unwrap();
     assert_eq!((applied.received, applied.applied), (LogPosition(2), LogPosition(2)));
     // A branch that no longer exists has already been applied.
-    rig.decide(2, vec![commit(3, 10, vec![branch(S1, 1)]), commit(4, 20, vec![branch(S1, 2)])]).await;
+    rig.decide(2, vec![commit(3, 10, vec![branch(S1, 1)]), commit(4, 20, vec![branch(S1, 2)])])
+        .await;
     rig.tablet().sync().await.unwrap();
     rig.restart();
     let unannounced = rig.tablet().apply(decisions(4, 5, vec![])).await;
@@ -34,7 +38,8 @@ pub async fn applies_a_large_transaction(rig: Rig) {
     let value = "x".repeat(64 << 10);
     let mut follows = 0;
     for run in 0..4 {
-        let writes = (1..=16).map(|n| put(run * 16 + n, &format!("{:03}", run * 16 + n), &value)).collect();
+        let writes =
+            (1..=16).map(|n| put(run * 16 + n, &format!("{:03}", run * 16 + n), &value)).collect();
         rig.store(batch(S1, follows, vec![(1, writes)])).await;
         follows = (run + 1) * 16;
     }
@@ -54,23 +59,29 @@ pub async fn applies_a_large_transaction(rig: Rig) {
     }
     assert_eq!(rows_read, 64);
     let stats = rig.tablet().stats().await.unwrap();
-    assert_eq!((stats.provisional_branches, stats.provisional_records, stats.provisional_bytes), (0, 0, 0));
+    assert_eq!(
+        (stats.provisional_branches, stats.provisional_records, stats.provisional_bytes),
+        (0, 0, 0)
+    );
 }
 
 /// Aborted branches leave no data behind.
 pub async fn discards_aborted_branches(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "a", "2")])])).await;
-    let discard = Decided { position: LogPosition(1), work: Work::Discard { branches: vec![branch(S1, 2)] } };
+    let discard =
+        Decided { position: LogPosition(1), work: Work::Discard { branches: vec![branch(S1, 2)] } };
     rig.decide(0, vec![discard, commit(2, 10, vec![branch(S1, 1)])]).await;
     assert_eq!(rig.rows(2, LATEST).await, pairs(&[("a", "1")]));
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_branches, 0);
 }
 
-/// Removing a stream keeps only the branches that will be decided later, and rejects any further data from it.
+/// Removing a stream keeps only the branches that will be decided later, and rejects any further
+/// data from it.
 pub async fn cleans_up_a_removed_stream(rig: Rig) {
     let mut rig = rig.announced().await;
-    let reported = vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")]), (3, vec![put(3, "c", "1")])];
+    let reported =
+        vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")]), (3, vec![put(3, "c", "1")])];
     rig.store(batch(S1, 0, reported)).await;
     rig.store(batch(S2, 0, vec![(1, vec![put(1, "d", "1")])])).await;
     rig.chunk(1, 7, 1, vec![put(4, "e", "1")]).await.unwrap();
@@ -80,20 +91,26 @@ pub async fn cleans_up_a_removed_stream(rig: Rig) {
     for _ in 0..2 {
         let stats = rig.tablet().stats().await.unwrap();
         assert_eq!((stats.provisional_branches, stats.provisional_records), (3, 3));
-        let late = rig.tablet().write_provisional(batch(S1, 3, vec![(4, vec![put(4, "f", "1")])])).await;
+        let late =
+            rig.tablet().write_provisional(batch(S1, 3, vec![(4, vec![put(4, "f", "1")])])).await;
         assert!(matches!(late, Err(TabletError::Fenced { .. })), "{late:?}");
         let late = rig.chunk(2, 8, 1, vec![put(4, "f", "1")]).await;
         assert!(matches!(late, Err(TabletError::Fenced { .. })), "{late:?}");
         rig.resume().await;
     }
-    let discard = Decided { position: LogPosition(3), work: Work::Discard { branches: vec![branch(S1, 3)] } };
+    let discard =
+        Decided { position: LogPosition(3), work: Work::Discard { branches: vec![branch(S1, 3)] } };
     rig.decide(1, vec![commit(2, 10, vec![branch(S1, 1), branch(S2, 1)]), discard]).await;
     assert_eq!(rig.rows(3, LATEST).await, pairs(&[("a", "1"), ("d", "1")]));
     let stats = rig.tablet().stats().await.unwrap();
-    assert_eq!((stats.provisional_branches, stats.provisional_records, stats.provisional_bytes), (0, 0, 0));
+    assert_eq!(
+        (stats.provisional_branches, stats.provisional_records, stats.provisional_bytes),
+        (0, 0, 0)
+    );
 }
 
-/// A version that is older than an already committed one does not override it, and stays in the history.
+/// A version that is older than an already committed one does not override it, and stays in the
+/// history.
 pub async fn keeps_older_commits_as_history(rig: Rig) {
     let rig = rig.announced().await;
     rig.transaction(S1, 1, 20, 0, vec![put(1, "a", "new")]).await;
@@ -103,17 +120,28 @@ pub async fn keeps_older_commits_as_history(rig: Rig) {
     assert_eq!(rig.rows(2, 15).await, pairs(&[("a", "old")]));
     assert_eq!(rig.rows(1, 15).await, pairs(&[]));
     assert_eq!(rig.rows(3, LATEST).await, pairs(&[("b", "1")]));
-    let to_history = |history: &[(u64, &str)]| history.iter().map(|(t, v)| (*t, (*v).to_owned())).collect::<Vec<_>>();
-    assert_eq!(rig.history(3).await, to_history(&[(30, "gone"), (20, "new"), (10, "old"), (30, "1")]));
+    let to_history = |history: &[(u64, &str)]| {
+        history.iter().map(|(t, v)| (*t, (*v).to_owned())).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        rig.history(3).await,
+        to_history(&[(30, "gone"), (20, "new"), (10, "old"), (30, "1")])
+    );
     assert_eq!(rig.history(1).await, to_history(&[(20, "new")]));
 }
 
-/// Within one transaction, a branch's later writes win, and a put overrides another stream's delete.
+/// Within one transaction, a branch's later writes win, and a put overrides another stream's
+/// delete.
 pub async fn resolves_writes_of_one_transaction(rig: Rig) {
     let rig = rig.announced().await;
     let writes = vec![put(1, "moved", "there"), put(2, "twice", "1"), put(3, "twice", "2")];
     rig.store(batch(S1, 0, vec![(1, writes)])).await;
-    rig.store(batch(S2, 0, vec![(1, vec![delete(1, "moved"), put(2, "gone", "1"), delete(3, "gone")])])).await;
+    rig.store(batch(
+        S2,
+        0,
+        vec![(1, vec![delete(1, "moved"), put(2, "gone", "1"), delete(3, "gone")])],
+    ))
+    .await;
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1), branch(S2, 1)])]).await;
     assert_eq!(rig.rows(1, LATEST).await, pairs(&[("moved", "there"), ("twice", "2")]));
     assert_eq!(rig.history(1).await.len(), 3, "one version a key and transaction");
@@ -125,7 +153,8 @@ pub async fn truncates_one_streams_rows(rig: Rig) {
     rig.copied(S1, 1, 1, &[("copied", "1")]).await;
     rig.transaction(S1, 3, 10, 0, vec![put(1, "a", "1")]).await;
     rig.transaction(S2, 4, 20, 0, vec![put(1, "b", "1")]).await;
-    rig.transaction(S1, 5, 30, 1, vec![put(2, "before", "1"), truncate(3), put(4, "after", "1")]).await;
+    rig.transaction(S1, 5, 30, 1, vec![put(2, "before", "1"), truncate(3), put(4, "after", "1")])
+        .await;
     rig.tablet().sync().await.unwrap();
     rig.resume().await;
     assert_eq!(rig.rows(5, LATEST).await, pairs(&[("after", "1"), ("b", "1")]));
@@ -133,19 +162,29 @@ pub async fn truncates_one_streams_rows(rig: Rig) {
     assert_eq!(rig.rows(5, 29).await, pairs(&[("a", "1"), ("b", "1"), ("copied", "1")]));
 }
 
-/// Without a common clock, a stream that puts a row under a key where another stream has one is rejected until that row is deleted. A row that moves between streams is not rejected.
+/// Without a common clock, a stream that puts a row under a key where another stream has one is
+/// rejected until that row is deleted. A row that moves between streams is not rejected.
 pub async fn lets_a_key_have_one_writer(rig: Rig) {
     let mut rig = rig.announced().await;
-    let next = |stream, follows| batch(stream, follows, vec![(follows + 1, vec![put(follows + 1, "next", "1")])]);
-    let refused =
-        |key: &str, first| Err(TabletError::WrittenTwice { table: "public.t".into(), key: format!("({key})"), first });
+    let next = |stream, follows| {
+        batch(stream, follows, vec![(follows + 1, vec![put(follows + 1, "next", "1")])])
+    };
+    let refused = |key: &str, first| {
+        Err(TabletError::WrittenTwice { table: "public.t".into(), key: format!("({key})"), first })
+    };
     let commit = async |rig: &Rig, position: u64, branches: Vec<BranchId>| {
         let decided = vec![commit(position, position * 10, branches)];
         let decided = ApplyBatch { one_writer: true, ..decisions(position - 1, position, decided) };
         rig.tablet().apply(decided).await.unwrap();
     };
-    // Rows move within one transaction, in either branch order, and in two consecutive transactions.
-    rig.store(batch(S1, 0, vec![(1, vec![put(1, "m", "1"), put(2, "n", "1"), put(3, "a", "first")])])).await;
+    // Rows move within one transaction, in either branch order, and in two consecutive
+    // transactions.
+    rig.store(batch(
+        S1,
+        0,
+        vec![(1, vec![put(1, "m", "1"), put(2, "n", "1"), put(3, "a", "first")])],
+    ))
+    .await;
     commit(&rig, 1, vec![branch(S1, 1)]).await;
     rig.store(batch(S1, 3, vec![(4, vec![delete(4, "m")])])).await;
     rig.store(batch(S2, 0, vec![(1, vec![put(1, "m", "2")])])).await;
@@ -168,9 +207,14 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     assert_eq!(rig.rows(6, LATEST).await, visible);
     rig.store(next(S2, 4)).await;
 
-    // Both streams write the same keys in one transaction. Then the first stream deletes one row, and truncates the rest.
+    // Both streams write the same keys in one transaction. Then the first stream deletes one row,
+    // and truncates the rest.
     let both = |stream, follows, value| {
-        batch(stream, follows, vec![(follows + 1, vec![put(follows + 1, "b", value), put(follows + 2, "c", value)])])
+        batch(
+            stream,
+            follows,
+            vec![(follows + 1, vec![put(follows + 1, "b", value), put(follows + 2, "c", value)])],
+        )
     };
     rig.store(both(S1, 6, "first")).await;
     rig.store(both(S2, 5, "second")).await;
@@ -182,6 +226,7 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     rig.store(batch(S1, 9, vec![(10, vec![truncate(10)])])).await;
     commit(&rig, 9, vec![branch(S1, 10)]).await;
     rig.store(next(S2, 7)).await;
-    let visible = [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
+    let visible =
+        [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
     assert_eq!(rig.rows(9, LATEST).await, pairs(&visible));
 }

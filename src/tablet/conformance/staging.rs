@@ -34,11 +34,13 @@ pub async fn drops_chunks_of_earlier_connections(rig: Rig) {
     let lost = rig.tablet().write_provisional(adoption_batch(9, 12, 3, vec![], 1)).await;
     assert!(matches!(lost, Err(TabletError::ChunksLost(_))), "{lost:?}");
     rig.store(adoption_batch(9, 12, 2, vec![], 1)).await;
-    rig.decide(0, vec![commit(1, 10, vec![branch(S1, 9)]), commit(2, 20, vec![branch(S1, 12)])]).await;
+    rig.decide(0, vec![commit(1, 10, vec![branch(S1, 9)]), commit(2, 20, vec![branch(S1, 12)])])
+        .await;
     assert_eq!(rig.rows(2, LATEST).await, pairs(&[("adopted", "1"), ("again", "1")]));
 }
 
-/// Chunks that will never be adopted are discarded, for an entire transaction or for a single subtransaction. Adopted chunks stay.
+/// Chunks that will never be adopted are discarded, for an entire transaction or for a single
+/// subtransaction. Adopted chunks stay.
 pub async fn drops_chunks_that_will_not_be_adopted(rig: Rig) {
     let mut rig = rig.announced().await;
     let record_count = async |rig: &Rig| rig.tablet().stats().await.unwrap().provisional_records;
@@ -60,10 +62,12 @@ pub async fn drops_chunks_that_will_not_be_adopted(rig: Rig) {
     rig.drop_chunks(None).await;
     let stats = rig.tablet().stats().await.unwrap();
     assert_eq!((stats.provisional_records, stats.provisional_bytes), (0, 0));
-    let fenced = rig.tablet().drop_chunks(DropChunks { owner: Epoch(0), ..rig.drop_request(None) }).await;
+    let fenced =
+        rig.tablet().drop_chunks(DropChunks { owner: Epoch(0), ..rig.drop_request(None) }).await;
     assert_eq!(fenced, Err(TabletError::Fenced { epoch: OWNER }));
 
-    // A transaction may reuse the XID. A restarted puller finds none of its chunks, even after a crash.
+    // A transaction may reuse the XID. A restarted puller finds none of its chunks, even after a
+    // crash.
     rig.chunk(1, 7, 1, vec![put(1, "c", "3")]).await.unwrap();
     rig.tablet().sync().await.unwrap();
     rig.resume().await;

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Calls before the owner's first announcement fail with a retryable error, and another transaction log is rejected.
+/// Calls before the owner's first announcement fail with a retryable error, and another transaction
+/// log is rejected.
 pub async fn binds_to_one_log(rig: Rig) {
     let early = rig.tablet().write_provisional(batch(S1, 0, vec![])).await;
     assert!(matches!(early, Err(TabletError::Indeterminate(_))), "{early:?}");
@@ -16,7 +17,8 @@ pub async fn binds_to_one_log(rig: Rig) {
     assert_eq!((announced.watermarks.len(), announced.received), (0, LogPosition(0)));
 }
 
-/// A batch is stored once. One that does not follow the watermark is rejected with the stored position (rule "exactly once").
+/// A batch is stored once. One that does not follow the watermark is rejected with the stored
+/// position (rule "exactly once").
 pub async fn stores_once_and_without_gaps(rig: Rig) {
     let mut rig = rig.announced().await;
     let first = batch(S1, 0, vec![(1, vec![put(1, "a", "1")])]);
@@ -42,32 +44,48 @@ pub async fn fences_lower_epochs(rig: Rig) {
     rig.restart();
     let owner = rig.tablet().write_provisional(batch(S1, 0, vec![])).await;
     assert_eq!(owner, Err(TabletError::Fenced { epoch: Epoch(3) }));
-    assert_eq!(rig.tablet().apply(decisions(0, 1, vec![])).await, Err(TabletError::Fenced { epoch: Epoch(3) }));
+    assert_eq!(
+        rig.tablet().apply(decisions(0, 1, vec![])).await,
+        Err(TabletError::Fenced { epoch: Epoch(3) })
+    );
     let low = rig.tablet().announce("log", ReplicaTabletId(1), Epoch(2)).await;
     assert_eq!(low, Err(TabletError::Fenced { epoch: Epoch(3) }));
     rig.tablet().announce_puller(S1, Epoch(3), Epoch(5)).await.unwrap();
     rig.restart();
     let low = ProvisionalBatch { owner: Epoch(3), puller: Epoch(4), ..batch(S1, 0, vec![]) };
-    assert_eq!(rig.tablet().write_provisional(low.clone()).await, Err(TabletError::Fenced { epoch: Epoch(5) }));
+    assert_eq!(
+        rig.tablet().write_provisional(low.clone()).await,
+        Err(TabletError::Fenced { epoch: Epoch(5) })
+    );
     let other_stream = ProvisionalBatch { stream: S2, ..low };
     rig.tablet().write_provisional(other_stream).await.unwrap();
 }
 
-/// For each key, the tablet reports the same stream's last undecided branch that wrote it and was not rolled back.
+/// For each key, the tablet reports the same stream's last undecided branch that wrote it and was
+/// not rolled back.
 pub async fn reports_conflicts(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")])])).await;
     rig.store(batch(S2, 0, vec![(1, vec![put(1, "c", "1")])])).await;
     let with_conflicts = |batch| ProvisionalBatch { report_conflicts: true, ..batch };
-    let stored = rig.store(with_conflicts(batch(S1, 2, vec![(3, vec![put(3, "a", "2"), put(4, "c", "2")])]))).await;
+    let stored = rig
+        .store(with_conflicts(batch(S1, 2, vec![(3, vec![put(3, "a", "2"), put(4, "c", "2")])])))
+        .await;
     assert_eq!(stored.conflicts, [(branch(S1, 3), vec![branch(S1, 1)])]);
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1)])]).await;
-    let stored = rig.store(with_conflicts(batch(S1, 4, vec![(5, vec![put(5, "a", "3"), put(6, "b", "3")])]))).await;
+    let stored = rig
+        .store(with_conflicts(batch(S1, 4, vec![(5, vec![put(5, "a", "3"), put(6, "b", "3")])])))
+        .await;
     assert_eq!(stored.conflicts, [(branch(S1, 5), vec![branch(S1, 2), branch(S1, 3)])]);
     let stored = rig.store(with_conflicts(batch(S1, 6, vec![(7, vec![truncate(7)])]))).await;
-    assert_eq!(stored.conflicts, [(branch(S1, 7), vec![branch(S1, 2), branch(S1, 3), branch(S1, 5)])]);
+    assert_eq!(
+        stored.conflicts,
+        [(branch(S1, 7), vec![branch(S1, 2), branch(S1, 3), branch(S1, 5)])]
+    );
     let chain = (2..=4).map(|n| (n, vec![put(n, "c", "2")])).collect();
-    let stored = rig.store(ProvisionalBatch { rolled_back: vec![at(3)], ..with_conflicts(batch(S2, 1, chain)) }).await;
+    let stored = rig
+        .store(ProvisionalBatch { rolled_back: vec![at(3)], ..with_conflicts(batch(S2, 1, chain)) })
+        .await;
     assert_eq!(stored.conflicts.last(), Some(&(branch(S2, 4), vec![branch(S2, 2)])));
 }
 

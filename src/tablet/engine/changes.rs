@@ -13,7 +13,9 @@ use async_trait::async_trait;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-/// The WALs of a set of tablets, each named after its ID in the transaction log (`r3`). Without [`super::TabletOptions::wal`], a reader must subscribe first, and the code that forwards the response raises `since` to the newest commit.
+/// The WALs of a set of tablets, each named after its ID in the transaction log (`r3`). Without
+/// [`super::TabletOptions::wal`], a reader must subscribe first, and the code that forwards the
+/// response raises `since` to the newest commit.
 pub struct TabletWals<S: Store> {
     tablets: Vec<Engine<S>>,
 }
@@ -25,7 +27,8 @@ impl<S: Store> TabletWals<S> {
     }
 
     fn tablet(&self, name: &str) -> Result<&Engine<S>, ChangeLogError> {
-        let named = |tablet: &&Engine<S>| tablet.shared.id.get().is_some_and(|id| tablet_name(*id) == name);
+        let named =
+            |tablet: &&Engine<S>| tablet.shared.id.get().is_some_and(|id| tablet_name(*id) == name);
         self.tablets.iter().find(named).ok_or_else(|| ChangeLogError::NotFound(name.to_owned()))
     }
 }
@@ -47,7 +50,12 @@ enum PageError {
 #[async_trait]
 impl<S: Store> ChangeLog for TabletWals<S> {
     async fn tablets(&self) -> Result<Vec<String>, ChangeLogError> {
-        Ok(self.tablets.iter().filter_map(|tablet| tablet.shared.id.get().copied()).map(tablet_name).collect())
+        Ok(self
+            .tablets
+            .iter()
+            .filter_map(|tablet| tablet.shared.id.get().copied())
+            .map(tablet_name)
+            .collect())
     }
 
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
@@ -67,12 +75,19 @@ impl<S: Store> ChangeLog for TabletWals<S> {
                 }
                 state.wal.readers.acknowledge(&state.store, &reader, acknowledged)?;
             }
-            let schemas = if need_schemas { state.schemas.all().map(schema_record).collect() } else { Vec::new() };
+            let schemas = if need_schemas {
+                state.schemas.all().map(schema_record).collect()
+            } else {
+                Vec::new()
+            };
             Ok(Ok(schemas))
         };
-        let schemas = tablet.call(ReplyWhen::Now, register_reader).await.map_err(to_change_log_error)?;
         let schemas =
-            schemas.map_err(|end| ChangeLogError::Trimmed { after: request.after, oldest: OpId::new(TERM, end) })?;
+            tablet.call(ReplyWhen::Now, register_reader).await.map_err(to_change_log_error)?;
+        let schemas = schemas.map_err(|end| ChangeLogError::Trimmed {
+            after: request.after,
+            oldest: OpId::new(TERM, end),
+        })?;
         let mut ends = tablet.shared.wal.subscribe();
         loop {
             let current = *ends.borrow_and_update();
@@ -90,7 +105,10 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         }
         let current = *ends.borrow();
         if current.written < after {
-            return Err(ChangeLogError::Trimmed { after: request.after, oldest: OpId::new(TERM, current.durable) });
+            return Err(ChangeLogError::Trimmed {
+                after: request.after,
+                oldest: OpId::new(TERM, current.durable),
+            });
         }
         let (shared, max_bytes) = (Arc::clone(&tablet.shared), request.max_bytes);
         let page = tablet.queue.read(move || match page(&shared, after, max_bytes) {
@@ -105,29 +123,46 @@ impl<S: Store> ChangeLog for TabletWals<S> {
                 let upto = last.map_or(request.after, |at| OpId::new(at.term, at.index));
                 Ok(ChangePage { records, upto, schemas })
             }
-            Err(oldest) => Err(ChangeLogError::Trimmed { after: request.after, oldest: OpId::new(TERM, oldest) }),
+            Err(oldest) => Err(ChangeLogError::Trimmed {
+                after: request.after,
+                oldest: OpId::new(TERM, oldest),
+            }),
         }
     }
 
-    fn history(&self, tablet: &str, earlier: &str) -> Result<(String, Option<OpId>), ChangeLogError> {
+    fn history(
+        &self,
+        tablet: &str,
+        earlier: &str,
+    ) -> Result<(String, Option<OpId>), ChangeLogError> {
         let histories = &self.tablet(tablet)?.shared.histories;
         Ok((histories.current(), histories.end_of(earlier).map(|index| OpId::new(TERM, index))))
     }
 
-    async fn subscribe(&self, tablet: &str, reader: Option<String>) -> Result<SubscribeResponse, ChangeLogError> {
-        let subscribed =
-            self.tablet(tablet)?.call(ReplyWhen::Durable, move |state| state.subscribe(reader.as_deref()));
+    async fn subscribe(
+        &self,
+        tablet: &str,
+        reader: Option<String>,
+    ) -> Result<SubscribeResponse, ChangeLogError> {
+        let subscribed = self
+            .tablet(tablet)?
+            .call(ReplyWhen::Durable, move |state| state.subscribe(reader.as_deref()));
         subscribed.await.map_err(to_change_log_error)
     }
 
     async fn rows(&self, request: GetRowsRequest) -> Result<GetRowsResponse, ChangeLogError> {
         let tablet = self.tablet(&request.tablet)?;
-        let served = tablet.call(ReplyWhen::Now, move |state| state.plan_rows(request)).await.map_err(to_change_log_error)?;
+        let served = tablet
+            .call(ReplyWhen::Now, move |state| state.plan_rows(request))
+            .await
+            .map_err(to_change_log_error)?;
         let shared = Arc::clone(&tablet.shared);
         tablet.queue.read(move || served.read(&shared)).await.map_err(to_change_log_error)
     }
 
-    /// A tablet's WAL contains only complete, committed transactions. A reader that has read one of a transaction's records will also read its Commit record, so there is never anything to report.
+    /// A tablet's WAL contains only complete, committed transactions. A reader that has read one of
+    /// a transaction's records will also read its Commit record, so there is never anything to
+    /// report.
     async fn check_transactions(
         &self,
         tablet: &str,
@@ -138,7 +173,11 @@ impl<S: Store> ChangeLog for TabletWals<S> {
     }
 }
 
-fn page<S: Store>(shared: &Shared<S>, after: u64, max_bytes: usize) -> Result<Vec<CdcRecord>, PageError> {
+fn page<S: Store>(
+    shared: &Shared<S>,
+    after: u64,
+    max_bytes: usize,
+) -> Result<Vec<CdcRecord>, PageError> {
     let view = shared.store.view();
     let durable = shared.wal.borrow().durable;
     let mut records = Vec::new();
@@ -158,6 +197,7 @@ fn page<S: Store>(shared: &Shared<S>, after: u64, max_bytes: usize) -> Result<Ve
             break;
         }
     }
-    // No records in a durable range: they were trimmed, or the reader is ahead of anything this WAL ever contained.
+    // No records in a durable range: they were trimmed, or the reader is ahead of anything this WAL
+    // ever contained.
     if records.is_empty() { Err(trimmed(durable)) } else { Ok(records) }
 }

@@ -2,7 +2,7 @@
 
 use super::parts::shared::Shared;
 use super::state::TabletState;
-use super::worker::{ReplyWhen, Queue};
+use super::worker::{Queue, ReplyWhen};
 use crate::limits::READ_WAIT_MS;
 use crate::planted::{Bug, planted};
 use crate::record::LogPosition;
@@ -25,7 +25,8 @@ impl<S: Store> Clone for Engine<S> {
 }
 
 impl<S: Store> Engine<S> {
-    /// Waits until the tablet's storage fails, and returns the cause. The process must then exit (rule "failed barrier").
+    /// Waits until the tablet's storage fails, and returns the cause. The process must then exit
+    /// (rule "failed barrier").
     pub async fn failed(&self) -> String {
         self.queue.failed().await
     }
@@ -36,11 +37,18 @@ impl<S: Store> Engine<S> {
             return Ok(());
         }
         let mut received = self.shared.received.subscribe();
-        let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), received.wait_for(|heard| *heard >= position));
+        let wait = tokio::time::timeout(
+            Duration::from_millis(READ_WAIT_MS),
+            received.wait_for(|heard| *heard >= position),
+        );
         wait.await.map(drop).map_err(|_| {
             let received = *self.shared.received.borrow();
             TabletError::Indeterminate(
-                format!("it has heard the log up to {received} and waited {READ_WAIT_MS} ms for {position}").into(),
+                format!(
+                    "it has heard the log up to {received} and waited {READ_WAIT_MS} ms for \
+                     {position}"
+                )
+                .into(),
             )
         })
     }

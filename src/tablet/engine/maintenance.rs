@@ -1,13 +1,15 @@
-//! Background maintenance: garbage-collecting versions that no reader can see, and reclaiming their disk space. Once that is done, the tablet only checks periodically for more work.
+//! Background maintenance: garbage-collecting versions that no reader can see, and reclaiming their
+//! disk space. Once that is done, the tablet only checks periodically for more work.
 
 use super::handle::Engine;
 use super::worker::ReplyWhen;
-use crate::limits::{RECLAIM_INTERVAL, CLEANUP_INTERVAL};
+use crate::limits::{CLEANUP_INTERVAL, RECLAIM_INTERVAL};
 use crate::tablet::store::Store;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The pause after each sweep step, as a multiple of the step's duration, so that the storage is mostly free for other work.
+/// The pause after each sweep step, as a multiple of the step's duration, so that the storage is
+/// mostly free for other work.
 const PAUSE_FACTOR: u32 = 4;
 
 impl<S: Store> Engine<S> {
@@ -26,7 +28,10 @@ impl<S: Store> Engine<S> {
                     if is_tick_due {
                         state.tick()?;
                     }
-                    Ok((state.collector().collect_more(idle)? | state.cleanup_step()?, state.gc.safe()))
+                    Ok((
+                        state.collector().collect_more(idle)? | state.cleanup_step()?,
+                        state.gc.safe(),
+                    ))
                 })
                 .await;
             // Storage failures are reported to the callers of regular requests.
@@ -57,7 +62,8 @@ mod tests {
     use super::*;
     use crate::coordinator::{Decided, ReadPoint, Work};
     use crate::record::{
-        BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, TransactionId, Write, WriteOp,
+        BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
+        TransactionId, Write, WriteOp,
     };
     use crate::tablet::keys;
     use crate::tablet::memory::MemoryStore;
@@ -73,7 +79,8 @@ mod tests {
         tasks.abort_all();
         while tasks.join_next().await.is_some() {}
         let options = TabletOptions { keep_age: Some(KEEP), ..TabletOptions::default() };
-        let (mut engines, workers) = start(vec![("r1".to_owned(), store.clone())], options).unwrap();
+        let (mut engines, workers) =
+            start(vec![("r1".to_owned(), store.clone())], options).unwrap();
         workers.into_iter().for_each(|worker| drop(tasks.spawn(worker.into_task())));
         let tablet = engines.pop().unwrap();
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
@@ -92,9 +99,19 @@ mod tests {
     /// Writes every row, one second after the previous transaction.
     async fn update(tablet: &Engine<MemoryStore>, number: u64) {
         let write = |key: u64| {
-            let cells = vec![Cell::Text(key.to_string().into()), Cell::Text(number.to_string().into())];
-            let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None, is_insert: false };
-            Write { at: OpId::new(number, key), table: TABLE, key: Key::from_columns([key.to_string().as_bytes()]), op }
+            let cells =
+                vec![Cell::Text(key.to_string().into()), Cell::Text(number.to_string().into())];
+            let op = WriteOp::Put {
+                row: Row { schema_version: 1, cells },
+                fill_from: None,
+                is_insert: false,
+            };
+            Write {
+                at: OpId::new(number, key),
+                table: TABLE,
+                key: Key::from_columns([key.to_string().as_bytes()]),
+                op,
+            }
         };
         let writes = (0..ROWS).map(write).collect();
         tablet.write_provisional(batch(S1, number, writes, None)).await.unwrap();
@@ -125,7 +142,14 @@ mod tests {
 
     async fn read(tablet: &Engine<MemoryStore>, at: HybridTime) -> Result<usize, TabletError> {
         let at = ReadPoint { position: LogPosition(UPDATES), time: at };
-        let request = ReadRequest { table: TABLE, at, key: None, after: None, history: false, max_bytes: usize::MAX };
+        let request = ReadRequest {
+            table: TABLE,
+            at,
+            key: None,
+            after: None,
+            history: false,
+            max_bytes: usize::MAX,
+        };
         tablet.read(request).await.map(|page| page.rows.len())
     }
 
@@ -138,12 +162,21 @@ mod tests {
             update(&tablet, number).await;
         }
         sleep(KEEP / 2).await;
-        assert_eq!((versions(&store), read(&tablet, time(1)).await.unwrap()), (ROWS * UPDATES, ROWS as usize));
+        assert_eq!(
+            (versions(&store), read(&tablet, time(1)).await.unwrap()),
+            (ROWS * UPDATES, ROWS as usize)
+        );
         sleep(KEEP).await;
-        assert_eq!((versions(&store), read(&tablet, time(UPDATES)).await.unwrap()), (ROWS, ROWS as usize));
+        assert_eq!(
+            (versions(&store), read(&tablet, time(UPDATES)).await.unwrap()),
+            (ROWS, ROWS as usize)
+        );
         assert!(matches!(read(&tablet, time(1)).await, Err(TabletError::TooOld { .. })));
         let more = |tablet: Engine<MemoryStore>| async move {
-            tablet.call(ReplyWhen::Now, |state| state.collector().collect_more(2 * KEEP)).await.unwrap()
+            tablet
+                .call(ReplyWhen::Now, |state| state.collector().collect_more(2 * KEEP))
+                .await
+                .unwrap()
         };
         assert!(!more(tablet.clone()).await, "it is done");
         drop(tablet);
@@ -166,7 +199,15 @@ mod tests {
         let safe = Some(ReadPoint { position: through, time: time(UPDATES) });
         let work = Vec::new();
         tablet
-            .apply(ApplyBatch { owner: Epoch(1), follows, through, safe, one_writer: true, awaited: Vec::new(), work })
+            .apply(ApplyBatch {
+                owner: Epoch(1),
+                follows,
+                through,
+                safe,
+                one_writer: true,
+                awaited: Vec::new(),
+                work,
+            })
             .await
             .unwrap();
         sleep(2 * KEEP).await;

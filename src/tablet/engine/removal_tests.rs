@@ -2,14 +2,14 @@
 
 use super::crash_tests::{Recorder, S1, TABLE, batch, running, schema};
 use crate::record::{
-    BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot, TableSchema, TransactionId,
-    Write, WriteOp,
+    BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, TableSchema,
+    TransactionId, Write, WriteOp, XidSnapshot,
 };
 use crate::tablet::memory::MemoryStore;
 use crate::tablet::store::Store;
 use crate::tablet::{
-    ApplyBatch, CopyBatch, Decided, ProvisionalBatch, ReadPoint, ReadRequest, TableSwitch, TabletError, TabletLeader,
-    Work,
+    ApplyBatch, CopyBatch, Decided, ProvisionalBatch, ReadPoint, ReadRequest, TableSwitch,
+    TabletError, TabletLeader, Work,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -30,9 +30,11 @@ enum Step {
 struct Scenario {
     before: Vec<u8>,
     transactions: Vec<Vec<Step>>,
-    /// How many of the transactions the copy includes. The copy starts before any of them is decided.
+    /// How many of the transactions the copy includes. The copy starts before any of them is
+    /// decided.
     in_copy: usize,
-    /// Whether half of the copied rows arrive before the transactions are decided, rather than after.
+    /// Whether half of the copied rows arrive before the transactions are decided, rather than
+    /// after.
     early: bool,
 }
 
@@ -55,7 +57,8 @@ fn row(value: u8) -> Row {
 }
 
 impl Scenario {
-    /// Returns the initial bag followed by the bag after each transaction, and each transaction's writes.
+    /// Returns the initial bag followed by the bag after each transaction, and each transaction's
+    /// writes.
     fn simulate(&self) -> (Vec<Bag>, Vec<Vec<Write>>) {
         let mut bag = Bag::new();
         self.before.iter().for_each(|row| *bag.entry(*row).or_default() += 1);
@@ -92,7 +95,8 @@ impl Scenario {
         (bags, all)
     }
 
-    /// Returns the time at which the copy becomes visible, which is after every transaction that it includes.
+    /// Returns the time at which the copy becomes visible, which is after every transaction that it
+    /// includes.
     fn visible_from(&self) -> HybridTime {
         HybridTime::from_u64(self.in_copy as u64 + if self.in_copy == 0 { 1 } else { 2 })
     }
@@ -101,7 +105,8 @@ impl Scenario {
         LogPosition(self.transactions.len() as u64 + 1)
     }
 
-    /// Runs the scenario from wherever a crash left it: stores, decides and copies whatever is still missing.
+    /// Runs the scenario from wherever a crash left it: stores, decides and copies whatever is
+    /// still missing.
     async fn resume(&self, tablet: &dyn TabletLeader) -> Result<(), TabletError> {
         let announced = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await?;
         let stored = announced.watermarks.first().map_or(0, |mark| mark.stored.term);
@@ -113,14 +118,21 @@ impl Scenario {
         work.extend((1..=self.transactions.len() as u64).map(|term| {
             let branches = vec![BranchId { stream: S1, opened: OpId::new(term, 0) }];
             let (transaction, time) = (TransactionId(term), HybridTime::from_u64(term + 1));
-            (term + 1, Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] })
+            (
+                term + 1,
+                Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] },
+            )
         }));
         let copied_bag = &self.simulate().0[self.in_copy];
         let copied = copied_bag.iter().flat_map(|(value, count)| vec![*value; *count]);
-        let rows: Vec<_> = (0..).zip(copied).map(|(n, value)| (content(value).with_origin(0, n), row(value))).collect();
+        let rows: Vec<_> = (0..)
+            .zip(copied)
+            .map(|(n, value)| (content(value).with_origin(0, n), row(value)))
+            .collect();
         let (first, rest) = rows.split_at(rows.len() / 2);
         let copy = |rows: &[(Key, Row)], last| {
-            let (stream, owner, base, follows, rows) = (S1, Epoch(1), HybridTime::from_u64(1), None, rows.to_vec());
+            let (stream, owner, base, follows, rows) =
+                (S1, Epoch(1), HybridTime::from_u64(1), None, rows.to_vec());
             let seen = XidSnapshot { xmin: 1, xmax: self.in_copy as u32 + 1, running: vec![] };
             tablet.copy_rows(CopyBatch {
                 stream,
@@ -138,13 +150,16 @@ impl Scenario {
             apply(tablet, announced.received, LogPosition(1), work[..1].to_vec()).await?;
             copy(first, false).await?;
         }
-        apply(tablet, announced.received.max(LogPosition(u64::from(self.early))), self.end(), work).await?;
+        apply(tablet, announced.received.max(LogPosition(u64::from(self.early))), self.end(), work)
+            .await?;
         if !self.early {
             copy(first, false).await?;
         }
         copy(rest, true).await?;
-        let switch = TableSwitch::Visible { base: HybridTime::from_u64(1), time: self.visible_from() };
-        let make_visible = vec![(self.end().0 + 1, Work::TableSwitch { stream: S1, table: TABLE, switch })];
+        let switch =
+            TableSwitch::Visible { base: HybridTime::from_u64(1), time: self.visible_from() };
+        let make_visible =
+            vec![(self.end().0 + 1, Work::TableSwitch { stream: S1, table: TABLE, switch })];
         apply(tablet, announced.received.max(self.end()), self.end().next(), make_visible).await
     }
 }
@@ -170,17 +185,34 @@ async fn apply(
     let work = work.into_iter().map(decided).filter(|decided| decided.position > follows).collect();
     let owner = Epoch(1);
     tablet
-        .apply(ApplyBatch { owner, follows, through, safe: None, one_writer: true, awaited: Vec::new(), work })
+        .apply(ApplyBatch {
+            owner,
+            follows,
+            through,
+            safe: None,
+            one_writer: true,
+            awaited: Vec::new(),
+            work,
+        })
         .await
         .map(|_| ())
 }
 
 async fn bag(tablet: &dyn TabletLeader, position: LogPosition, time: u64) -> Bag {
     let at = ReadPoint { position, time: HybridTime::from_u64(time) };
-    let request = ReadRequest { table: TABLE, at, key: None, after: None, history: false, max_bytes: usize::MAX };
+    let request = ReadRequest {
+        table: TABLE,
+        at,
+        key: None,
+        after: None,
+        history: false,
+        max_bytes: usize::MAX,
+    };
     let mut bag = Bag::new();
     for row in tablet.read(request).await.unwrap().rows {
-        let Some(Cell::Text(text)) = row.row.unwrap().cells.first().cloned() else { panic!("a text") };
+        let Some(Cell::Text(text)) = row.row.unwrap().cells.first().cloned() else {
+            panic!("a text")
+        };
         *bag.entry(text[0] - b'a').or_default() += 1;
     }
     bag
@@ -193,12 +225,16 @@ fn scenarios() -> impl Strategy<Value = Scenario> {
         1 => Just(Step::Truncate),
     ];
     let transactions = prop::collection::vec(prop::collection::vec(step, 0..6), 1..7);
-    (prop::collection::vec(0..3_u8, 0..8), transactions, any::<prop::sample::Index>(), any::<bool>()).prop_map(
-        |(before, transactions, in_copy, early)| {
+    (
+        prop::collection::vec(0..3_u8, 0..8),
+        transactions,
+        any::<prop::sample::Index>(),
+        any::<bool>(),
+    )
+        .prop_map(|(before, transactions, in_copy, early)| {
             let in_copy = in_copy.index(transactions.len() + 1);
             Scenario { before, transactions, in_copy, early }
-        },
-    )
+        })
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -240,7 +276,10 @@ fn removing_a_missing_row_stops_the_stream_until_a_recopy() {
         store(2, writes[1].clone()).await.unwrap();
         lacking.resume(&tablet).await.unwrap();
         let refused = store(3, vec![]).await.unwrap_err().to_string();
-        assert!(refused.contains("public.t") && refused.contains("untorn recopy --table public.t"), "{refused}");
+        assert!(
+            refused.contains("public.t") && refused.contains("untorn recopy --table public.t"),
+            "{refused}"
+        );
         let start = TableSwitch::Started { base: HybridTime::from_u64(9) };
         let (from, upto) = (scenario.end().next(), scenario.end().next().next());
         let work = vec![(upto.0, Work::TableSwitch { stream: S1, table: TABLE, switch: start })];

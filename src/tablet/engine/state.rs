@@ -4,10 +4,10 @@ use super::operations::local::PartlyApplied;
 use super::parts::abandoned_copies::AbandonedCopies;
 use super::parts::branches::Branches;
 use super::parts::chunks::StagedChunks;
-use super::parts::gc::{GcState, GarbageCollector};
 use super::parts::conflicts::Conflicts;
 use super::parts::copies::Copies;
 use super::parts::fencing::Fencing;
+use super::parts::gc::{GarbageCollector, GcState};
 use super::parts::histories::Histories;
 use super::parts::load::CopyLoader;
 use super::parts::local_gc::LocalGcState;
@@ -38,15 +38,19 @@ const ROW_CACHE_DIVISOR: usize = 3;
 /// A tablet's retention and cache settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TabletOptions {
-    /// How long old versions are retained, counted back from the safe time. Reads at older times are rejected. `None` retains them forever.
+    /// How long old versions are retained, counted back from the safe time. Reads at older times
+    /// are rejected. `None` retains them forever.
     pub keep_age: Option<Duration>,
     /// The minimum number of versions retained per key.
     pub keep_versions: usize,
-    /// Whether the tablet always writes a WAL, so that it can be a source ([`super::TabletWals`]). Otherwise it does so only while it has readers.
+    /// Whether the tablet always writes a WAL, so that it can be a source ([`super::TabletWals`]).
+    /// Otherwise it does so only while it has readers.
     pub wal: bool,
-    /// The maximum bytes of WAL records retained for lagging readers. A reader that needs more must take a new copy.
+    /// The maximum bytes of WAL records retained for lagging readers. A reader that needs more must
+    /// take a new copy.
     pub wal_bytes: u64,
-    /// The ID of the WAL history that begins at this startup. It must differ from those of all earlier startups.
+    /// The ID of the WAL history that begins at this startup. It must differ from those of all
+    /// earlier startups.
     pub history: Option<u64>,
     /// The total read cache size, in bytes, for the tablets of one storage.
     pub read_cache: u64,
@@ -97,29 +101,43 @@ pub(super) struct TabletState<S> {
 impl<S: Store> TabletState<S> {
     /// Recovers the state from disk.
     pub(super) fn open(store: S, options: TabletOptions) -> Result<Self> {
-        // Data that a killed process wrote but did not sync is still readable. It must be durable before any response relies on it.
+        // Data that a killed process wrote but did not sync is still readable. It must be durable
+        // before any response relies on it.
         store.sync()?;
         let cache_bytes = usize::try_from(options.read_cache).unwrap_or(usize::MAX);
         let rows_bytes = cache_bytes / ROW_CACHE_DIVISOR;
-        let (store, rows) = (WatchedStore::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
+        let (store, rows) =
+            (WatchedStore::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
         let read_single = |kind: KeyKind| store.get(kind.space(), &kind.single_key());
-        let received: AppliedThrough =
-            read_single(KeyKind::Applied)?.map(|v| decode("the applied position", v.as_ref())).transpose()?.unwrap_or_default();
-        let swept = read_single(KeyKind::Swept)?.map(|v| decode("how far the sweep is", v.as_ref())).transpose()?;
+        let received: AppliedThrough = read_single(KeyKind::Applied)?
+            .map(|v| decode("the applied position", v.as_ref()))
+            .transpose()?
+            .unwrap_or_default();
+        let swept = read_single(KeyKind::Swept)?
+            .map(|v| decode("how far the sweep is", v.as_ref()))
+            .transpose()?;
         let fencing = Fencing::recover(&store)?;
         let mut chunks = StagedChunks::recover(&store)?;
         let (branches, runs) = Branches::recover(&store, &mut chunks)?;
         let wal = TabletWal::recover(&store, received.safe_time)?;
         let histories = Histories::begin(&store, options.history, wal.last())?;
-        let shared = Arc::new(Shared::recover(&store, rows, received.position, wal.ends(), histories, runs)?);
+        let shared = Arc::new(Shared::recover(
+            &store,
+            rows,
+            received.position,
+            wal.ends(),
+            histories,
+            runs,
+        )?);
         if let Some(tablet) = fencing.tablet() {
             let _ = shared.id.set(tablet);
         }
         let horizon = shared.horizon();
         let (local_gc, local_limits) = LocalGcState::recover(&store)?;
         *shared.local_limits.write() = local_limits;
-        let local_applied =
-            read_single(KeyKind::LocalApplied)?.map(|v| decode("the last local commit", v.as_ref())).transpose()?;
+        let local_applied = read_single(KeyKind::LocalApplied)?
+            .map(|v| decode("the last local commit", v.as_ref()))
+            .transpose()?;
         Ok(Self {
             shared,
             options,
@@ -155,14 +173,25 @@ impl<S: Store> TabletState<S> {
 
     /// Writes a step to the store, then updates the in-memory state to match.
     pub(super) fn write_step(&mut self, step: &mut Step) -> Result {
-        let Step { mut batch, finished, truncations, switches, wal_end, local_applied, local_rows, in_progress: part_of, .. } =
-            std::mem::take(step);
+        let Step {
+            mut batch,
+            finished,
+            truncations,
+            switches,
+            wal_end,
+            local_applied,
+            local_rows,
+            in_progress: part_of,
+            ..
+        } = std::mem::take(step);
         if let Some(time) = local_applied {
             batch.put(Space::Undecided, KeyKind::LocalApplied.single_key(), encode(&time)?);
             self.local_applied = time;
         }
         if !batch.changes.is_empty() {
-            part_of.iter().for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
+            part_of
+                .iter()
+                .for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
         }
         step.in_progress = part_of;
         let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
@@ -189,7 +218,13 @@ impl<S: Store> TabletState<S> {
 
     pub(super) fn collector(&mut self) -> GarbageCollector<'_, S> {
         let Self { gc: collection, shared, copies, .. } = self;
-        GarbageCollector { gc: collection, shared, copies, safe_time: self.received.safe_time, keep_age: self.options.keep_age }
+        GarbageCollector {
+            gc: collection,
+            shared,
+            copies,
+            safe_time: self.received.safe_time,
+            keep_age: self.options.keep_age,
+        }
     }
 
     /// Records a successful sync: everything received so far is durably applied.
@@ -199,11 +234,17 @@ impl<S: Store> TabletState<S> {
     }
 
     pub(super) fn applied(&self) -> Applied {
-        let applied = if planted(Bug::HeardIsDurable) { self.received.position } else { self.applied };
+        let applied =
+            if planted(Bug::HeardIsDurable) { self.received.position } else { self.applied };
         Applied { received: self.received.position, applied }
     }
 
-    pub(super) fn announce(&mut self, log_id: String, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced> {
+    pub(super) fn announce(
+        &mut self,
+        log_id: String,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced> {
         self.fencing.announce(&self.store, log_id, tablet, owner)?;
         let _ = self.shared.id.set(tablet);
         let Applied { received: heard, applied } = self.applied();
@@ -216,7 +257,8 @@ impl<S: Store> TabletState<S> {
         owner: Epoch,
         puller: Epoch,
     ) -> Result<StreamWatermark> {
-        let Watermark { stored, puller } = self.fencing.admit(&self.store, owner, (stream, puller))?;
+        let Watermark { stored, puller } =
+            self.fencing.admit(&self.store, owner, (stream, puller))?;
         self.chunks.discard_unadopted(&self.store, stream)?;
         self.writers.check(&self.schemas, stream)?;
         Ok(StreamWatermark { stream, stored, puller })

@@ -1,6 +1,10 @@
 //! The threads of a tablet's storage. Storage calls block, so they never run on the callers' tasks.
 //!
-//! One write worker owns the state of all tablets that share a storage, and handles calls in arrival order. It runs all queued calls, syncs once for all of them, and then replies: a group commit across streams and tablets. Other workers read from snapshots, so that readers never delay writes: one does key lookups, and a few scan tablets in parallel. A last one reclaims disk space, which may take seconds.
+//! One write worker owns the state of all tablets that share a storage, and handles calls in
+//! arrival order. It runs all queued calls, syncs once for all of them, and then replies: a group
+//! commit across streams and tablets. Other workers read from snapshots, so that readers never
+//! delay writes: one does key lookups, and a few scan tablets in parallel. A last one reclaims disk
+//! space, which may take seconds.
 
 use super::state::TabletState;
 use crate::limits::{SCAN_THREADS, TABLET_GROUP, TABLET_QUEUE};
@@ -11,7 +15,8 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A loop that the caller runs. It exits when every engine that it serves has been dropped. Storage calls block, so it needs a dedicated thread ([`Worker::run`]).
+/// A loop that the caller runs. It exits when every engine that it serves has been dropped. Storage
+/// calls block, so it needs a dedicated thread ([`Worker::run`]).
 pub struct Worker {
     name: String,
     work: BoxFuture<'static, ()>,
@@ -54,11 +59,13 @@ type SideJob = Box<dyn FnOnce() + Send>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReplyWhen {
     Now,
-    /// Once everything written so far is durable. Rejections wait too, because "the tablet has stored up to 7" is also a promise.
+    /// Once everything written so far is durable. Rejections wait too, because "the tablet has
+    /// stored up to 7" is also a promise.
     Durable,
 }
 
-/// The first storage failure. The worker that encounters it sets it permanently (rule "failed barrier"), and every call checks it first.
+/// The first storage failure. The worker that encounters it sets it permanently
+/// (rule "failed barrier"), and every call checks it first.
 #[derive(Clone, Debug)]
 pub(super) struct Poison(Arc<watch::Sender<Option<String>>>);
 
@@ -87,7 +94,8 @@ impl Poison {
 
     async fn wait(&self) -> String {
         let mut receiver = self.0.subscribe();
-        let recorded = receiver.wait_for(Option::is_some).await.map(|cause| cause.clone().unwrap_or_default());
+        let recorded =
+            receiver.wait_for(Option::is_some).await.map(|cause| cause.clone().unwrap_or_default());
         match recorded {
             Ok(cause) => cause,
             Err(_) => std::future::pending().await,
@@ -95,7 +103,8 @@ impl Poison {
     }
 }
 
-/// Poisons the storage if its worker panics. Otherwise the process would keep running without the worker, and never be restarted.
+/// Poisons the storage if its worker panics. Otherwise the process would keep running without the
+/// worker, and never be restarted.
 struct PanicGuard(Poison);
 
 impl Drop for PanicGuard {
@@ -119,8 +128,15 @@ pub(super) struct Queue<S> {
 
 impl<S> Clone for Queue<S> {
     fn clone(&self) -> Self {
-        let (jobs, reads, maintenance) = (self.jobs.clone(), self.reads.clone(), self.maintenance.clone());
-        Self { jobs, reads, scans: Arc::clone(&self.scans), maintenance, poison: self.poison.clone() }
+        let (jobs, reads, maintenance) =
+            (self.jobs.clone(), self.reads.clone(), self.maintenance.clone());
+        Self {
+            jobs,
+            reads,
+            scans: Arc::clone(&self.scans),
+            maintenance,
+            poison: self.poison.clone(),
+        }
     }
 }
 
@@ -144,7 +160,8 @@ impl<S: Store> Queue<S> {
             });
             (sender, Worker { name: format!("{name}-{kind}"), work })
         };
-        let ((reads, read), (maintenance, maintenance_worker)) = (side_worker("read"), side_worker("tidy"));
+        let ((reads, read), (maintenance, maintenance_worker)) =
+            (side_worker("read"), side_worker("tidy"));
         let (scans, mut workers): (Vec<_>, Vec<_>) =
             (0..tablets.len().clamp(1, SCAN_THREADS)).map(|_| side_worker("scan")).unzip();
         let queue = Self { jobs, reads, scans: scans.into(), maintenance, poison: poison.clone() };
@@ -153,7 +170,11 @@ impl<S: Store> Queue<S> {
             let _guard = write_guard;
             serve(tablets, job_queue, poison).await;
         });
-        workers.extend([Worker { name: format!("{name}-write"), work: write }, read, maintenance_worker]);
+        workers.extend([
+            Worker { name: format!("{name}-write"), work: write },
+            read,
+            maintenance_worker,
+        ]);
         (queue, workers)
     }
 
@@ -177,7 +198,8 @@ impl<S: Store> Queue<S> {
         let (reply, response) = oneshot::channel();
         let poison = self.poison.clone();
         let job: Job<S> = Box::new(move |state| {
-            let outcome = poison.check().and_then(|()| call(state)).inspect_err(|error| poison.record(error));
+            let outcome =
+                poison.check().and_then(|()| call(state)).inspect_err(|error| poison.record(error));
             match reply_when {
                 ReplyWhen::Now => {
                     let _ = reply.send(outcome);
@@ -223,7 +245,8 @@ impl<S: Store> Queue<S> {
         let (reply, response) = oneshot::channel();
         let poison = self.poison.clone();
         let job: SideJob = Box::new(move || {
-            let outcome = poison.check().and_then(|()| work()).inspect_err(|error| poison.record(error));
+            let outcome =
+                poison.check().and_then(|()| work()).inspect_err(|error| poison.record(error));
             let _ = reply.send(outcome);
         });
         queue.send(job).await.map_err(|_| stopped())?;
@@ -231,7 +254,11 @@ impl<S: Store> Queue<S> {
     }
 }
 
-async fn serve<S: Store>(mut tablets: Vec<TabletState<S>>, mut queue: mpsc::Receiver<(usize, Job<S>)>, poison: Poison) {
+async fn serve<S: Store>(
+    mut tablets: Vec<TabletState<S>>,
+    mut queue: mpsc::Receiver<(usize, Job<S>)>,
+    poison: Poison,
+) {
     let mut waiting: Vec<Reply> = Vec::new();
     while let Some(first) = queue.recv().await {
         let mut next = Some(first);
@@ -246,7 +273,10 @@ async fn serve<S: Store>(mut tablets: Vec<TabletState<S>>, mut queue: mpsc::Rece
         if waiting.is_empty() {
             continue;
         }
-        let synced = poison.check().and_then(|()| sync_all(&mut tablets)).inspect_err(|error| poison.record(error));
+        let synced = poison
+            .check()
+            .and_then(|()| sync_all(&mut tablets))
+            .inspect_err(|error| poison.record(error));
         waiting.drain(..).for_each(|reply| reply(synced.clone()));
     }
 }

@@ -13,10 +13,14 @@ use tonic::{Code, Response, Status};
 
 pub(super) struct GrpcChanges(pub(super) CdcServiceClient<Channel>);
 
-async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ChangeLogError> {
+async fn await_response<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, ChangeLogError> {
     match tokio::time::timeout(Duration::from_millis(CALL_MS), call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) if status.code() == Code::OutOfRange => Err(ChangeLogError::TooOld(status.message().into())),
+        Ok(Err(status)) if status.code() == Code::OutOfRange => {
+            Err(ChangeLogError::TooOld(status.message().into()))
+        }
         Ok(Err(status)) => Err(ChangeLogError::Unavailable(describe(&status))),
         Err(_) => Err(ChangeLogError::Unavailable("the tablet server does not answer".into())),
     }
@@ -48,7 +52,11 @@ impl ChangeLog for GrpcChanges {
         })
     }
 
-    async fn subscribe(&self, tablet: &str, reader: Option<String>) -> Result<pb::SubscribeResponse, ChangeLogError> {
+    async fn subscribe(
+        &self,
+        tablet: &str,
+        reader: Option<String>,
+    ) -> Result<pb::SubscribeResponse, ChangeLogError> {
         let request = pb::SubscribeRequest {
             tablet: tablet.into(),
             peek: reader.is_none(),
@@ -57,7 +65,10 @@ impl ChangeLog for GrpcChanges {
         await_response(self.0.clone().subscribe(request)).await
     }
 
-    async fn rows(&self, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, ChangeLogError> {
+    async fn rows(
+        &self,
+        request: pb::GetRowsRequest,
+    ) -> Result<pb::GetRowsResponse, ChangeLogError> {
         await_response(self.0.clone().get_rows(request)).await
     }
 

@@ -1,9 +1,9 @@
 //! The client: a [`TabletLeader`] whose tablet runs in another process.
 
 use super::super::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LogBinding,
-    ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats, TrimStep,
-    Trimmed,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead,
+    LogBinding, ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamWatermark, TabletError,
+    TabletLeader, TabletStats, TrimStep, Trimmed,
 };
 use super::changes::GrpcChanges;
 use super::error::from_status;
@@ -24,7 +24,8 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// A tablet on a tablet server. The client connects on its first call and reconnects as needed. Every call has a deadline of [`CALL_MS`].
+/// A tablet on a tablet server. The client connects on its first call and reconnects as needed.
+/// Every call has a deadline of [`CALL_MS`].
 #[derive(Clone, Debug)]
 pub struct GrpcTablet {
     client: TabletServiceClient<Channel>,
@@ -34,27 +35,33 @@ pub struct GrpcTablet {
 }
 
 impl GrpcTablet {
-    /// Creates a client for the named tablet on the server at this address. Must be called within a tokio runtime.
+    /// Creates a client for the named tablet on the server at this address. Must be called within a
+    /// tokio runtime.
     ///
     /// # Errors
     /// The address is invalid.
     pub fn new(server: impl Into<Address>, tablet: &str) -> Result<Self, BadAddress> {
         let server = server.into();
         let channel = server.channel()?;
-        let changes = CdcServiceClient::new(channel.clone()).max_decoding_message_size(GRPC_ROWS_BYTES_MAX);
+        let changes =
+            CdcServiceClient::new(channel.clone()).max_decoding_message_size(GRPC_ROWS_BYTES_MAX);
         let client = TabletServiceClient::new(channel)
             .max_decoding_message_size(GRPC_ROWS_BYTES_MAX)
             .max_encoding_message_size(GRPC_ROWS_BYTES_MAX);
         Ok(Self { client, changes, url: server.to_string(), tablet: tablet.to_owned() })
     }
 
-    /// Wraps a message in a request with a deadline. An oversized message is rejected here, where the call is known not to have happened.
+    /// Wraps a message in a request with a deadline. An oversized message is rejected here, where
+    /// the call is known not to have happened.
     fn request<T: Message>(&self, message: T) -> Result<Request<T>, TabletError> {
         let bytes = message.encoded_len();
         if bytes > GRPC_ROWS_BYTES_MAX {
             return Err(TabletError::Refused(
-                format!("{bytes} bytes for tablet {} are above the {GRPC_ROWS_BYTES_MAX} of a message", self.tablet)
-                    .into(),
+                format!(
+                    "{bytes} bytes for tablet {} are above the {GRPC_ROWS_BYTES_MAX} of a message",
+                    self.tablet
+                )
+                .into(),
             ));
         }
         let mut request = Request::new(message);
@@ -62,21 +69,28 @@ impl GrpcTablet {
         Ok(request)
     }
 
-    /// Awaits and converts the tablet's response. A malformed response leaves the outcome indeterminate.
-    async fn await_response<T, U>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<U, TabletError>
+    /// Awaits and converts the tablet's response. A malformed response leaves the outcome
+    /// indeterminate.
+    async fn await_response<T, U>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<U, TabletError>
     where
         U: TryFrom<T>,
         Malformed: From<U::Error>,
     {
-        let response = complete_response(call).await.map_err(|status| match from_status(&status) {
-            TabletError::Indeterminate(reason) => {
-                TabletError::Indeterminate(format!("tablet {} at {}: {reason}", self.tablet, self.url).into())
-            }
-            error => error,
-        })?;
+        let response =
+            complete_response(call).await.map_err(|status| match from_status(&status) {
+                TabletError::Indeterminate(reason) => TabletError::Indeterminate(
+                    format!("tablet {} at {}: {reason}", self.tablet, self.url).into(),
+                ),
+                error => error,
+            })?;
         response.into_inner().try_into().map_err(|cause| {
             let malformed = Malformed::from(cause);
-            TabletError::Indeterminate(format!("tablet {} at {} answered a {malformed}", self.tablet, self.url).into())
+            TabletError::Indeterminate(
+                format!("tablet {} at {} answered a {malformed}", self.tablet, self.url).into(),
+            )
         })
     }
 }
@@ -99,10 +113,16 @@ impl From<pb::CopyRowsResponse> for () {
     fn from(_: pb::CopyRowsResponse) -> Self {}
 }
 
-// The generated client's methods need `&mut self` and cloning it is cheap, so each call uses its own clone.
+// The generated client's methods need `&mut self` and cloning it is cheap, so each call uses its
+// own clone.
 #[async_trait]
 impl TabletLeader for GrpcTablet {
-    async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
+    async fn announce(
+        &self,
+        log_id: &str,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced, TabletError> {
         let request = self.request(pb::AnnounceRequest {
             tablet: self.tablet.clone(),
             log_id: log_id.to_owned(),
@@ -169,11 +189,17 @@ impl TabletLeader for GrpcTablet {
 
     async fn read_local(&self, request: LocalRead) -> Result<PackedRows, TabletError> {
         let request = pb::ReadLocalRequest { tablet: self.tablet.clone(), ..request.into() };
-        self.await_response::<_, ReadPage>(self.client.clone().read_local(self.request(request)?)).await.map(PackedRows::from)
+        self.await_response::<_, ReadPage>(self.client.clone().read_local(self.request(request)?))
+            .await
+            .map(PackedRows::from)
     }
 
     async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
-        let request = pb::TrimLocalRequest { tablet: self.tablet.clone(), heard: step.wait_for.0, from: step.from };
+        let request = pb::TrimLocalRequest {
+            tablet: self.tablet.clone(),
+            heard: step.wait_for.0,
+            from: step.from,
+        };
         self.await_response(self.client.clone().trim_local(self.request(request)?)).await
     }
 

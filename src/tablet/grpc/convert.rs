@@ -1,16 +1,16 @@
 //! Conversions between the messages of `tablet.proto` and the tablet interface's types.
 
 use super::super::{
-    Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, Conflict, CopyBatch, Decided, DropChunks,
-    FillRequest, LogBinding, ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored, StreamWatermark, TableSwitch,
-    TabletStats, VersionedRow, Work,
+    Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, Conflict, CopyBatch, Decided,
+    DropChunks, FillRequest, LogBinding, ProvisionalBatch, ReadPage, ReadPoint, ReadRequest,
+    Stored, StreamWatermark, TableSwitch, TabletStats, VersionedRow, Work,
 };
 use crate::proto::cdc;
 use crate::proto::tablet as pb;
 use crate::proto::wire::{Malformed, op_id, required};
 use crate::record::{
-    BranchId, DroppedChunks, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row, XidSnapshot, SourceTabletId, TableId,
-    TableSchema, TransactionId, Write, WriteOp,
+    BranchId, DroppedChunks, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row,
+    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp, XidSnapshot,
 };
 
 fn into_all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
@@ -32,7 +32,10 @@ impl TryFrom<pb::BranchId> for BranchId {
     type Error = Malformed;
 
     fn try_from(branch: pb::BranchId) -> Result<Self, Malformed> {
-        Ok(Self { stream: SourceTabletId(branch.stream), opened: op_id("branch.opened", branch.opened)? })
+        Ok(Self {
+            stream: SourceTabletId(branch.stream),
+            opened: op_id("branch.opened", branch.opened)?,
+        })
     }
 }
 
@@ -53,14 +56,20 @@ impl From<pb::TableSchema> for TableSchema {
 impl From<Write> for pb::Write {
     fn from(write: Write) -> Self {
         let operation = match write.op {
-            WriteOp::Put { row, fill_from, .. } => {
-                pb::write::Operation::Put(pb::Put { row: Some(row.into()), fill_from: fill_from.map(|key| key.0) })
-            }
+            WriteOp::Put { row, fill_from, .. } => pb::write::Operation::Put(pb::Put {
+                row: Some(row.into()),
+                fill_from: fill_from.map(|key| key.0),
+            }),
             WriteOp::Delete => pb::write::Operation::Delete(cdc::Delete {}),
             WriteOp::Truncate => pb::write::Operation::Truncate(cdc::Truncate {}),
             WriteOp::Remove(row) => pb::write::Operation::Remove(row.into()),
         };
-        Self { at: Some(write.at.into()), table: write.table.0, key: write.key.0, operation: Some(operation) }
+        Self {
+            at: Some(write.at.into()),
+            table: write.table.0,
+            key: write.key.0,
+            operation: Some(operation),
+        }
     }
 }
 
@@ -78,7 +87,12 @@ impl TryFrom<pb::Write> for Write {
             pb::write::Operation::Truncate(cdc::Truncate {}) => WriteOp::Truncate,
             pb::write::Operation::Remove(row) => WriteOp::Remove(row.try_into()?),
         };
-        Ok(Self { at: op_id("write.at", write.at)?, table: TableId(write.table), key: Key(write.key), op })
+        Ok(Self {
+            at: op_id("write.at", write.at)?,
+            table: TableId(write.table),
+            key: Key(write.key),
+            op,
+        })
     }
 }
 
@@ -158,8 +172,14 @@ impl TryFrom<pb::WriteProvisionalRequest> for ProvisionalBatch {
 
 impl From<Stored> for pb::WriteProvisionalResponse {
     fn from(stored: Stored) -> Self {
-        let conflict = |(branch, after): Conflict| pb::Conflict { branch: Some(branch.into()), after: into_all(after) };
-        Self { mark: Some(stored.watermark.into()), conflicts: stored.conflicts.into_iter().map(conflict).collect() }
+        let conflict = |(branch, after): Conflict| pb::Conflict {
+            branch: Some(branch.into()),
+            after: into_all(after),
+        };
+        Self {
+            mark: Some(stored.watermark.into()),
+            conflicts: stored.conflicts.into_iter().map(conflict).collect(),
+        }
     }
 }
 
@@ -168,7 +188,10 @@ impl TryFrom<pb::WriteProvisionalResponse> for Stored {
 
     fn try_from(response: pb::WriteProvisionalResponse) -> Result<Self, Malformed> {
         let conflict = |conflict: pb::Conflict| -> Result<Conflict, Malformed> {
-            Ok((required("conflicts.branch", conflict.branch)?.try_into()?, try_all(conflict.after)?))
+            Ok((
+                required("conflicts.branch", conflict.branch)?.try_into()?,
+                try_all(conflict.after)?,
+            ))
         };
         Ok(Self {
             watermark: op_id("mark", response.mark)?,
@@ -354,20 +377,31 @@ impl TryFrom<pb::CopyRowsRequest> for CopyBatch {
 impl From<Decided> for pb::Decided {
     fn from(decided: Decided) -> Self {
         let work = match decided.work {
-            Work::Commit { transaction, time, branches, tablets } => pb::decided::Work::Commit(pb::CommitWork {
-                transaction_id: transaction.0,
-                commit_hybrid_time: time.to_u64(),
-                branches: into_all(branches),
-                tablets: tablets.into_iter().map(|tablet| tablet.0).collect(),
-            }),
-            Work::Discard { branches } => pb::decided::Work::Discard(pb::DiscardWork { branches: into_all(branches) }),
+            Work::Commit { transaction, time, branches, tablets } => {
+                pb::decided::Work::Commit(pb::CommitWork {
+                    transaction_id: transaction.0,
+                    commit_hybrid_time: time.to_u64(),
+                    branches: into_all(branches),
+                    tablets: tablets.into_iter().map(|tablet| tablet.0).collect(),
+                })
+            }
+            Work::Discard { branches } => {
+                pb::decided::Work::Discard(pb::DiscardWork { branches: into_all(branches) })
+            }
             Work::TableSwitch { stream, table, switch } => {
                 let (base, time) = match switch {
                     TableSwitch::Started { base } => (Some(base.to_u64()), None),
-                    TableSwitch::Visible { base, time } => (Some(base.to_u64()), Some(time.to_u64())),
+                    TableSwitch::Visible { base, time } => {
+                        (Some(base.to_u64()), Some(time.to_u64()))
+                    }
                     TableSwitch::Hidden { time } => (None, Some(time.to_u64())),
                 };
-                pb::decided::Work::Turn(pb::TurnWork { stream: stream.0, table: table.0, base, time })
+                pb::decided::Work::Turn(pb::TurnWork {
+                    stream: stream.0,
+                    table: table.0,
+                    base,
+                    time,
+                })
             }
             Work::Left { stream, retained: kept } => {
                 pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(kept) })
@@ -389,17 +423,26 @@ impl TryFrom<pb::Decided> for Decided {
                 branches: try_all(commit.branches)?,
                 tablets: commit.tablets.into_iter().map(ReplicaTabletId).collect(),
             },
-            pb::decided::Work::Discard(discard) => Work::Discard { branches: try_all(discard.branches)? },
-            pb::decided::Work::Turn(pb::TurnWork { stream, table, base, time }) => Work::TableSwitch {
-                stream: SourceTabletId(stream),
-                table: TableId(table),
-                switch: match (base.map(HybridTime::from_u64), time.map(HybridTime::from_u64)) {
-                    (Some(base), None) => TableSwitch::Started { base },
-                    (Some(base), Some(time)) => TableSwitch::Visible { base, time },
-                    (None, Some(time)) => TableSwitch::Hidden { time },
-                    (None, None) => return Err(Malformed::new("work.turn", "has neither a base nor a time")),
-                },
-            },
+            pb::decided::Work::Discard(discard) => {
+                Work::Discard { branches: try_all(discard.branches)? }
+            }
+            pb::decided::Work::Turn(pb::TurnWork { stream, table, base, time }) => {
+                Work::TableSwitch {
+                    stream: SourceTabletId(stream),
+                    table: TableId(table),
+                    switch: match (base.map(HybridTime::from_u64), time.map(HybridTime::from_u64)) {
+                        (Some(base), None) => TableSwitch::Started { base },
+                        (Some(base), Some(time)) => TableSwitch::Visible { base, time },
+                        (None, Some(time)) => TableSwitch::Hidden { time },
+                        (None, None) => {
+                            return Err(Malformed::new(
+                                "work.turn",
+                                "has neither a base nor a time",
+                            ));
+                        }
+                    },
+                }
+            }
             pb::decided::Work::Left(left) => {
                 let mut retained: Vec<BranchId> = try_all(left.kept)?;
                 retained.sort_unstable();
@@ -426,7 +469,11 @@ impl From<ApplyBatch> for pb::ApplyRequest {
             safe_position: batch.safe.map_or(0, |safe| safe.position.0),
             work: into_all(batch.work),
             one_writer: batch.one_writer,
-            awaited: batch.awaited.iter().map(|(t, s)| pb::TablePart { table: t.0, stream: s.0 }).collect(),
+            awaited: batch
+                .awaited
+                .iter()
+                .map(|(t, s)| pb::TablePart { table: t.0, stream: s.0 })
+                .collect(),
         }
     }
 }
@@ -435,14 +482,21 @@ impl TryFrom<pb::ApplyRequest> for ApplyBatch {
     type Error = Malformed;
 
     fn try_from(request: pb::ApplyRequest) -> Result<Self, Malformed> {
-        let safe = |time| ReadPoint { position: LogPosition(request.safe_position), time: HybridTime::from_u64(time) };
+        let safe = |time| ReadPoint {
+            position: LogPosition(request.safe_position),
+            time: HybridTime::from_u64(time),
+        };
         Ok(Self {
             owner: Epoch(request.owner),
             follows: LogPosition(request.follows),
             through: LogPosition(request.through),
             safe: Some(request.safe_time).filter(|time| *time > 0).map(safe),
             one_writer: request.one_writer,
-            awaited: request.awaited.iter().map(|p| (TableId(p.table), SourceTabletId(p.stream))).collect(),
+            awaited: request
+                .awaited
+                .iter()
+                .map(|p| (TableId(p.table), SourceTabletId(p.stream)))
+                .collect(),
             work: try_all(request.work)?,
         })
     }
@@ -462,7 +516,11 @@ impl From<pb::Applied> for Applied {
 
 impl From<StreamWatermark> for pb::StreamMark {
     fn from(watermark: StreamWatermark) -> Self {
-        Self { stream: watermark.stream.0, stored: Some(watermark.stored.into()), puller: watermark.puller.0 }
+        Self {
+            stream: watermark.stream.0,
+            stored: Some(watermark.stored.into()),
+            puller: watermark.puller.0,
+        }
     }
 }
 
@@ -471,13 +529,21 @@ impl TryFrom<pb::StreamMark> for StreamWatermark {
 
     fn try_from(watermark: pb::StreamMark) -> Result<Self, Malformed> {
         let stored = op_id("stored", watermark.stored)?;
-        Ok(Self { stream: SourceTabletId(watermark.stream), stored, puller: Epoch(watermark.puller) })
+        Ok(Self {
+            stream: SourceTabletId(watermark.stream),
+            stored,
+            puller: Epoch(watermark.puller),
+        })
     }
 }
 
 impl From<Announced> for pb::AnnounceResponse {
     fn from(announced: Announced) -> Self {
-        Self { marks: into_all(announced.watermarks), heard: announced.received.0, applied: announced.applied.0 }
+        Self {
+            marks: into_all(announced.watermarks),
+            heard: announced.received.0,
+            applied: announced.applied.0,
+        }
     }
 }
 
@@ -513,7 +579,10 @@ impl From<pb::ReadRequest> for ReadRequest {
     fn from(request: pb::ReadRequest) -> Self {
         Self {
             table: TableId(request.table),
-            at: ReadPoint { position: LogPosition(request.position), time: HybridTime::from_u64(request.hybrid_time) },
+            at: ReadPoint {
+                position: LogPosition(request.position),
+                time: HybridTime::from_u64(request.hybrid_time),
+            },
             key: request.key.map(Key),
             after: request.after.map(Key),
             history: request.history,
@@ -531,7 +600,10 @@ impl From<ReadPage> for pb::ReadResponse {
             position: row.position.0,
             stream: row.stream.0,
         };
-        Self { rows: page.rows.into_iter().map(row).collect(), more_after: page.more_after.map(|key| key.0) }
+        Self {
+            rows: page.rows.into_iter().map(row).collect(),
+            more_after: page.more_after.map(|key| key.0),
+        }
     }
 }
 
@@ -557,7 +629,9 @@ impl TryFrom<pb::ReadResponse> for ReadPage {
 
 impl From<Option<LogBinding>> for pb::BindingResponse {
     fn from(binding: Option<LogBinding>) -> Self {
-        let Some(LogBinding { log_id, owner, received: heard }) = binding else { return Self::default() };
+        let Some(LogBinding { log_id, owner, received: heard }) = binding else {
+            return Self::default();
+        };
         Self { log_id: Some(log_id), owner: owner.0, heard: heard.0 }
     }
 }
@@ -570,14 +644,24 @@ impl From<pb::BindingResponse> for Option<LogBinding> {
 
 impl From<TabletStats> for pb::StatsResponse {
     fn from(stats: TabletStats) -> Self {
-        let TabletStats { provisional_branches, provisional_records, provisional_bytes, disk_bytes } = stats;
+        let TabletStats {
+            provisional_branches,
+            provisional_records,
+            provisional_bytes,
+            disk_bytes,
+        } = stats;
         Self { provisional_branches, provisional_records, provisional_bytes, disk_bytes }
     }
 }
 
 impl From<pb::StatsResponse> for TabletStats {
     fn from(stats: pb::StatsResponse) -> Self {
-        let pb::StatsResponse { provisional_branches, provisional_records, provisional_bytes, disk_bytes } = stats;
+        let pb::StatsResponse {
+            provisional_branches,
+            provisional_records,
+            provisional_bytes,
+            disk_bytes,
+        } = stats;
         Self { provisional_branches, provisional_records, provisional_bytes, disk_bytes }
     }
 }

@@ -5,8 +5,8 @@ use crate::proto::tablet::decided::Work;
 use crate::proto::wire::{Malformed, required};
 use crate::proto::{local, tablet as pb};
 use crate::record::{
-    Epoch, HybridTime, Key, LocalBatch, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId, LocalWrite,
-    LogPosition, PackedCells, ReplicaTabletId, Row, TableId,
+    Epoch, HybridTime, Key, LocalBatch, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId,
+    LocalWrite, LogPosition, PackedCells, ReplicaTabletId, Row, TableId,
 };
 use crate::tablet::{KeyRange, LocalRead, LocalRows, Trimmed, keys};
 use bytes::Bytes;
@@ -23,7 +23,9 @@ fn transaction(id: Option<pb::LocalTransactionId>) -> Result<LocalTransactionId,
 }
 
 fn table(id: u32) -> Result<TableId, Malformed> {
-    Some(TableId(id)).filter(|table| table.is_local()).ok_or_else(|| Malformed::new("table", "is a replicated one"))
+    Some(TableId(id))
+        .filter(|table| table.is_local())
+        .ok_or_else(|| Malformed::new("table", "is a replicated one"))
 }
 
 impl From<LocalColumn> for local::Column {
@@ -86,17 +88,21 @@ impl From<LocalRead> for pb::ReadLocalRequest {
     /// Leaves the tablet name empty.
     fn from(LocalRead { table, at, rows }: LocalRead) -> Self {
         let rows = match rows {
-            LocalRows::Keys { keys, with_rows: whole } => pb::read_local_request::Rows::Keys(pb::LocalKeys {
-                keys: keys.into_iter().map(|key| key.0).collect(),
-                whole,
-            }),
-            LocalRows::Range { range, max_rows, max_bytes } => pb::read_local_request::Rows::Range(pb::LocalRange {
-                from: range.from.0,
-                after: range.after.map(|key| key.0),
-                below: range.below.map(|key| key.0),
-                max_rows: max_rows as u64,
-                max_bytes: max_bytes as u64,
-            }),
+            LocalRows::Keys { keys, with_rows: whole } => {
+                pb::read_local_request::Rows::Keys(pb::LocalKeys {
+                    keys: keys.into_iter().map(|key| key.0).collect(),
+                    whole,
+                })
+            }
+            LocalRows::Range { range, max_rows, max_bytes } => {
+                pb::read_local_request::Rows::Range(pb::LocalRange {
+                    from: range.from.0,
+                    after: range.after.map(|key| key.0),
+                    below: range.below.map(|key| key.0),
+                    max_rows: max_rows as u64,
+                    max_bytes: max_bytes as u64,
+                })
+            }
         };
         Self {
             tablet: String::new(),
@@ -117,12 +123,26 @@ impl TryFrom<pb::ReadLocalRequest> for LocalRead {
             pb::read_local_request::Rows::Keys(pb::LocalKeys { keys, whole }) => {
                 LocalRows::Keys { keys: keys.into_iter().map(Key).collect(), with_rows: whole }
             }
-            pb::read_local_request::Rows::Range(pb::LocalRange { from, after, below, max_rows, max_bytes }) => {
-                let range = KeyRange { from: Key(from), after: after.map(Key), below: below.map(Key) };
-                LocalRows::Range { range, max_rows: to_limit(max_rows), max_bytes: to_limit(max_bytes) }
+            pb::read_local_request::Rows::Range(pb::LocalRange {
+                from,
+                after,
+                below,
+                max_rows,
+                max_bytes,
+            }) => {
+                let range =
+                    KeyRange { from: Key(from), after: after.map(Key), below: below.map(Key) };
+                LocalRows::Range {
+                    range,
+                    max_rows: to_limit(max_rows),
+                    max_bytes: to_limit(max_bytes),
+                }
             }
         };
-        let at = ReadPoint { position: LogPosition(request.position), time: HybridTime::from_u64(request.hybrid_time) };
+        let at = ReadPoint {
+            position: LogPosition(request.position),
+            time: HybridTime::from_u64(request.hybrid_time),
+        };
         Ok(Self { table: table(request.table)?, at, rows })
     }
 }
@@ -134,7 +154,9 @@ impl From<Trimmed> for local::TrimResponse {
 }
 
 impl From<local::TrimResponse> for Trimmed {
-    fn from(local::TrimResponse { versions, bytes, recent, pinned, pinned_by }: local::TrimResponse) -> Self {
+    fn from(
+        local::TrimResponse { versions, bytes, recent, pinned, pinned_by }: local::TrimResponse,
+    ) -> Self {
         Self { versions, bytes, recent, pinned, pinned_by }
     }
 }
@@ -154,24 +176,28 @@ impl From<pb::TrimLocalResponse> for (Trimmed, Option<Bytes>) {
 impl From<LocalItem> for Work {
     fn from(item: LocalItem) -> Self {
         match item {
-            LocalItem::Created(LocalTable { id, name, columns }) => Self::LocalCreated(pb::LocalCreated {
-                table: id.0,
-                name,
-                columns: columns.into_iter().map(Into::into).collect(),
-            }),
+            LocalItem::Created(LocalTable { id, name, columns }) => {
+                Self::LocalCreated(pb::LocalCreated {
+                    table: id.0,
+                    name,
+                    columns: columns.into_iter().map(Into::into).collect(),
+                })
+            }
             LocalItem::Dropped { table, time, tablets } => Self::LocalDropped(pb::LocalDropped {
                 table: table.0,
                 hybrid_time: time.to_u64(),
                 tablets: tablets.into_iter().map(|tablet| tablet.0).collect(),
             }),
-            LocalItem::Committed { transaction, time, records } => Self::LocalCommitted(pb::LocalCommitted {
-                transaction: Some(transaction.into()),
-                hybrid_time: time.to_u64(),
-                records: records
-                    .into_iter()
-                    .map(|(tablet, records)| pb::LocalRecords { tablet: tablet.0, records })
-                    .collect(),
-            }),
+            LocalItem::Committed { transaction, time, records } => {
+                Self::LocalCommitted(pb::LocalCommitted {
+                    transaction: Some(transaction.into()),
+                    hybrid_time: time.to_u64(),
+                    records: records
+                        .into_iter()
+                        .map(|(tablet, records)| pb::LocalRecords { tablet: tablet.0, records })
+                        .collect(),
+                })
+            }
             LocalItem::Horizon(horizon) => Self::LocalHorizon(pb::LocalHorizon {
                 ids_below: horizon.ids_below.to_u64(),
                 ended_below: Some(horizon.ended_below.into()),
@@ -196,8 +222,10 @@ impl TryFrom<pb::LocalDropped> for LocalItem {
     type Error = Malformed;
 
     fn try_from(dropped: pb::LocalDropped) -> Result<Self, Malformed> {
-        let (time, tablets) =
-            (HybridTime::from_u64(dropped.hybrid_time), dropped.tablets.into_iter().map(ReplicaTabletId));
+        let (time, tablets) = (
+            HybridTime::from_u64(dropped.hybrid_time),
+            dropped.tablets.into_iter().map(ReplicaTabletId),
+        );
         Ok(Self::Dropped { table: table(dropped.table)?, time, tablets: tablets.collect() })
     }
 }
@@ -209,7 +237,11 @@ impl TryFrom<pb::LocalCommitted> for LocalItem {
         Ok(Self::Committed {
             transaction: transaction(committed.transaction)?,
             time: HybridTime::from_u64(committed.hybrid_time),
-            records: committed.records.into_iter().map(|at| (ReplicaTabletId(at.tablet), at.records)).collect(),
+            records: committed
+                .records
+                .into_iter()
+                .map(|at| (ReplicaTabletId(at.tablet), at.records))
+                .collect(),
         })
     }
 }

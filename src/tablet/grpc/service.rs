@@ -14,7 +14,8 @@ use tonic::{Request, Response, Status};
 /// The tablets of a server by name.
 pub type ServedTablets = BTreeMap<String, Arc<dyn TabletLeader>>;
 
-/// Creates a service for these tablets. A call is dropped if its client cancels it or its deadline expires.
+/// Creates a service for these tablets. A call is dropped if its client cancels it or its deadline
+/// expires.
 #[must_use]
 pub fn tablet_service(tablets: ServedTablets) -> TabletServiceServer<impl TabletService> {
     TabletServiceServer::new(TabletHandler { tablets })
@@ -31,7 +32,9 @@ impl TabletHandler {
         self.tablets.get(name).map(Arc::as_ref).ok_or_else(|| {
             let names: Vec<&str> = self.tablets.keys().map(String::as_str).collect();
             let names = names.join(", ");
-            to_status(TabletError::Refused(format!("no tablet is named {name:?} here, only {names}").into()))
+            to_status(TabletError::Refused(
+                format!("no tablet is named {name:?} here, only {names}").into(),
+            ))
         })
     }
 }
@@ -43,7 +46,10 @@ fn respond<T, U: From<T>>(result: Result<T, TabletError>) -> Result<Response<U>,
 
 #[tonic::async_trait]
 impl TabletService for TabletHandler {
-    async fn announce(&self, request: Request<pb::AnnounceRequest>) -> Result<Response<pb::AnnounceResponse>, Status> {
+    async fn announce(
+        &self,
+        request: Request<pb::AnnounceRequest>,
+    ) -> Result<Response<pb::AnnounceResponse>, Status> {
         let request = request.into_inner();
         let (id, owner) = (ReplicaTabletId(request.tablet_id), Epoch(request.owner));
         respond(self.tablet(&request.tablet)?.announce(&request.log_id, id, owner).await)
@@ -54,7 +60,8 @@ impl TabletService for TabletHandler {
         request: Request<pb::AnnouncePullerRequest>,
     ) -> Result<Response<pb::StreamMark>, Status> {
         let request = request.into_inner();
-        let (stream, owner, puller) = (SourceTabletId(request.stream), Epoch(request.owner), Epoch(request.puller));
+        let (stream, owner, puller) =
+            (SourceTabletId(request.stream), Epoch(request.owner), Epoch(request.puller));
         respond(self.tablet(&request.tablet)?.announce_puller(stream, owner, puller).await)
     }
 
@@ -86,26 +93,38 @@ impl TabletService for TabletHandler {
         Ok(Response::new(pb::DropChunksResponse {}))
     }
 
-    async fn fill(&self, request: Request<pb::FillRequest>) -> Result<Response<pb::FillResponse>, Status> {
+    async fn fill(
+        &self,
+        request: Request<pb::FillRequest>,
+    ) -> Result<Response<pb::FillResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
         respond(tablet.fill(request.try_into().map_err(malformed)?).await)
     }
 
-    async fn copy_rows(&self, request: Request<pb::CopyRowsRequest>) -> Result<Response<pb::CopyRowsResponse>, Status> {
+    async fn copy_rows(
+        &self,
+        request: Request<pb::CopyRowsRequest>,
+    ) -> Result<Response<pb::CopyRowsResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
         tablet.copy_rows(request.try_into().map_err(malformed)?).await.map_err(to_status)?;
         Ok(Response::new(pb::CopyRowsResponse {}))
     }
 
-    async fn apply(&self, request: Request<pb::ApplyRequest>) -> Result<Response<pb::Applied>, Status> {
+    async fn apply(
+        &self,
+        request: Request<pb::ApplyRequest>,
+    ) -> Result<Response<pb::Applied>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
         respond(tablet.apply(request.try_into().map_err(malformed)?).await)
     }
 
-    async fn read(&self, request: Request<pb::ReadRequest>) -> Result<Response<pb::ReadResponse>, Status> {
+    async fn read(
+        &self,
+        request: Request<pb::ReadRequest>,
+    ) -> Result<Response<pb::ReadResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
         respond(tablet.read(request.into()).await)
@@ -121,10 +140,18 @@ impl TabletService for TabletHandler {
         Ok(Response::new(pb::StoreLocalResponse {}))
     }
 
-    async fn read_local(&self, request: Request<pb::ReadLocalRequest>) -> Result<Response<pb::ReadResponse>, Status> {
+    async fn read_local(
+        &self,
+        request: Request<pb::ReadLocalRequest>,
+    ) -> Result<Response<pb::ReadResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        respond(tablet.read_local(request.try_into().map_err(malformed)?).await.map(|rows| ReadPage::from(&rows)))
+        respond(
+            tablet
+                .read_local(request.try_into().map_err(malformed)?)
+                .await
+                .map(|rows| ReadPage::from(&rows)),
+        )
     }
 
     async fn trim_local(
@@ -132,18 +159,29 @@ impl TabletService for TabletHandler {
         request: Request<pb::TrimLocalRequest>,
     ) -> Result<Response<pb::TrimLocalResponse>, Status> {
         let pb::TrimLocalRequest { tablet, heard, from } = request.into_inner();
-        respond(self.tablet(&tablet)?.trim_local(TrimStep { wait_for: LogPosition(heard), from }).await)
+        respond(
+            self.tablet(&tablet)?.trim_local(TrimStep { wait_for: LogPosition(heard), from }).await,
+        )
     }
 
-    async fn sync(&self, request: Request<pb::SyncRequest>) -> Result<Response<pb::Applied>, Status> {
+    async fn sync(
+        &self,
+        request: Request<pb::SyncRequest>,
+    ) -> Result<Response<pb::Applied>, Status> {
         respond(self.tablet(&request.into_inner().tablet)?.sync().await)
     }
 
-    async fn binding(&self, request: Request<pb::BindingRequest>) -> Result<Response<pb::BindingResponse>, Status> {
+    async fn binding(
+        &self,
+        request: Request<pb::BindingRequest>,
+    ) -> Result<Response<pb::BindingResponse>, Status> {
         respond(self.tablet(&request.into_inner().tablet)?.binding().await)
     }
 
-    async fn stats(&self, request: Request<pb::StatsRequest>) -> Result<Response<pb::StatsResponse>, Status> {
+    async fn stats(
+        &self,
+        request: Request<pb::StatsRequest>,
+    ) -> Result<Response<pb::StatsResponse>, Status> {
         respond(self.tablet(&request.into_inner().tablet)?.stats().await)
     }
 }

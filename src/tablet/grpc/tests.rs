@@ -1,9 +1,9 @@
 //! Tests that messages round-trip unchanged, and that malformed ones are rejected safely.
 
 use super::super::{
-    Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, CopyBatch, Decided, DropChunks, FillRequest,
-    ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats,
-    VersionedRow, Work,
+    Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, CopyBatch, Decided,
+    DropChunks, FillRequest, ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored,
+    StreamWatermark, TabletError, TabletLeader, TabletStats, VersionedRow, Work,
 };
 use super::error::{from_status, to_status};
 use super::{GrpcTablet, ServedTablets};
@@ -11,8 +11,9 @@ use crate::limits::{GRPC_MESSAGE_BYTES_MAX, GRPC_ROWS_BYTES_MAX};
 use crate::proto::tablet as pb;
 use crate::proto::wire::Malformed;
 use crate::record::{
-    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot,
-    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
+    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId,
+    ReplicaTabletId, Row, SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
+    XidSnapshot,
 };
 use crate::tablet::server::serve;
 use async_trait::async_trait;
@@ -39,79 +40,118 @@ fn op_id() -> impl Strategy<Value = OpId> {
 }
 
 fn branch() -> impl Strategy<Value = BranchId> {
-    (any::<u32>(), op_id()).prop_map(|(stream, opened)| BranchId { stream: SourceTabletId(stream), opened })
+    (any::<u32>(), op_id())
+        .prop_map(|(stream, opened)| BranchId { stream: SourceTabletId(stream), opened })
 }
 
 fn row() -> impl Strategy<Value = Row> {
     let cell = prop_oneof![Just(Cell::Null), Just(Cell::Unchanged), bytes().prop_map(Cell::Text)];
-    (any::<u32>(), vec(cell, 0..5)).prop_map(|(schema_version, cells)| Row { schema_version, cells })
+    (any::<u32>(), vec(cell, 0..5))
+        .prop_map(|(schema_version, cells)| Row { schema_version, cells })
 }
 
 fn schema() -> impl Strategy<Value = TableSchema> {
-    let column = any::<(String, String, bool)>().prop_map(|(name, type_name, key)| Column { name, type_name, key });
-    (any::<(u32, String, u32)>(), vec(column, 0..3)).prop_map(|((table, name, version), columns)| TableSchema {
-        table: TableId(table),
+    let column = any::<(String, String, bool)>().prop_map(|(name, type_name, key)| Column {
         name,
-        version,
-        columns,
-    })
-}
-
-fn write() -> impl Strategy<Value = Write> {
-    let op = prop_oneof![
-        (row(), option::of(key())).prop_map(|(row, fill_from)| WriteOp::Put { row, fill_from, is_insert: false }),
-        Just(WriteOp::Delete),
-        Just(WriteOp::Truncate),
-    ];
-    (op_id(), any::<u32>(), key(), op).prop_map(|(at, table, key, op)| Write { at, table: TableId(table), key, op })
-}
-
-fn branch_writes() -> impl Strategy<Value = BranchWrites> {
-    let adopt = any::<(u64, u32, Vec<u32>, u64)>();
-    let adopt =
-        adopt.prop_map(|(connection, xid, rolled_back, last_chunk)| Adopt { connection, xid, rolled_back, last_chunk });
-    (branch(), any::<u32>(), vec(write(), 0..4), option::of(adopt))
-        .prop_map(|(branch, number, writes, adopt)| BranchWrites { branch, xid: number, writes, adopt })
-}
-
-fn provisional() -> impl Strategy<Value = ProvisionalBatch> {
-    let numbers = any::<(u32, u64, u64, bool)>();
-    (numbers, op_id(), op_id(), vec(schema(), 0..2), vec(branch_writes(), 0..3), vec(op_id(), 0..2)).prop_map(
-        |((stream, owner, puller, report_conflicts), follows, upto, schemas, branches, rolled_back)| ProvisionalBatch {
-            stream: SourceTabletId(stream),
-            owner: Epoch(owner),
-            puller: Epoch(puller),
-            follows,
-            upto,
-            schemas,
-            branches,
-            rolled_back,
-            report_conflicts,
+        type_name,
+        key,
+    });
+    (any::<(u32, String, u32)>(), vec(column, 0..3)).prop_map(
+        |((table, name, version), columns)| TableSchema {
+            table: TableId(table),
+            name,
+            version,
+            columns,
         },
     )
 }
 
-fn dropped() -> impl Strategy<Value = DropChunks> {
-    any::<(u32, u64, u64, u64, u32, Option<u32>)>().prop_map(|(stream, owner, puller, connection, xid, sub_xid)| {
-        let dropped = DroppedChunks { connection, xid, sub_xid };
-        DropChunks { stream: SourceTabletId(stream), owner: Epoch(owner), puller: Epoch(puller), dropped }
+fn write() -> impl Strategy<Value = Write> {
+    let op = prop_oneof![
+        (row(), option::of(key())).prop_map(|(row, fill_from)| WriteOp::Put {
+            row,
+            fill_from,
+            is_insert: false
+        }),
+        Just(WriteOp::Delete),
+        Just(WriteOp::Truncate),
+    ];
+    (op_id(), any::<u32>(), key(), op).prop_map(|(at, table, key, op)| Write {
+        at,
+        table: TableId(table),
+        key,
+        op,
     })
+}
+
+fn branch_writes() -> impl Strategy<Value = BranchWrites> {
+    let adopt = any::<(u64, u32, Vec<u32>, u64)>();
+    let adopt = adopt.prop_map(|(connection, xid, rolled_back, last_chunk)| Adopt {
+        connection,
+        xid,
+        rolled_back,
+        last_chunk,
+    });
+    (branch(), any::<u32>(), vec(write(), 0..4), option::of(adopt)).prop_map(
+        |(branch, number, writes, adopt)| BranchWrites { branch, xid: number, writes, adopt },
+    )
+}
+
+fn provisional() -> impl Strategy<Value = ProvisionalBatch> {
+    let numbers = any::<(u32, u64, u64, bool)>();
+    (numbers, op_id(), op_id(), vec(schema(), 0..2), vec(branch_writes(), 0..3), vec(op_id(), 0..2))
+        .prop_map(
+            |(
+                (stream, owner, puller, report_conflicts),
+                follows,
+                upto,
+                schemas,
+                branches,
+                rolled_back,
+            )| ProvisionalBatch {
+                stream: SourceTabletId(stream),
+                owner: Epoch(owner),
+                puller: Epoch(puller),
+                follows,
+                upto,
+                schemas,
+                branches,
+                rolled_back,
+                report_conflicts,
+            },
+        )
+}
+
+fn dropped() -> impl Strategy<Value = DropChunks> {
+    any::<(u32, u64, u64, u64, u32, Option<u32>)>().prop_map(
+        |(stream, owner, puller, connection, xid, sub_xid)| {
+            let dropped = DroppedChunks { connection, xid, sub_xid };
+            DropChunks {
+                stream: SourceTabletId(stream),
+                owner: Epoch(owner),
+                puller: Epoch(puller),
+                dropped,
+            }
+        },
+    )
 }
 
 fn chunk() -> impl Strategy<Value = ChunkBatch> {
     let numbers = any::<(u32, u64, u64, u64, u32, u32, u64)>();
     (numbers, option::of(op_id()), vec(schema(), 0..2), vec(write(), 0..4)).prop_map(
-        |((stream, owner, puller, connection, xid, sub_xid, number), follows, schemas, writes)| ChunkBatch {
-            stream: SourceTabletId(stream),
-            owner: Epoch(owner),
-            puller: Epoch(puller),
-            connection,
-            xid,
-            sub_xid,
-            number,
-            follows,
-            schemas,
-            writes,
+        |((stream, owner, puller, connection, xid, sub_xid, number), follows, schemas, writes)| {
+            ChunkBatch {
+                stream: SourceTabletId(stream),
+                owner: Epoch(owner),
+                puller: Epoch(puller),
+                connection,
+                xid,
+                sub_xid,
+                number,
+                follows,
+                schemas,
+                writes,
+            }
         },
     )
 }
@@ -119,7 +159,13 @@ fn chunk() -> impl Strategy<Value = ChunkBatch> {
 fn fill() -> impl Strategy<Value = FillRequest> {
     let numbers = any::<(u32, u64, u64, u64, u32, Vec<u32>, u32)>();
     (numbers, op_id(), vec(schema(), 0..2), key(), row()).prop_map(
-        |((stream, owner, puller, connection, xid, rolled_back, table), upto, schemas, from, row)| FillRequest {
+        |(
+            (stream, owner, puller, connection, xid, rolled_back, table),
+            upto,
+            schemas,
+            from,
+            row,
+        )| FillRequest {
             stream: SourceTabletId(stream),
             owner: Epoch(owner),
             puller: Epoch(puller),
@@ -137,9 +183,13 @@ fn fill() -> impl Strategy<Value = FillRequest> {
 
 fn copy() -> impl Strategy<Value = CopyBatch> {
     let seen = any::<(u32, u32, Vec<u32>)>();
-    let seen = seen.prop_map(|(ended_below, begun_below, running)| XidSnapshot { xmin: ended_below, xmax: begun_below, running });
-    (any::<(u32, u64, u64, bool, Option<u64>)>(), seen, schema(), vec((key(), row()), 0..4)).prop_map(
-        |((stream, owner, base, last, follows), seen, schema, rows)| CopyBatch {
+    let seen = seen.prop_map(|(ended_below, begun_below, running)| XidSnapshot {
+        xmin: ended_below,
+        xmax: begun_below,
+        running,
+    });
+    (any::<(u32, u64, u64, bool, Option<u64>)>(), seen, schema(), vec((key(), row()), 0..4))
+        .prop_map(|((stream, owner, base, last, follows), seen, schema, rows)| CopyBatch {
             stream: SourceTabletId(stream),
             owner: Epoch(owner),
             base: HybridTime::from_u64(base),
@@ -149,39 +199,45 @@ fn copy() -> impl Strategy<Value = CopyBatch> {
             seen,
             schema,
             rows,
-        },
-    )
+        })
 }
 
 fn apply() -> impl Strategy<Value = ApplyBatch> {
-    let commit =
-        (any::<(u64, u64, Vec<u32>)>(), vec(branch(), 0..3)).prop_map(|((transaction, time, tablets), branches)| {
-            Work::Commit {
-                transaction: TransactionId(transaction),
-                time: HybridTime::from_u64(time),
-                branches,
-                tablets: tablets.into_iter().map(ReplicaTabletId).collect(),
-            }
-        });
+    let commit = (any::<(u64, u64, Vec<u32>)>(), vec(branch(), 0..3)).prop_map(
+        |((transaction, time, tablets), branches)| Work::Commit {
+            transaction: TransactionId(transaction),
+            time: HybridTime::from_u64(time),
+            branches,
+            tablets: tablets.into_iter().map(ReplicaTabletId).collect(),
+        },
+    );
     let left = (any::<u32>(), vec(branch(), 0..3));
     let left = left.prop_map(|(stream, mut kept)| {
         kept.sort_unstable();
         Work::Left { stream: SourceTabletId(stream), retained: kept }
     });
-    let work = prop_oneof![commit, vec(branch(), 0..3).prop_map(|branches| Work::Discard { branches }), left];
-    let decided = (any::<u64>(), work).prop_map(|(position, work)| Decided { position: LogPosition(position), work });
+    let work = prop_oneof![
+        commit,
+        vec(branch(), 0..3).prop_map(|branches| Work::Discard { branches }),
+        left
+    ];
+    let decided = (any::<u64>(), work)
+        .prop_map(|(position, work)| Decided { position: LogPosition(position), work });
     let numbers = any::<(u64, u64, u64, u64, bool)>();
-    (numbers, vec(decided, 0..3)).prop_map(|((owner, follows, through, safe_time, one_writer), work)| ApplyBatch {
-        awaited: vec![(TableId(3), SourceTabletId(4))],
-        owner: Epoch(owner),
-        follows: LogPosition(follows),
-        through: LogPosition(through),
-        safe: Some(safe_time)
-            .filter(|time| *time > 0)
-            .map(|time| ReadPoint { position: LogPosition(through), time: HybridTime::from_u64(time) }),
-        one_writer,
-        work,
-    })
+    (numbers, vec(decided, 0..3)).prop_map(
+        |((owner, follows, through, safe_time, one_writer), work)| ApplyBatch {
+            awaited: vec![(TableId(3), SourceTabletId(4))],
+            owner: Epoch(owner),
+            follows: LogPosition(follows),
+            through: LogPosition(through),
+            safe: Some(safe_time).filter(|time| *time > 0).map(|time| ReadPoint {
+                position: LogPosition(through),
+                time: HybridTime::from_u64(time),
+            }),
+            one_writer,
+            work,
+        },
+    )
 }
 
 fn read() -> impl Strategy<Value = ReadRequest> {
@@ -198,21 +254,22 @@ fn read() -> impl Strategy<Value = ReadRequest> {
 }
 
 fn page() -> impl Strategy<Value = ReadPage> {
-    let row = (key(), option::of(row()), any::<(u64, u64, u32)>()).prop_map(|(key, row, (time, position, stream))| {
-        VersionedRow {
+    let row = (key(), option::of(row()), any::<(u64, u64, u32)>()).prop_map(
+        |(key, row, (time, position, stream))| VersionedRow {
             key,
             row,
             time: HybridTime::from_u64(time),
             position: LogPosition(position),
             stream: SourceTabletId(stream),
-        }
-    });
+        },
+    );
     (vec(row, 0..4), option::of(key())).prop_map(|(rows, more_after)| ReadPage { rows, more_after })
 }
 
 fn error() -> impl Strategy<Value = TabletError> {
     prop_oneof![
-        (op_id(), op_id()).prop_map(|(stored, follows)| TabletError::OutOfOrder { stored, follows }),
+        (op_id(), op_id())
+            .prop_map(|(stored, follows)| TabletError::OutOfOrder { stored, follows }),
         any::<(u64, u64)>().prop_map(|(heard, follows)| TabletError::ApplyOutOfOrder {
             received: LogPosition(heard),
             follows: LogPosition(follows)
@@ -230,7 +287,8 @@ fn error() -> impl Strategy<Value = TabletError> {
             table: TableId(table),
             key
         }),
-        any::<(String, String)>().prop_map(|(requested, oldest)| TabletError::TooOld { requested, oldest }),
+        any::<(String, String)>()
+            .prop_map(|(requested, oldest)| TabletError::TooOld { requested, oldest }),
         any::<String>().prop_map(|reason| TabletError::Indeterminate(reason.into())),
         any::<String>().prop_map(TabletError::Poisoned),
     ]
@@ -312,8 +370,11 @@ fn a_conversion_error_names_its_field() {
     let without = |change: fn(&mut pb::WriteProvisionalRequest)| {
         let write = pb::Write { at: None, operation: None, ..pb::Write::default() };
         let branch = BranchId { stream: SourceTabletId(1), opened: OpId::new(1, 1) };
-        let branch =
-            pb::BranchWrites { branch: Some(branch.into()), writes: vec![write], ..pb::BranchWrites::default() };
+        let branch = pb::BranchWrites {
+            branch: Some(branch.into()),
+            writes: vec![write],
+            ..pb::BranchWrites::default()
+        };
         let at = Some(OpId::new(1, 1).into());
         let mut request = pb::WriteProvisionalRequest {
             follows: at,
@@ -336,10 +397,20 @@ struct Refusing(TabletError);
 
 #[async_trait]
 impl TabletLeader for Refusing {
-    async fn announce(&self, _: &str, _: ReplicaTabletId, _: Epoch) -> Result<Announced, TabletError> {
+    async fn announce(
+        &self,
+        _: &str,
+        _: ReplicaTabletId,
+        _: Epoch,
+    ) -> Result<Announced, TabletError> {
         Err(self.0.clone())
     }
-    async fn announce_puller(&self, _: SourceTabletId, _: Epoch, _: Epoch) -> Result<StreamWatermark, TabletError> {
+    async fn announce_puller(
+        &self,
+        _: SourceTabletId,
+        _: Epoch,
+        _: Epoch,
+    ) -> Result<StreamWatermark, TabletError> {
         Err(self.0.clone())
     }
     async fn write_provisional(&self, _: ProvisionalBatch) -> Result<Stored, TabletError> {
@@ -377,10 +448,14 @@ async fn listen() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// Starts a server with one tablet, "r0", that fails every call with this error. Returns its address.
+/// Starts a server with one tablet, "r0", that fails every call with this error. Returns its
+/// address.
 async fn refusing(error: TabletError) -> String {
     let (listener, url) = listen().await;
-    let tablets = ServedTablets::from([("r0".to_owned(), Arc::new(Refusing(error)) as Arc<dyn TabletLeader>)]);
+    let tablets = ServedTablets::from([(
+        "r0".to_owned(),
+        Arc::new(Refusing(error)) as Arc<dyn TabletLeader>,
+    )]);
     tokio::spawn(serve(listener, tablets, None, std::future::pending()));
     url
 }
@@ -395,11 +470,23 @@ async fn every_call_returns_the_tablets_error() {
     assert_eq!(tablet.announce_puller(stream, epoch, epoch).await, Err(error.clone()));
     let batch = provisional().new_tree(&mut any).unwrap().current();
     assert_eq!(tablet.write_provisional(batch).await, Err(error.clone()));
-    assert_eq!(tablet.stage_chunk(chunk().new_tree(&mut any).unwrap().current()).await, Err(error.clone()));
-    assert_eq!(tablet.drop_chunks(dropped().new_tree(&mut any).unwrap().current()).await, Err(error.clone()));
+    assert_eq!(
+        tablet.stage_chunk(chunk().new_tree(&mut any).unwrap().current()).await,
+        Err(error.clone())
+    );
+    assert_eq!(
+        tablet.drop_chunks(dropped().new_tree(&mut any).unwrap().current()).await,
+        Err(error.clone())
+    );
     assert_eq!(tablet.fill(fill().new_tree(&mut any).unwrap().current()).await, Err(error.clone()));
-    assert_eq!(tablet.copy_rows(copy().new_tree(&mut any).unwrap().current()).await, Err(error.clone()));
-    assert_eq!(tablet.apply(apply().new_tree(&mut any).unwrap().current()).await, Err(error.clone()));
+    assert_eq!(
+        tablet.copy_rows(copy().new_tree(&mut any).unwrap().current()).await,
+        Err(error.clone())
+    );
+    assert_eq!(
+        tablet.apply(apply().new_tree(&mut any).unwrap().current()).await,
+        Err(error.clone())
+    );
     assert_eq!(tablet.read(read().new_tree(&mut any).unwrap().current()).await, Err(error.clone()));
     assert_eq!(tablet.sync().await, Err(error.clone()));
     assert_eq!(tablet.stats().await, Err(error));
@@ -409,7 +496,10 @@ async fn every_call_returns_the_tablets_error() {
 async fn an_unknown_tablet_error_lists_the_known_names() {
     let url = refusing(TabletError::Fenced { epoch: Epoch(1) }).await;
     let error = GrpcTablet::new(&url, "r7").unwrap().sync().await.unwrap_err();
-    assert_eq!(error, TabletError::Refused("no tablet is named \"r7\" here, only r0".to_owned().into()));
+    assert_eq!(
+        error,
+        TabletError::Refused("no tablet is named \"r7\" here, only r0".to_owned().into())
+    );
 }
 
 #[tokio::test]
@@ -417,7 +507,10 @@ async fn an_unreachable_server_is_indeterminate() {
     let (listener, url) = listen().await;
     drop(listener);
     let error = GrpcTablet::new(&url, "r0").unwrap().sync().await.unwrap_err();
-    assert!(matches!(&error, TabletError::Indeterminate(reason) if reason.message.contains(&url)), "{error}");
+    assert!(
+        matches!(&error, TabletError::Indeterminate(reason) if reason.message.contains(&url)),
+        "{error}"
+    );
 }
 
 /// Returns a copy batch with one row, whose key has this many bytes.
@@ -430,7 +523,12 @@ fn copied_row(bytes: usize) -> CopyBatch {
         last: true,
         follows: None,
         seen: XidSnapshot::default(),
-        schema: TableSchema { table: TableId(1), name: "public.a".to_owned(), version: 1, columns: Vec::new() },
+        schema: TableSchema {
+            table: TableId(1),
+            name: "public.a".to_owned(),
+            version: 1,
+            columns: Vec::new(),
+        },
         rows: vec![(Key(vec![0; bytes].into()), Row::default())],
     }
 }
@@ -445,8 +543,15 @@ async fn a_row_larger_than_the_usual_message_limit_arrives() {
 #[tokio::test]
 async fn an_oversized_batch_is_rejected_before_it_is_sent() {
     let url = refusing(TabletError::Fenced { epoch: Epoch(1) }).await;
-    let error = GrpcTablet::new(&url, "r0").unwrap().copy_rows(copied_row(GRPC_ROWS_BYTES_MAX)).await.unwrap_err();
-    assert!(matches!(&error, TabletError::Refused(reason) if reason.message.contains("above the 1140850688")), "{error}");
+    let error = GrpcTablet::new(&url, "r0")
+        .unwrap()
+        .copy_rows(copied_row(GRPC_ROWS_BYTES_MAX))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error, TabletError::Refused(reason) if reason.message.contains("above the 1140850688")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -476,20 +581,23 @@ mod conformance {
             let client = Arc::new(GrpcTablet::new(&url, "r0").unwrap());
             let used = Arc::downgrade(&client);
             let (engine, workers) = memory::open(store.clone(), TabletOptions::default()).unwrap();
-            let tablets = ServedTablets::from([("r0".to_owned(), Arc::new(engine) as Arc<dyn TabletLeader>)]);
+            let tablets =
+                ServedTablets::from([("r0".to_owned(), Arc::new(engine) as Arc<dyn TabletLeader>)]);
             let unused = async move {
                 while used.strong_count() > 0 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            // The client's runtime blocks on this thread, so its connection would not close during a graceful shutdown.
+            // The client's runtime blocks on this thread, so its connection would not close during
+            // a graceful shutdown.
             let server = async move {
                 tokio::select! {
                     result = serve(TcpListener::from_std(listener).unwrap(), tablets, None, std::future::pending()) => result.unwrap(),
                     () = unused => (),
                 }
             };
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let mut threads = vec![std::thread::spawn(move || runtime.block_on(server))];
             threads.extend(workers.into_iter().map(|worker| std::thread::spawn(|| worker.run())));
             (client, threads)

@@ -1,41 +1,96 @@
-//! PostgreSQL as the replica: a server that users can read with any client, and that never exposes a torn transaction.
+//! PostgreSQL as the replica: a server that users can read with any client, and that never exposes
+//! a torn transaction.
 //!
 //! # What readers see
 //!
-//! Readers query the target tables directly and know nothing about untorn, so they have no read point. They get atomic transactions and a consistent snapshot from the way the data is written: **a group of decisions becomes one server transaction**, together with the row in `untorn.progress` that records the server's position. At any time the server contains the source's transactions up to one position of the transaction log, which under `release = "ordered"` is a consistent cut. A position is never split: everything that one log entry decides becomes visible together.
+//! Readers query the target tables directly and know nothing about untorn, so they have no read
+//! point. They get atomic transactions and a consistent snapshot from the way the data is written:
+//! **a group of decisions becomes one server transaction**, together with the row in
+//! `untorn.progress` that records the server's position. At any time the server contains the
+//! source's transactions up to one position of the transaction log, which under
+//! `release = "ordered"` is a consistent cut. A position is never split: everything that one log
+//! entry decides becomes visible together.
 //!
 //! # The path of a write
 //!
-//! 1. **Staged** ([`crate::tablet::engine`]). Provisional records, chunks and the rows of initial copies are stored in the data directory, with the same rules, formats and syncs as in an embedded tablet. A write that was acknowledged to the source is therefore durable here, and an unavailable server costs disk space, not memory.
-//! 2. **Decided.** Decisions arrive in log order. Before the first safe point they are applied in the staging store, on top of the copied rows. The first cut (`copies`) then transfers the result in one transaction, so no reader sees a partial copy.
-//! 3. **Merged** (`rows`). A group of transactions that changes about [`crate::limits::REPLICA_GROUP_ROWS`] rows is reduced to the last write of each key; the intermediate states are never visible. Large transactions are sent in runs of [`crate::limits::REPLICA_RUN_BYTES`] within one server transaction, so that memory use stays bounded.
-//! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values were not sent each become one statement over arrays sorted by key. Complete rows are written with COPY if all are new, with UPDATE if all exist, and otherwise with an upsert. `session_replication_role = replica` prevents triggers and foreign keys from firing a second time. If a unique index rejects a row, the whole group is retried with its keys deleted first, because values may have moved between rows. While the server executes one run, the next run (or the first run of the next group) is prepared. A large transaction is written in a separate session while it is still arriving. If the server's triggers or rules fire on a table, each change is executed individually, in the source's order.
-//! 5. **Copies** (`copies`) of tables that are added or recopied while the replica is in use are staged invisibly, and swapped in by the group that ends at their log position.
-//! 6. **Cleaned up** (`apply`). Once the server's commit is durable, the staged records are deleted, concurrently with the server's next work. An asynchronous commit is durable once the server has flushed its WAL past it, which it does on its own; only an idle server is asked to flush.
+//! 1. **Staged** ([`crate::tablet::engine`]). Provisional records, chunks and the rows of initial
+//!    copies are stored in the data directory, with the same rules, formats and syncs as in an
+//!    embedded tablet. A write that was acknowledged to the source is therefore durable here, and
+//!    an unavailable server costs disk space, not memory.
+//! 2. **Decided.** Decisions arrive in log order. Before the first safe point they are applied in
+//!    the staging store, on top of the copied rows. The first cut (`copies`) then transfers the
+//!    result in one transaction, so no reader sees a partial copy.
+//! 3. **Merged** (`rows`). A group of transactions that changes about
+//!    [`crate::limits::REPLICA_GROUP_ROWS`] rows is reduced to the last write of each key; the
+//!    intermediate states are never visible. Large transactions are sent in runs of
+//!    [`crate::limits::REPLICA_RUN_BYTES`] within one server transaction, so that memory use stays
+//!    bounded.
+//! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values
+//!    were not sent each become one statement over arrays sorted by key. Complete rows are written
+//!    with COPY if all are new, with UPDATE if all exist, and otherwise with an upsert.
+//!    `session_replication_role = replica` prevents triggers and foreign keys from firing a second
+//!    time. If a unique index rejects a row, the whole group is retried with its keys deleted
+//!    first, because values may have moved between rows. While the server executes one run, the
+//!    next run (or the first run of the next group) is prepared. A large transaction is written in
+//!    a separate session while it is still arriving. If the server's triggers or rules fire on a
+//!    table, each change is executed individually, in the source's order.
+//! 5. **Copies** (`copies`) of tables that are added or recopied while the replica is in use are
+//!    staged invisibly, and swapped in by the group that ends at their log position.
+//! 6. **Cleaned up** (`apply`). Once the server's commit is durable, the staged records are
+//!    deleted, concurrently with the server's next work. An asynchronous commit is durable once the
+//!    server has flushed its WAL past it, which it does on its own; only an idle server is asked to
+//!    flush.
 //!
 //! # Recovery
 //!
-//! In every transaction, the UPDATE of the progress row compares log, epoch and position, and sets the new position. A repeated transaction therefore matches no row, and nothing is applied twice. After a crash of this process, the staged records and the decisions still exist, and the transactions that the server's position covers are skipped. If the response to COMMIT is lost, the position shows whether the commit happened (rule "known outcome"). With `synchronous_commit = false`, a server crash loses its last commits *and* the position with them, so the staged records are retained until the server has flushed its WAL past them.
+//! In every transaction, the UPDATE of the progress row compares log, epoch and position, and sets
+//! the new position. A repeated transaction therefore matches no row, and nothing is applied twice.
+//! After a crash of this process, the staged records and the decisions still exist, and the
+//! transactions that the server's position covers are skipped. If the response to COMMIT is lost,
+//! the position shows whether the commit happened (rule "known outcome"). With
+//! `synchronous_commit = false`, a server crash loses its last commits *and* the position with
+//! them, so the staged records are retained until the server has flushed its WAL past them.
 //!
 //! A server crash empties its UNLOGGED tables, which are then copied again.
 //!
-//! A new owner terminates the previous owner's backend, which the progress row identifies, and raises the epoch in that row. A transaction with an older epoch finds no row to update and changes nothing (rule "fencing"). A server that is bound to another log is rejected with an explicit error.
+//! A new owner terminates the previous owner's backend, which the progress row identifies, and
+//! raises the epoch in that row. A transaction with an older epoch finds no row to update and
+//! changes nothing (rule "fencing"). A server that is bound to another log is rejected with an
+//! explicit error.
 //!
-//! **Losing the data directory requires a new copy**, as with embedded tablets: it also contains the transaction log, and the source does not resend what was acknowledged.
+//! **Losing the data directory requires a new copy**, as with embedded tablets: it also contains
+//! the transaction log, and the source does not resend what was acknowledged.
 //!
 //! # Several servers
 //!
-//! Each table is on one server ([`servers`]), or its rows are sharded over several by key ([`servers::sharding`]). Staging, merging and recovery work as with one server; only the last step differs. The servers' transactions for a group form a **joint commit** (`sessions::joint_commit`): they are prepared on all servers, decided by an entry in the transaction log ([`super::JointCommitLog`]), and then committed on all. Every progress row advances with it, so the rows agree whenever no joint commit is in progress. Opening the sessions terminates the previous owner's backends and resolves prepared transactions *before* it takes over the progress row, which a prepared transaction keeps locked. A failure before the decision is requested rolls the joint commit back everywhere. After a later failure all sessions are dropped, and reopening them applies the outcome in the log.
+//! Each table is on one server ([`servers`]), or its rows are sharded over several by key
+//! ([`servers::sharding`]). Staging, merging and recovery work as with one server; only the last
+//! step differs. The servers' transactions for a group form a **joint commit**
+//! (`sessions::joint_commit`): they are prepared on all servers, decided by an entry in the
+//! transaction log ([`super::JointCommitLog`]), and then committed on all. Every progress row
+//! advances with it, so the rows agree whenever no joint commit is in progress. Opening the
+//! sessions terminates the previous owner's backends and resolves prepared transactions *before* it
+//! takes over the progress row, which a prepared transaction keeps locked. A failure before the
+//! decision is requested rolls the joint commit back everywhere. After a later failure all sessions
+//! are dropped, and reopening them applies the outcome in the log.
 //!
 //! # Refused rows
 //!
-//! A row that the server refuses (`apply::find_refused`) stops the replica at that point. The error names the transaction, table, key and statement, and includes PostgreSQL's message. The row is retried until the cause is fixed, and is skipped only on an operator's request. The skip is then recorded in `untorn.skipped`, by the transaction that advances past it. If a server is unreachable, read-only, out of space or blocked by a lock, untorn waits for it.
+//! A row that the server refuses (`apply::find_refused`) stops the replica at that point. The error
+//! names the transaction, table, key and statement, and includes PostgreSQL's message. The row is
+//! retried until the cause is fixed, and is skipped only on an operator's request. The skip is then
+//! recorded in `untorn.skipped`, by the transaction that advances past it. If a server is
+//! unreachable, read-only, out of space or blocked by a lock, untorn waits for it.
 //!
-//! Sequences are not advanced, because PostgreSQL does not replicate them. TRUNCATE empties the whole table, whichever source server sent it, and is refused if several source servers write to the table.
+//! Sequences are not advanced, because PostgreSQL does not replicate them. TRUNCATE empties the
+//! whole table, whichever source server sent it, and is refused if several source servers write to
+//! the table.
 //!
 //! # Modules
 //!
-//! This file calls `apply`, `apply` calls `copies` and `checks`, and all of them call `state`, never the other way around. Below them are `sessions`, `statements`, `tables` and `rows`, which do not depend on the tablet.
+//! This file calls `apply`, `apply` calls `copies` and `checks`, and all of them call `state`,
+//! never the other way around. Below them are `sessions`, `statements`, `tables` and `rows`, which
+//! do not depend on the tablet.
 
 mod apply;
 mod checks;
@@ -56,14 +111,16 @@ pub use tables::types::{Types, types};
 
 use crate::postgres::Target;
 use crate::problem::Kind;
-use crate::record::{Epoch, Key, LogPosition, ReplicaTabletId, Row, SourceTabletId, TableSchema, TransactionId};
+use crate::record::{
+    Epoch, Key, LogPosition, ReplicaTabletId, Row, SourceTabletId, TableSchema, TransactionId,
+};
 use crate::tablet::positions::PositionTable;
 use crate::tablet::schema::ReplicaSchema;
 use crate::tablet::store::Store;
 use crate::tablet::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LogBinding, ProvisionalBatch,
-    ReadPage, ReadRequest, JointCommitLog, SkipEffects, Stored, StreamWatermark, TabletError, TabletLeader, TabletSnapshot,
-    TabletStats,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, JointCommitLog,
+    LogBinding, ProvisionalBatch, ReadPage, ReadRequest, SkipEffects, Stored, StreamWatermark,
+    TabletError, TabletLeader, TabletSnapshot, TabletStats,
 };
 use async_trait::async_trait;
 use error::tablet_error;
@@ -76,7 +133,12 @@ use std::sync::Arc;
 
 #[async_trait]
 impl<S: Store> TabletLeader for PostgresTablet<S> {
-    async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
+    async fn announce(
+        &self,
+        log_id: &str,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced, TabletError> {
         let announced = self.staging.announce(log_id, tablet, owner).await?;
         let mut server = self.server.lock().await;
         let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner };
@@ -94,8 +156,8 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
         let durable_position = self.staging.applied_at_server().await?;
         if server.progress.position < durable_position {
             let message = format!(
-                "the server has applied the log up to {} only, but was durably at {durable_position}: it lost what it had committed, \
-                 perhaps by being restored",
+                "the server has applied the log up to {} only, but was durably at \
+                 {durable_position}: it lost what it had committed, perhaps by being restored",
                 server.progress.position
             );
             let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
@@ -145,7 +207,8 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
     }
 
     async fn fill(&self, request: FillRequest) -> Result<Row, TabletError> {
-        // Only called when a row moves to another tablet. Within this tablet, unchanged cells are filled from the server's row.
+        // Only called when a row moves to another tablet. Within this tablet, unchanged cells are
+        // filled from the server's row.
         self.staging.fill(request).await
     }
 
@@ -157,12 +220,16 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
         let mut server = self.server.lock().await;
         server.check_epoch(batch.owner)?;
         if batch.follows != server.received {
-            return Err(TabletError::ApplyOutOfOrder { received: server.received, follows: batch.follows });
+            return Err(TabletError::ApplyOutOfOrder {
+                received: server.received,
+                follows: batch.follows,
+            });
         }
         self.await_rows(&batch.awaited);
         let through = batch.through;
         let applied = self.apply_to(&mut server, batch).await;
-        // After a failure the caller resends the batch, and the decisions that were already applied are recognized then.
+        // After a failure the caller resends the batch, and the decisions that were already applied
+        // are recognized then.
         applied?;
         (server.received, server.refused) = (through, None);
         self.visible.send_replace(server.visible_position());
@@ -173,7 +240,9 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
     }
 
     async fn read(&self, _request: ReadRequest) -> Result<ReadPage, TabletError> {
-        Err(TabletError::Refused("a PostgreSQL replica is read at one moment, not page by page".into()))
+        Err(TabletError::Refused(
+            "a PostgreSQL replica is read at one moment, not page by page".into(),
+        ))
     }
 
     async fn sync(&self) -> Result<Applied, TabletError> {
@@ -202,7 +271,9 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
     }
 
     async fn run_background_work(&self) {
-        let early = OptionFuture::from((self.servers.targets().count() == 1).then(|| self.write_large_transactions()));
+        let early = OptionFuture::from(
+            (self.servers.targets().count() == 1).then(|| self.write_large_transactions()),
+        );
         tokio::join!(early, self.clean_up_copies(), self.watch_for_crashes());
     }
 
@@ -215,7 +286,8 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
             let is_current = server.visible_position() >= *self.visible.borrow();
             Some((server.owner.clone().filter(|_| is_current)?, server.progress.position))
         };
-        let opened = PositionSessions::open(self.servers.targets().collect(), applied, visible).await;
+        let opened =
+            PositionSessions::open(self.servers.targets().collect(), applied, visible).await;
         Some(opened.map(|sessions| -> Box<dyn PositionTable> { Box::new(sessions) }))
     }
 

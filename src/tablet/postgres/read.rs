@@ -1,4 +1,5 @@
-//! Reads a table as it is currently visible on the servers: one transaction with one snapshot per server, streamed.
+//! Reads a table as it is currently visible on the servers: one transaction with one snapshot per
+//! server, streamed.
 
 use super::error::tablet_error;
 use super::sessions::citus;
@@ -20,7 +21,8 @@ use tokio_postgres::CopyOutStream;
 
 /// The number of rows per page, which may be slightly exceeded.
 const PAGE_ROWS: usize = 500;
-/// The delay before retrying servers that were in the middle of a joint commit. They commit within milliseconds.
+/// The delay before retrying servers that were in the middle of a joint commit. They commit within
+/// milliseconds.
 const RETRY_DELAY: Duration = Duration::from_millis(3);
 
 /// A snapshot of one table on one server.
@@ -46,13 +48,17 @@ impl<S: Store> PostgresTablet<S> {
         keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
         let mut visible = self.visible.subscribe();
-        let waited = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), visible.wait_for(|shown| *shown >= at));
+        let waited = tokio::time::timeout(
+            Duration::from_millis(READ_WAIT_MS),
+            visible.wait_for(|shown| *shown >= at),
+        );
         let position = match waited.await {
             Ok(Ok(position)) => *position,
             _ => {
                 return Err(TabletError::Indeterminate(
                     format!(
-                        "{}: it has applied the log up to {} and {at} was waited for; status says why",
+                        "{}: it has applied the log up to {} and {at} was waited for; status \
+                         says why",
                         self.servers.label(),
                         *self.visible.borrow()
                     )
@@ -61,29 +67,52 @@ impl<S: Store> PostgresTablet<S> {
             }
         };
         let sharding = self.servers.sharding(&schema)?;
-        let columns: Vec<String> = schema.columns.iter().map(|column| quote(&column.name)).collect();
+        let columns: Vec<String> =
+            schema.columns.iter().map(|column| quote(&column.name)).collect();
         let key = schema.columns.iter().zip(&columns).filter(|(column, _)| column.key);
         let key: Vec<String> = key.map(|(_, quoted)| quoted.clone()).collect();
-        let order = if key.is_empty() { String::new() } else { format!(" ORDER BY {}", key.join(", ")) };
-        let filter = keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
+        let order =
+            if key.is_empty() { String::new() } else { format!(" ORDER BY {}", key.join(", ")) };
+        let filter =
+            keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
         let (columns, table) = (columns.join(", "), quoted(&schema.name));
         let (mut per_server, mut lock_session) = (Vec::new(), None);
-        for target in sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server)) {
+        for target in
+            sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server))
+        {
             let (label, role) = (target.label(), target.user().to_owned());
             let failed = |failure| tablet_error(&failure, &label, &role);
             // Use the same text form as on the source.
             let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
             if keys.is_some() {
-                let compared = schema.columns.iter().filter(|column| column.key).map(|column| &column.name[..]);
-                settings::add_operator_schemas(&mut sql, &table, &compared.collect::<Vec<_>>()).await.map_err(failed)?;
+                let compared = schema
+                    .columns
+                    .iter()
+                    .filter(|column| column.key)
+                    .map(|column| &column.name[..]);
+                settings::add_operator_schemas(&mut sql, &table, &compared.collect::<Vec<_>>())
+                    .await
+                    .map_err(failed)?;
             }
             if citus_version(&mut sql).await.map_err(failed)?.is_some() {
-                citus::block_commits(lock_session.insert(target.sql().await.map_err(failed)?)).await.map_err(failed)?;
+                citus::block_commits(lock_session.insert(target.sql().await.map_err(failed)?))
+                    .await
+                    .map_err(failed)?;
             }
             let relation = read_relation_expr(&mut sql, &table).await.map_err(failed)?;
             let select = format!("SELECT {columns} FROM {relation}{filter}{order}");
             let (schema, copy, partial) = (schema.clone(), None, BytesMut::new());
-            per_server.push(ServerSnapshot { sql, label, role, schema, position, select, copy, partial, is_finished: false });
+            per_server.push(ServerSnapshot {
+                sql,
+                label,
+                role,
+                schema,
+                position,
+                select,
+                copy,
+                partial,
+                is_finished: false,
+            });
         }
         let deadline = Instant::now() + Duration::from_millis(READ_WAIT_MS);
         loop {
@@ -91,7 +120,8 @@ impl<S: Store> PostgresTablet<S> {
             if positions.windows(2).all(|pair| pair[0] == pair[1]) {
                 let mut snapshots = ServerSnapshots { per_server: per_server.into(), first: None };
                 if lock_session.is_some() {
-                    // Citus reads all shards before it sends the first row, so commits need not be blocked after that.
+                    // Citus reads all shards before it sends the first row, so commits need not be
+                    // blocked after that.
                     snapshots.first = Some(snapshots.next().await?);
                 }
                 return Ok(Box::new(snapshots));
@@ -139,8 +169,12 @@ impl TabletSnapshot for ServerSnapshots {
 impl ServerSnapshot {
     /// Starts the snapshot and returns the log position that it contains.
     async fn begin(&mut self) -> Result<Option<String>, TabletError> {
-        let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT position FROM untorn.progress";
-        self.sql.text(begin).await.map_err(|failure| tablet_error(&failure, &self.label, &self.role))
+        let begin =
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT position FROM untorn.progress";
+        self.sql
+            .text(begin)
+            .await
+            .map_err(|failure| tablet_error(&failure, &self.label, &self.role))
     }
 
     async fn end(&mut self) -> Result<(), TabletError> {
@@ -148,7 +182,8 @@ impl ServerSnapshot {
         result.map(|_| ()).map_err(|failure| tablet_error(&failure, &self.label, &self.role))
     }
 
-    /// Returns the next rows, or none at the end. It uses COPY, because a `SQL_ASCII` database can contain arbitrary bytes.
+    /// Returns the next rows, or none at the end. It uses COPY, because a `SQL_ASCII` database can
+    /// contain arbitrary bytes.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
         let failed = |failure| tablet_error(&failure, &self.label, &self.role);
         let copy = match &mut self.copy {
@@ -171,8 +206,13 @@ impl ServerSnapshot {
 }
 
 /// Parses a row from a line of COPY output.
-fn parse_row(schema: &TableSchema, position: LogPosition, line: &Bytes) -> Result<VersionedRow, TabletError> {
-    let cells = copy_text::cells(line, schema.columns.len()).map_err(|cause| TabletError::Indeterminate(cause.into()))?;
+fn parse_row(
+    schema: &TableSchema,
+    position: LogPosition,
+    line: &Bytes,
+) -> Result<VersionedRow, TabletError> {
+    let cells = copy_text::cells(line, schema.columns.len())
+        .map_err(|cause| TabletError::Indeterminate(cause.into()))?;
     let key_cells = schema.columns.iter().zip(&cells).filter(|(column, _)| column.key);
     let key = Key::from_columns(key_cells.map(|(_, cell)| match cell {
         Cell::Text(text) => &text[..],

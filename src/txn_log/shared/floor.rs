@@ -25,8 +25,16 @@ impl Floor {
     }
 
     /// Sends the requests that a fenced append needs.
-    pub(crate) async fn fenced_write(&mut self, position: LogPosition, bytes: Bytes) -> Result<(), LogError> {
-        self.store.append(&self.manifest, position, bytes).await?.then_some(()).ok_or_else(contended)
+    pub(crate) async fn fenced_write(
+        &mut self,
+        position: LogPosition,
+        bytes: Bytes,
+    ) -> Result<(), LogError> {
+        self.store
+            .append(&self.manifest, position, bytes)
+            .await?
+            .then_some(())
+            .ok_or_else(contended)
     }
 
     /// Performs one unconditional durable write, which the next trim removes.

@@ -1,4 +1,5 @@
-//! The storage format of a shared log, common to all engines. Every value has a magic prefix, a version byte and a checksum.
+//! The storage format of a shared log, common to all engines. Every value has a magic prefix, a
+//! version byte and a checksum.
 
 use crate::record::codec;
 use crate::record::{Epoch, LogPosition};
@@ -22,7 +23,8 @@ pub(super) struct Manifest {
     pub(super) version: u64,
     pub(super) epoch: Epoch,
     pub(super) owner: String,
-    /// A random value chosen by the process that requested the epoch. It tells that process whether it won, or a competitor with the same name did.
+    /// A random value chosen by the process that requested the epoch. It tells that process whether
+    /// it won, or a competitor with the same name did.
     pub(super) nonce: u64,
     pub(super) trimmed: LogPosition,
     pub(super) snapshot: Option<(LogPosition, Blob)>,
@@ -47,7 +49,8 @@ impl Manifest {
         (self.epoch, self.owner)
     }
 
-    /// Returns the name ranges of parts that neither this nor any later manifest needs. Even a fenced owner may remove them.
+    /// Returns the name ranges of parts that neither this nor any later manifest needs. Even a
+    /// fenced owner may remove them.
     pub(super) fn obsolete_parts(&self) -> [Range<String>; 2] {
         let snapshot = self.snapshot.map_or(0, |(_, blob)| blob.owner.number());
         [
@@ -61,7 +64,8 @@ impl Manifest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Blob {
     pub(super) owner: BlobOwner,
-    /// Included in each part's name, so that a repeated write needs no extra space and a competing write overwrites nothing.
+    /// Included in each part's name, so that a repeated write needs no extra space and a competing
+    /// write overwrites nothing.
     pub(super) digest: u64,
     pub(super) parts: usize,
 }
@@ -113,7 +117,8 @@ pub(super) enum EntryBody {
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, LogError> {
     let mut bytes = MAGIC.to_vec();
-    codec::encode_into(FORMAT_VERSION, value, &mut bytes).map_err(|error| LogError::Damaged(error.to_string()))?;
+    codec::encode_into(FORMAT_VERSION, value, &mut bytes)
+        .map_err(|error| LogError::Damaged(error.to_string()))?;
     Ok(bytes.into())
 }
 
@@ -123,7 +128,9 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LogError> {
 }
 
 pub(super) fn not_a_log() -> LogError {
-    LogError::Unusable("it holds something that is not a whole transaction log; write another log.name".into())
+    LogError::Unusable(
+        "it holds something that is not a whole transaction log; write another log.name".into(),
+    )
 }
 
 #[cfg(test)]

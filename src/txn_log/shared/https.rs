@@ -11,12 +11,16 @@ use std::time::Duration;
 pub(super) type WebConnector = HttpsConnector<HttpConnector>;
 
 /// Creates a connector that uses TLS for `https` URLs, and requests `protocol` through ALPN.
-pub(super) fn connector(tls: Option<&ThirdPartyTls>, protocol: &str) -> Result<WebConnector, LogError> {
+pub(super) fn connector(
+    tls: Option<&ThirdPartyTls>,
+    protocol: &str,
+) -> Result<WebConnector, LogError> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(Duration::from_millis(GRPC_CONNECT_MS)));
-    let mut tls = tls.map_or_else(ThirdPartyTls::without_roots, ThirdPartyTls::load).map_err(unavailable)?;
+    let mut tls =
+        tls.map_or_else(ThirdPartyTls::without_roots, ThirdPartyTls::load).map_err(unavailable)?;
     tls.alpn_protocols = vec![protocol.into()];
     Ok((tcp, tls).into())
 }

@@ -1,6 +1,8 @@
 //! Implements the transaction log on any [`LogStore`].
 //!
-//! [`Head`] validates every change against the loaded state, and the change is stored on the condition that this state is still current. If it is not, the call reloads and validates again. An owner tracks its own changes, so an append is a single call to the store.
+//! [`Head`] validates every change against the loaded state, and the change is stored on the
+//! condition that this state is still current. If it is not, the call reloads and validates again.
+//! An owner tracks its own changes, so an append is a single call to the store.
 
 use super::format::{Blob, BlobOwner, EntryBody, Manifest, StoredEntry, decode, digest, encode};
 use super::store::{LogStore, contended};
@@ -13,16 +15,19 @@ use bytes::{Bytes, BytesMut};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-const RESTORE_REMEDY: &str = "bring back the server's newest data, or begin anew with an empty log and an empty replica";
+const RESTORE_REMEDY: &str =
+    "bring back the server's newest data, or begin anew with an empty log and an empty replica";
 
 pub(in crate::txn_log) struct SharedLog {
     store: Box<dyn LogStore>,
     /// The log's location, for messages.
     location: String,
-    /// The newest manifest and last position that this handle has seen. The log must never be behind them.
+    /// The newest manifest and last position that this handle has seen. The log must never be
+    /// behind them.
     manifest: Manifest,
     last: LogPosition,
-    /// The nonce for the next takeover. It changes only after a takeover succeeds, so a retried call recognizes its own manifest.
+    /// The nonce for the next takeover. It changes only after a takeover succeeds, so a retried
+    /// call recognizes its own manifest.
     nonce: u64,
 }
 
@@ -57,13 +62,16 @@ impl SharedLog {
         };
         if !self.manifest.is_empty() && found.log_id != self.manifest.log_id {
             let (ours, theirs) = (&self.manifest.log_id, found.log_id);
-            return Err(LogError::Unusable(format!("log {theirs} has taken the place of log {ours}; {RESTORE_REMEDY}")));
+            return Err(LogError::Unusable(format!(
+                "log {theirs} has taken the place of log {ours}; {RESTORE_REMEDY}"
+            )));
         }
         let last = last.max(found.trimmed);
         let reached = found.snapshot.map_or(self.last, |(position, _)| position.max(self.last));
         if found.version < self.manifest.version || last < reached {
             return Err(LogError::Damaged(format!(
-                "it has gone back, as after a restore from an old backup: it ends at {last} and has been at {reached}; {RESTORE_REMEDY}"
+                "it has gone back, as after a restore from an old backup: it ends at {last} and \
+                 has been at {reached}; {RESTORE_REMEDY}"
             )));
         }
         (self.manifest, self.last) = (found, last);
@@ -90,14 +98,26 @@ impl SharedLog {
             }
             head.check_epoch(after.unwrap_or(head.epoch))?;
             let epoch = Epoch(head.epoch.0 + 1);
-            self.swap(Manifest { epoch, owner: owner.into(), nonce: self.nonce, ..self.manifest.successor() }).await?;
+            self.swap(Manifest {
+                epoch,
+                owner: owner.into(),
+                nonce: self.nonce,
+                ..self.manifest.successor()
+            })
+            .await?;
         }
         Err(contended())
     }
 
-    async fn put_restored(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
+    async fn put_restored(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
         for _ in 0..LOG_RACE_ATTEMPTS {
-            let Head { log_id, epoch, trimmed, .. } = self.load().await?.restored(log_id, epoch, snapshot.position)?;
+            let Head { log_id, epoch, trimmed, .. } =
+                self.load().await?.restored(log_id, epoch, snapshot.position)?;
             let new = Manifest { log_id, epoch, trimmed, ..self.successor_with(&snapshot).await? };
             if self.swap(new).await? {
                 return self.load().await.map(drop);
@@ -106,7 +126,12 @@ impl SharedLog {
         Err(contended())
     }
 
-    async fn put_entry(&mut self, position: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn put_entry(
+        &mut self,
+        position: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         if self.head().check_append(position, epoch).is_err() {
             self.load().await?.check_append(position, epoch)?;
         }
@@ -126,15 +151,26 @@ impl SharedLog {
         Err(contended())
     }
 
-    async fn page(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn page(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         let mut next = self.load().await?.check_read(from)?;
         let mut page = Page::new(max_bytes);
-        // Request few entries at first, then as many as would fill a page, judging by the largest so far.
+        // Request few entries at first, then as many as would fill a page, judging by the largest
+        // so far.
         let (mut count, mut largest) = (max_bytes.clamp(1, LOG_OBJECTS_AT_ONCE), 1);
         while next <= self.last {
             let first = next;
-            for value in self.store.entries(next.0..=self.last.0.min(next.0 + count as u64 - 1)).await? {
-                let Some(record) = self.record(&value).await?.filter(|record| record.position == next) else { break };
+            for value in
+                self.store.entries(next.0..=self.last.0.min(next.0 + count as u64 - 1)).await?
+            {
+                let Some(record) =
+                    self.record(&value).await?.filter(|record| record.position == next)
+                else {
+                    break;
+                };
                 if !page.push(record) {
                     return Ok(page.into_records());
                 }
@@ -182,7 +218,8 @@ impl SharedLog {
         for _ in 0..LOG_RACE_ATTEMPTS {
             self.load().await?;
             let Some((position, blob)) = self.manifest.snapshot else { return Ok(None) };
-            // The owner may replace the snapshot while it is being read. It is damaged only if the same one is incomplete twice.
+            // The owner may replace the snapshot while it is being read. It is damaged only if the
+            // same one is incomplete twice.
             if incomplete.replace(blob) == Some(blob) {
                 return Err(missing("a part of its snapshot"));
             }
@@ -220,7 +257,9 @@ impl SharedLog {
     async fn blob(&mut self, blob: Blob) -> Result<Option<Bytes>, LogError> {
         let mut bytes = BytesMut::new();
         for index in 0..blob.parts {
-            let Some(part) = self.store.part(&blob.part_name(index)).await? else { return Ok(None) };
+            let Some(part) = self.store.part(&blob.part_name(index)).await? else {
+                return Ok(None);
+            };
             bytes.extend_from_slice(&part);
         }
         if digest(&bytes) != blob.digest {
@@ -235,7 +274,8 @@ impl SharedLog {
     /// Prefixes an error's message with the log's location.
     fn with_location(&self, mut error: LogError) -> LogError {
         use LogError::{Damaged, Indeterminate, Unavailable, Unusable};
-        if let Indeterminate(what) | Unavailable(what) | Damaged(what) | Unusable(what) = &mut error {
+        if let Indeterminate(what) | Unavailable(what) | Damaged(what) | Unusable(what) = &mut error
+        {
             *what = format!("{}: {what}", self.location);
         }
         error
@@ -246,7 +286,8 @@ fn missing(item: &str) -> LogError {
     LogError::Damaged(format!("{item} is missing; {RESTORE_REMEDY}"))
 }
 
-/// Marks a failed write as indeterminate, because it may still have reached the server (rule "known outcome").
+/// Marks a failed write as indeterminate, because it may still have reached the server
+/// (rule "known outcome").
 fn in_doubt(error: LogError) -> LogError {
     match error {
         LogError::Unavailable(message) => LogError::Indeterminate(message),
@@ -257,26 +298,46 @@ fn in_doubt(error: LogError) -> LogError {
 #[async_trait]
 impl TransactionLog for SharedLog {
     async fn open(&mut self, owner: &str) -> Result<Opened, LogError> {
-        self.take_over(owner, None).await.map_err(|error| self.with_location(error.for_idempotent_call()))
+        self.take_over(owner, None)
+            .await
+            .map_err(|error| self.with_location(error.for_idempotent_call()))
     }
 
     async fn open_after(&mut self, owner: &str, seen: Option<Epoch>) -> Result<Opened, LogError> {
-        self.take_over(owner, seen.or(Some(Epoch(0)))).await.map_err(|error| self.with_location(error.for_idempotent_call()))
+        self.take_over(owner, seen.or(Some(Epoch(0))))
+            .await
+            .map_err(|error| self.with_location(error.for_idempotent_call()))
     }
 
     async fn inspect(&mut self) -> Result<Option<Opened>, LogError> {
         self.load().await.map(|head| head.inspected()).map_err(|error| self.with_location(error))
     }
 
-    async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
-        self.put_restored(log_id, epoch, snapshot).await.map_err(|error| self.with_location(error.for_idempotent_call()))
+    async fn restore(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
+        self.put_restored(log_id, epoch, snapshot)
+            .await
+            .map_err(|error| self.with_location(error.for_idempotent_call()))
     }
 
-    async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         self.put_entry(expected, epoch, entry).await.map_err(|error| self.with_location(error))
     }
 
-    async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn read(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         self.page(from, max_bytes).await.map_err(|error| self.with_location(error))
     }
 

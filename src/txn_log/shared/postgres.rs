@@ -1,9 +1,12 @@
 //! The PostgreSQL engine: four tables in a dedicated schema.
 //!
-//! An append locks the head row within its statement (`FOR SHARE`), and a takeover updates that row. An append therefore either commits before the takeover, or waits and then finds a different manifest. Without the lock, it could compare against the old row and store an entry after the next owner has read the log's end. Every statement runs in its own transaction.
+//! An append locks the head row within its statement (`FOR SHARE`), and a takeover updates that
+//! row. An append therefore either commits before the takeover, or waits and then finds a different
+//! manifest. Without the lock, it could compare against the old row and store an entry after the
+//! next owner has read the log's end. Every statement runs in its own transaction.
 
 use super::format::{Manifest, decode, encode, not_a_log};
-use super::store::{CHECK_ADDRESS, LogStore, with_timeout, unavailable};
+use super::store::{CHECK_ADDRESS, LogStore, unavailable, with_timeout};
 use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MS};
 use crate::postgres::{Failure, Sql, Target, quote};
 use crate::record::LogPosition;
@@ -15,7 +18,8 @@ use std::ops::RangeInclusive;
 use tokio_postgres::types::{FromSql, ToSql};
 use tokio_postgres::{Row, Statement};
 
-/// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for minutes, so compression is not worthwhile.
+/// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for
+/// minutes, so compression is not worthwhile.
 const TABLES: &str = r#"
     CREATE TABLE head (id int PRIMARY KEY CHECK (id = 1), epoch bigint NOT NULL, owner text NOT NULL, manifest bytea NOT NULL);
     CREATE TABLE entry (position bigint PRIMARY KEY, value bytea NOT NULL);
@@ -36,7 +40,8 @@ const APPEND: &str = "
     WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
     ON CONFLICT DO NOTHING RETURNING true";
 
-/// Terminates stalled sessions. A statement keeps its locks until the last bytes of its request arrive, which never happens if the owner is disconnected.
+/// Terminates stalled sessions. A statement keeps its locks until the last bytes of its request
+/// arrive, which never happens if the owner is disconnected.
 const TERMINATE_STALLED: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
     WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[]) AND l.mode <> 'AccessShareLock'
@@ -64,18 +69,29 @@ struct LogSession {
 }
 
 impl LogSession {
-    /// Runs a statement. On a lock timeout, terminates other sessions of this log that are stalled with locks, and retries.
-    async fn query_evicting_stalled(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, Failure> {
+    /// Runs a statement. On a lock timeout, terminates other sessions of this log that are stalled
+    /// with locks, and retries.
+    async fn query_evicting_stalled(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Vec<Row>, Failure> {
         for _ in 1..LOG_RACE_ATTEMPTS {
             match self.query(text, parameters).await {
-                Err(failure) if failure.code == LOCK_NOT_AVAILABLE => self.query(TERMINATE_STALLED, &[]).await?,
+                Err(failure) if failure.code == LOCK_NOT_AVAILABLE => {
+                    self.query(TERMINATE_STALLED, &[]).await?
+                }
                 result => return result,
             };
         }
         self.query(text, parameters).await
     }
 
-    async fn query(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, Failure> {
+    async fn query(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Vec<Row>, Failure> {
         let statement = match self.prepared.entry(text) {
             Entry::Occupied(cached) => cached.into_mut(),
             Entry::Vacant(new) => new.insert(self.sql.prepare(text).await?),
@@ -95,7 +111,8 @@ impl PostgresStore {
         if let Some(session) = self.session.take() {
             return Ok(session);
         }
-        let (path, lock, statement) = (quote(&self.schema), LOG_LOCK_MS.to_string(), LOG_REQUEST_MS.to_string());
+        let (path, lock, statement) =
+            (quote(&self.schema), LOG_LOCK_MS.to_string(), LOG_REQUEST_MS.to_string());
         let settings = [
             ("search_path", path.as_str()),
             ("lock_timeout", &lock),
@@ -104,16 +121,27 @@ impl PostgresStore {
             ("enable_seqscan", "off"),
             ("jit", "off"),
         ];
-        let mut sql = with_timeout(Box::pin(self.target.sql_with(&settings))).await?.map_err(to_log_error)?;
+        let mut sql =
+            with_timeout(Box::pin(self.target.sql_with(&settings))).await?.map_err(to_log_error)?;
         with_timeout(sql.text(FORCE_DURABLE_COMMIT)).await?.map_err(to_log_error)?;
         // A standby lags, so the log would appear to have gone backward.
-        if with_timeout(sql.text("SELECT 1 WHERE pg_is_in_recovery()")).await?.map_err(to_log_error)?.is_some() {
-            return Err(unavailable("the server is a standby; name the primary in log.url, or all servers"));
+        if with_timeout(sql.text("SELECT 1 WHERE pg_is_in_recovery()"))
+            .await?
+            .map_err(to_log_error)?
+            .is_some()
+        {
+            return Err(unavailable(
+                "the server is a standby; name the primary in log.url, or all servers",
+            ));
         }
         Ok(LogSession { sql, prepared: BTreeMap::new() })
     }
 
-    async fn query(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, LogError> {
+    async fn query(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Vec<Row>, LogError> {
         let mut session = self.session().await?;
         let result = with_timeout(session.query_evicting_stalled(text, parameters)).await?;
         self.session = result.is_ok().then_some(session);
@@ -127,7 +155,11 @@ impl PostgresStore {
             && let Some(row) = self.query(FIND_TABLES, &[&schema]).await?.first()
         {
             match (column::<bool>(row, 0)?, column::<i64>(row, 1)?) {
-                (false, _) => return Err(unavailable(format!("permission denied for the schema; {PRIVILEGES_REMEDY}"))),
+                (false, _) => {
+                    return Err(unavailable(format!(
+                        "permission denied for the schema; {PRIVILEGES_REMEDY}"
+                    )));
+                }
                 (_, 0) => {}
                 (_, 4) => self.has_tables = true,
                 _ => return Err(not_a_log()),
@@ -143,7 +175,8 @@ impl PostgresStore {
         // IF NOT EXISTS would require the privilege to create schemas even when this one exists.
         let schema = self.schema.clone();
         let exists = !self.query(FIND_TABLES, &[&schema]).await?.is_empty();
-        let create = if exists { String::new() } else { format!("CREATE SCHEMA {};", quote(&schema)) };
+        let create =
+            if exists { String::new() } else { format!("CREATE SCHEMA {};", quote(&schema)) };
         let script = format!("SET LOCAL lock_timeout = 0; {create} {TABLES}");
         let mut session = self.session().await?;
         let created = with_timeout(session.sql.text(&script)).await?;
@@ -158,7 +191,8 @@ impl LogStore for PostgresStore {
         if !self.has_tables().await? {
             return Ok((None, LogPosition(0)));
         }
-        let load = "SELECT (SELECT manifest FROM head WHERE id = 1), coalesce((SELECT max(position) FROM entry), 0)";
+        let load = "SELECT (SELECT manifest FROM head WHERE id = 1), coalesce((SELECT max(position) \
+             FROM entry), 0)";
         let row = self.query(load, &[]).await?.pop().ok_or_else(not_a_log)?;
         let manifest = column::<Option<&[u8]>>(&row, 0)?.map(decode).transpose()?;
         Ok((manifest, LogPosition(column::<i64>(&row, 1)?.cast_unsigned())))
@@ -168,17 +202,23 @@ impl LogStore for PostgresStore {
         let (epoch, before, after) = (new.epoch.0.cast_signed(), encode(old)?, encode(new)?);
         let rows = if old.is_empty() {
             self.create_tables().await?;
-            let insert = "INSERT INTO head VALUES (1, $1, $2, $3) ON CONFLICT DO NOTHING RETURNING true";
+            let insert =
+                "INSERT INTO head VALUES (1, $1, $2, $3) ON CONFLICT DO NOTHING RETURNING true";
             self.query(insert, &[&epoch, &new.owner, &&after[..]]).await?
         } else {
-            let update =
-                "UPDATE head SET epoch = $1, owner = $2, manifest = $3 WHERE id = 1 AND manifest = $4 RETURNING true";
+            let update = "UPDATE head SET epoch = $1, owner = $2, manifest = $3 WHERE id = 1 AND manifest \
+                 = $4 RETURNING true";
             self.query(update, &[&epoch, &new.owner, &&after[..], &&before[..]]).await?
         };
         Ok(!rows.is_empty())
     }
 
-    async fn append(&mut self, manifest: &Manifest, position: LogPosition, value: Bytes) -> Result<bool, LogError> {
+    async fn append(
+        &mut self,
+        manifest: &Manifest,
+        position: LogPosition,
+        value: Bytes,
+    ) -> Result<bool, LogError> {
         let (position, trimmed, owned) =
             (position.0.cast_signed(), manifest.trimmed.0.cast_signed(), encode(manifest)?);
         Ok(!self.query(APPEND, &[&position, &&value[..], &&owned[..], &trimmed]).await?.is_empty())
@@ -186,25 +226,39 @@ impl LogStore for PostgresStore {
 
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError> {
         let select = "SELECT value FROM entry WHERE position BETWEEN $1 AND $2 ORDER BY position";
-        let rows = self.query(select, &[&positions.start().cast_signed(), &positions.end().cast_signed()]).await?;
+        let rows = self
+            .query(select, &[&positions.start().cast_signed(), &positions.end().cast_signed()])
+            .await?;
         rows.iter().map(value).collect()
     }
 
     async fn put_part(&mut self, name: &str, bytes: Bytes) -> Result<(), LogError> {
         self.create_tables().await?;
-        self.query("INSERT INTO part VALUES ($1, $2) ON CONFLICT DO NOTHING", &[&name, &&bytes[..]]).await.map(drop)
+        self.query("INSERT INTO part VALUES ($1, $2) ON CONFLICT DO NOTHING", &[&name, &&bytes[..]])
+            .await
+            .map(drop)
     }
 
     async fn part(&mut self, name: &str) -> Result<Option<Bytes>, LogError> {
-        self.query("SELECT value FROM part WHERE name = $1", &[&name]).await?.first().map(value).transpose()
+        self.query("SELECT value FROM part WHERE name = $1", &[&name])
+            .await?
+            .first()
+            .map(value)
+            .transpose()
     }
 
     async fn sweep(&mut self, manifest: &Manifest) -> Result<(), LogError> {
-        self.query("DELETE FROM entry WHERE position <= $1", &[&manifest.trimmed.0.cast_signed()]).await?;
+        self.query("DELETE FROM entry WHERE position <= $1", &[&manifest.trimmed.0.cast_signed()])
+            .await?;
         for names in manifest.obsolete_parts() {
-            self.query("DELETE FROM part WHERE name >= $1 AND name < $2", &[&names.start, &names.end]).await?;
+            self.query(
+                "DELETE FROM part WHERE name >= $1 AND name < $2",
+                &[&names.start, &names.end],
+            )
+            .await?;
         }
-        // Autovacuum runs at most once a minute, so without this the tables would grow to a minute's worth of appends.
+        // Autovacuum runs at most once a minute, so without this the tables would grow to a
+        // minute's worth of appends.
         self.query("VACUUM (SKIP_LOCKED, TRUNCATE false) entry, part", &[]).await.map(drop)
     }
 }
@@ -214,7 +268,8 @@ impl LogWatch for PostgresStore {
     async fn poll(&mut self) -> Result<WatchState, LogError> {
         let mut state = WatchState::default();
         if self.has_tables().await? {
-            let both = "SELECT value, daemon FROM heartbeat UNION ALL SELECT manifest, NULL FROM head";
+            let both =
+                "SELECT value, daemon FROM heartbeat UNION ALL SELECT manifest, NULL FROM head";
             for row in self.query(both, &[]).await? {
                 match column(&row, 1)? {
                     Some(daemon) => drop(state.heartbeats.insert(daemon, value(&row)?)),
@@ -227,7 +282,8 @@ impl LogWatch for PostgresStore {
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
         self.create_tables().await?;
-        let upsert = "INSERT INTO heartbeat VALUES ($1, $2) ON CONFLICT (daemon) DO UPDATE SET value = $2";
+        let upsert =
+            "INSERT INTO heartbeat VALUES ($1, $2) ON CONFLICT (daemon) DO UPDATE SET value = $2";
         self.query(upsert, &[&daemon, &&heartbeat[..]]).await.map(drop)
     }
 
@@ -250,7 +306,9 @@ fn value(row: &Row) -> Result<Bytes, LogError> {
 fn to_log_error(Failure { code, message, .. }: Failure) -> LogError {
     let remedy = match code.as_str() {
         "" => CHECK_ADDRESS,
-        "28000" | "28P01" => "check the user in log.url, log.password_file and the server's pg_hba.conf",
+        "28000" | "28P01" => {
+            "check the user in log.url, log.password_file and the server's pg_hba.conf"
+        }
         "3D000" => "create the database, or name another in log.url",
         "42501" => PRIVILEGES_REMEDY,
         "53100" => "free some space at the server",

@@ -10,19 +10,29 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// One engine's requests. Each call connects if necessary. Every transient failure is [`LogError::Unavailable`] here, including a write whose outcome is unknown.
+/// One engine's requests. Each call connects if necessary. Every transient failure is
+/// [`LogError::Unavailable`] here, including a write whose outcome is unknown.
 #[async_trait]
 pub(super) trait LogStore: LogWatch {
-    /// Returns the manifest and the highest position that has an entry, both as of the same point in time.
+    /// Returns the manifest and the highest position that has an entry, both as of the same point
+    /// in time.
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError>;
 
-    /// Replaces the most recently loaded manifest, if it is still current. From then on, an entry of a lower epoch is valid only if the next `load` includes it.
+    /// Replaces the most recently loaded manifest, if it is still current. From then on, an entry
+    /// of a lower epoch is valid only if the next `load` includes it.
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError>;
 
-    /// Stores an entry, if the manifest's epoch is the highest and the position is the next one. Returns `false` if the entry is not part of the log.
-    async fn append(&mut self, manifest: &Manifest, position: LogPosition, value: Bytes) -> Result<bool, LogError>;
+    /// Stores an entry, if the manifest's epoch is the highest and the position is the next one.
+    /// Returns `false` if the entry is not part of the log.
+    async fn append(
+        &mut self,
+        manifest: &Manifest,
+        position: LogPosition,
+        value: Bytes,
+    ) -> Result<bool, LogError>;
 
-    /// Returns entries that `load` has reported, in order. May stop early, and omits missing entries.
+    /// Returns entries that `load` has reported, in order. May stop early, and omits missing
+    /// entries.
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError>;
 
     /// Stores a part durably. A given name always has the same bytes.
@@ -50,7 +60,11 @@ pub(super) const CHECK_ADDRESS: &str = "check its address in [log], and that the
 /// Returns the remedy for a connection that failed with this message.
 #[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]
 pub(super) fn connection_remedy(message: &str) -> &'static str {
-    if message.to_lowercase().contains("certificate") { "check the certificates in log.tls" } else { CHECK_ADDRESS }
+    if message.to_lowercase().contains("certificate") {
+        "check the certificates in log.tls"
+    } else {
+        CHECK_ADDRESS
+    }
 }
 
 /// Fails a request if the server does not respond in time.

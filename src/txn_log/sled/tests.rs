@@ -35,9 +35,18 @@ fn golden_bytes() {
     let entry = EntryRecord { epoch: Epoch(300), parts: 1, bytes: Bytes::from_static(b"ab") };
     let head = HeadRecord { log_id: "id".into(), epoch: Epoch(7) };
     let snapshot = SnapshotRecord { number: 2, position: LogPosition(300), parts: 1 };
-    assert_eq!(codec::encode(FORMAT_VERSION, &entry).unwrap(), [1, 166, 191, 103, 75, 172, 2, 1, 2, 97, 98]);
-    assert_eq!(codec::encode(FORMAT_VERSION, &head).unwrap(), [1, 137, 221, 184, 137, 2, 105, 100, 7]);
-    assert_eq!(codec::encode(FORMAT_VERSION, &snapshot).unwrap(), [1, 54, 224, 24, 196, 2, 172, 2, 1]);
+    assert_eq!(
+        codec::encode(FORMAT_VERSION, &entry).unwrap(),
+        [1, 166, 191, 103, 75, 172, 2, 1, 2, 97, 98]
+    );
+    assert_eq!(
+        codec::encode(FORMAT_VERSION, &head).unwrap(),
+        [1, 137, 221, 184, 137, 2, 105, 100, 7]
+    );
+    assert_eq!(
+        codec::encode(FORMAT_VERSION, &snapshot).unwrap(),
+        [1, 54, 224, 24, 196, 2, 172, 2, 1]
+    );
     assert_eq!(key(ENTRIES, 258, 3), [b'e', 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]);
 }
 
@@ -46,14 +55,21 @@ async fn write_five_entries(storage: &TempStorage) {
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     for at in 1..=5 {
-        log.append(LogPosition(at), epoch, Bytes::from(vec![at as u8; if at == 3 { 10_000 } else { 10 }]))
-            .await
-            .unwrap();
+        log.append(
+            LogPosition(at),
+            epoch,
+            Bytes::from(vec![at as u8; if at == 3 { 10_000 } else { 10 }]),
+        )
+        .await
+        .unwrap();
     }
 }
 
 /// Modifies the sled database directly, then opens the log.
-async fn reopened_after(storage: &TempStorage, change: impl FnOnce(&Db)) -> Result<Opened, LogError> {
+async fn reopened_after(
+    storage: &TempStorage,
+    change: impl FnOnce(&Db),
+) -> Result<Opened, LogError> {
     {
         let db = open_sled(&storage.0.path().join("log")).unwrap();
         change(&db);
@@ -66,9 +82,14 @@ async fn reopened_after(storage: &TempStorage, change: impl FnOnce(&Db)) -> Resu
 async fn a_torn_tail_is_truncated() {
     let storage = temp_storage();
     write_five_entries(&storage).await;
-    let part =
-        codec::encode(1, &EntryRecord { epoch: Epoch(1), parts: 3, bytes: Bytes::from_static(b"half") }).unwrap();
-    let opened = reopened_after(&storage, |db| drop(db.insert(key(ENTRIES, 6, 2), part).unwrap())).await.unwrap();
+    let part = codec::encode(
+        1,
+        &EntryRecord { epoch: Epoch(1), parts: 3, bytes: Bytes::from_static(b"half") },
+    )
+    .unwrap();
+    let opened = reopened_after(&storage, |db| drop(db.insert(key(ENTRIES, 6, 2), part).unwrap()))
+        .await
+        .unwrap();
     assert_eq!(opened.last, LogPosition(5));
     let mut log = storage.log();
     let epoch = log.open("third").await.unwrap().epoch;
@@ -101,7 +122,10 @@ async fn a_hole_and_damage_are_refused() {
         let storage = temp_storage();
         write_five_entries(&storage).await;
         let result = reopened_after(&storage, change).await;
-        assert!(matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)), "{expected}: {result:?}");
+        assert!(
+            matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)),
+            "{expected}: {result:?}"
+        );
     }
 }
 
@@ -130,28 +154,36 @@ async fn the_directory_stays_as_small_as_the_outstanding_work() {
     let storage = temp_storage();
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
-    let entry =
-        Bytes::from((0..16 << 10).map(|i: u32| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<_>>());
+    let entry = Bytes::from(
+        (0..16 << 10).map(|i: u32| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<_>>(),
+    );
     for at in 1..=4_000 {
         let position = LogPosition(at);
         log.append(position, epoch, entry.clone()).await.unwrap();
         if at % 200 == 0 {
-            log.write_snapshot(epoch, Snapshot { position, state: Bytes::from(vec![at as u8; 1 << 20]) })
-                .await
-                .unwrap();
+            log.write_snapshot(
+                epoch,
+                Snapshot { position, state: Bytes::from(vec![at as u8; 1 << 20]) },
+            )
+            .await
+            .unwrap();
             log.trim(epoch, position).await.unwrap();
         }
     }
     let dir = storage.0.path().join("log");
     let size = fs::metadata(dir.join("db")).unwrap().len();
-    assert!(size < 32 << 20, "62 MiB were written, 4 MiB at a time were outstanding, and {size} bytes are kept");
+    assert!(
+        size < 32 << 20,
+        "62 MiB were written, 4 MiB at a time were outstanding, and {size} bytes are kept"
+    );
     assert_eq!(fs::read_dir(dir.join("blobs")).unwrap().count(), 0, "sled never syncs these files");
 }
 
 #[tokio::test]
 async fn trimmed_entries_are_removed_by_later_appends_and_at_the_next_open() {
     let storage = temp_storage();
-    let stored = || open_sled(&storage.0.path().join("log")).unwrap().scan_prefix([ENTRIES]).count();
+    let stored =
+        || open_sled(&storage.0.path().join("log")).unwrap().scan_prefix([ENTRIES]).count();
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     let append = async |log: &mut Box<dyn TransactionLog>, at| {
@@ -161,7 +193,9 @@ async fn trimmed_entries_are_removed_by_later_appends_and_at_the_next_open() {
         append(&mut log, at).await;
     }
     let position = LogPosition(30);
-    log.write_snapshot(epoch, Snapshot { position, state: Bytes::from_static(b"state") }).await.unwrap();
+    log.write_snapshot(epoch, Snapshot { position, state: Bytes::from_static(b"state") })
+        .await
+        .unwrap();
     log.trim(epoch, position).await.unwrap();
     for at in 41..=45 {
         append(&mut log, at).await;

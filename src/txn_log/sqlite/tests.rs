@@ -39,11 +39,21 @@ async fn conforms_behind_a_bad_network() {
 #[test]
 fn golden_bytes() {
     let entry = EntryRecord { epoch: Epoch(300), bytes: Bytes::from_static(b"ab") };
-    let head =
-        HeadRecord { log_id: "id".into(), epoch: Epoch(7), trimmed: LogPosition(2), snapshot: Some(LogPosition(300)) };
+    let head = HeadRecord {
+        log_id: "id".into(),
+        epoch: Epoch(7),
+        trimmed: LogPosition(2),
+        snapshot: Some(LogPosition(300)),
+    };
     let state = StateRecord { parts: 1, bytes: Bytes::from_static(b"s") };
-    assert_eq!(codec::encode(FORMAT_VERSION, &entry).unwrap(), [1, 230, 70, 158, 185, 172, 2, 2, 97, 98]);
-    assert_eq!(codec::encode(FORMAT_VERSION, &head).unwrap(), [1, 143, 175, 75, 203, 2, 105, 100, 7, 2, 1, 172, 2]);
+    assert_eq!(
+        codec::encode(FORMAT_VERSION, &entry).unwrap(),
+        [1, 230, 70, 158, 185, 172, 2, 2, 97, 98]
+    );
+    assert_eq!(
+        codec::encode(FORMAT_VERSION, &head).unwrap(),
+        [1, 143, 175, 75, 203, 2, 105, 100, 7, 2, 1, 172, 2]
+    );
     assert_eq!(codec::encode(FORMAT_VERSION, &state).unwrap(), [1, 137, 195, 45, 72, 1, 1, 115]);
 }
 
@@ -53,14 +63,22 @@ async fn write_five_entries(storage: &TempStorage) {
     for at in 1..=5 {
         log.append(LogPosition(at), epoch, Bytes::from(vec![at as u8; 10])).await.unwrap();
     }
-    log.write_snapshot(epoch, Snapshot { position: LogPosition(2), state: vec![1; 3 << 20].into() }).await.unwrap();
+    log.write_snapshot(
+        epoch,
+        Snapshot { position: LogPosition(2), state: vec![1; 3 << 20].into() },
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
 async fn a_hole_and_damage_are_refused() {
     for (expected, change) in [
         ("entry p2 is missing", "DELETE FROM entry WHERE position = 2"),
-        ("entry p5: damaged: checksum", "UPDATE entry SET value = x'010000000002' WHERE position = 5"),
+        (
+            "entry p5: damaged: checksum",
+            "UPDATE entry SET value = x'010000000002' WHERE position = 5",
+        ),
         ("its head is missing", "DELETE FROM head"),
         ("below its snapshot", "DELETE FROM entry"),
         ("part 1 of its snapshot is missing", "DELETE FROM state WHERE part = 1"),
@@ -72,7 +90,10 @@ async fn a_hole_and_damage_are_refused() {
         write_five_entries(&storage).await;
         Connection::open(storage.file()).unwrap().execute_batch(change).unwrap();
         let result = storage.log().open("second").await;
-        assert!(matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)), "{expected}: {result:?}");
+        assert!(
+            matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)),
+            "{expected}: {result:?}"
+        );
     }
 }
 
@@ -80,10 +101,17 @@ async fn a_hole_and_damage_are_refused() {
 async fn another_kind_of_file_is_refused() {
     let storage = temp_storage();
     std::fs::create_dir_all(storage.file().parent().unwrap()).unwrap();
-    std::fs::write(storage.file(), "no database at all, but long enough to have a header of one, were it one").unwrap();
+    std::fs::write(
+        storage.file(),
+        "no database at all, but long enough to have a header of one, were it one",
+    )
+    .unwrap();
     assert!(matches!(storage.log().open("first").await, Err(LogError::Damaged(_))));
     std::fs::remove_file(storage.file()).unwrap();
-    Connection::open(storage.file()).unwrap().execute_batch("CREATE TABLE accounts (id INTEGER)").unwrap();
+    Connection::open(storage.file())
+        .unwrap()
+        .execute_batch("CREATE TABLE accounts (id INTEGER)")
+        .unwrap();
     assert!(
         matches!(storage.log().open("first").await, Err(LogError::Damaged(message)) if message.contains("not a transaction log"))
     );
@@ -98,7 +126,9 @@ async fn the_file_stays_as_small_as_the_outstanding_work() {
         let position = LogPosition(at);
         log.append(position, epoch, Bytes::from(vec![at as u8; 16 << 10])).await.unwrap();
         if at % 200 == 0 {
-            log.write_snapshot(epoch, Snapshot { position, state: vec![at as u8; 1 << 20].into() }).await.unwrap();
+            log.write_snapshot(epoch, Snapshot { position, state: vec![at as u8; 1 << 20].into() })
+                .await
+                .unwrap();
             log.trim(epoch, position).await.unwrap();
         }
     }
@@ -128,5 +158,8 @@ async fn a_flipped_bit_in_the_journal_is_refused() {
     data[middle] ^= 1;
     std::fs::write(&journal, data).unwrap();
     let result = copy.log().open("second").await;
-    assert!(matches!(&result, Err(LogError::Damaged(message)) if message.contains("acknowledged is missing")), "{result:?}");
+    assert!(
+        matches!(&result, Err(LogError::Damaged(message)) if message.contains("acknowledged is missing")),
+        "{result:?}"
+    );
 }

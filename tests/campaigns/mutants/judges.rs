@@ -3,7 +3,9 @@
 use serde_json::Value;
 use std::process::{Command, Stdio};
 
-/// Functions whose mutants the simulator is not expected to kill, because their results affect nothing that it observes, each with what covers them instead. `cargo mutants` gives a mutant a name that ends with `in FUNCTION` or names the function as being replaced.
+/// Functions whose mutants the simulator is not expected to kill, because their results affect
+/// nothing that it observes, each with what covers them instead. `cargo mutants` gives a mutant a
+/// name that ends with `in FUNCTION` or names the function as being replaced.
 const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
     ("State::fence_laggard", "words of explain: unit tests and tests/it/postgres_waits.rs"),
     ("OpenFence::laggard", "words of explain: unit tests and tests/it/postgres_waits.rs"),
@@ -37,7 +39,10 @@ const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
     ("Coordinator::is_read_directly", "words of a message"),
     ("Window::positions", "figures of status: unit tests"),
     ("<impl fmt::Display for TransactionStatus>::fmt", "words of status: the scripts"),
-    ("Truncations::switched_since", "of PostgreSQL replicas alone: unit tests of `engine::staging`"),
+    (
+        "Truncations::switched_since",
+        "of PostgreSQL replicas alone: unit tests of `engine::staging`",
+    ),
     ("Shared<S>::probe_record", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
     ("Runs::is_continued", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
     ("Runs::mark_continued", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
@@ -48,11 +53,15 @@ const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
     ("Removals::check", "refuses what follows lost rows: unit tests of removals"),
     ("RunBuilder::try_add", "which records stand in a run: unit tests of runs"),
     ("RunBuilder::write", "how large runs are: unit tests of runs"),
-    ("Runs::evict", "when runs leave memory, and how much of one that is dissolved: unit tests of runs"),
+    (
+        "Runs::evict",
+        "when runs leave memory, and how much of one that is dissolved: unit tests of runs",
+    ),
     ("Runs::finish_removal", "when memory is given back, and how much"),
 ];
 
-/// Individual mutants that change nothing that the simulator observes; most affect only performance. Each was reviewed by hand.
+/// Individual mutants that change nothing that the simulator observes; most affect only
+/// performance. Each was reviewed by hand.
 const EXEMPT_MUTANTS: [(&str, &str); 25] = [
     ("replace Runs::has -> bool with false", "a key that is not there is deleted, too"),
     ("replace Runs::keep_in_memory with ()", "runs are read from disk"),
@@ -63,24 +72,43 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
         "replace Carried::is_nothing -> bool with false",
         "whether a stream stops or its transaction waits where its writes were lost: the scripts",
     ),
-    ("replace && with || in TabletState<S>::apply_write", "a row is looked for that nothing is filled from"),
+    (
+        "replace && with || in TabletState<S>::apply_write",
+        "a row is looked for that nothing is filled from",
+    ),
     (
         "replace && with || in TabletState<S>::undo_writes",
         "an ordinary key is looked for as a content, and is all that is found",
     ),
-    ("replace && with || in Truncations::is_in_copy", "what lies below a copy's base is replaced anyway"),
-    ("replace < with <= in Truncations::removed", "no commit has the time at which a copy is shown"),
+    (
+        "replace && with || in Truncations::is_in_copy",
+        "what lies below a copy's base is replaced anyway",
+    ),
+    (
+        "replace < with <= in Truncations::removed",
+        "no commit has the time at which a copy is shown",
+    ),
     (
         "replace Round::covers -> bool with false",
-        "a commit waits for the next round, which proves it because it was heard: unit tests of rounds",
+        "a commit waits for the next round, which proves it because it was heard: unit tests of \
+         rounds",
     ),
-    ("replace == with != in Coordinator::show_copies", "which copies a PostgreSQL replica shows at once: the scripts"),
-    ("replace CopyRequests<'_>::ask_for_others with ()", "of PostgreSQL replicas alone: the scripts"),
+    (
+        "replace == with != in Coordinator::show_copies",
+        "which copies a PostgreSQL replica shows at once: the scripts",
+    ),
+    (
+        "replace CopyRequests<'_>::ask_for_others with ()",
+        "of PostgreSQL replicas alone: the scripts",
+    ),
     (
         "replace State::carrier -> Option<SourceTabletId> with None",
         "whom to ask about orphans: without it all are asked, and the answer is the same",
     ),
-    ("delete ! in State::carrier", "whom to ask about orphans: all are asked, and the answer is the same"),
+    (
+        "delete ! in State::carrier",
+        "whom to ask about orphans: all are asked, and the answer is the same",
+    ),
     (
         "replace State::earlier_use -> Option<&Transaction> with None",
         "waits for what no server that keeps to two-phase commit can change any more: the scripts",
@@ -89,7 +117,10 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
     ("replace && with || in Window::may_store", "a bound on memory, which unit tests look at"),
     ("replace < with <= in Window::may_store", "a bound on memory, which unit tests look at"),
     ("replace Window::acknowledged with ()", "a figure of status"),
-    ("replace State::may_be_forgotten_in_part -> bool with true", "refuses less of what no source says"),
+    (
+        "replace State::may_be_forgotten_in_part -> bool with true",
+        "refuses less of what no source says",
+    ),
     ("replace Branch::is_miscounted -> bool with false", "refuses less of what no source says"),
     (
         "replace Delivery::held_back -> Option<ReplicaTabletId> with None",
@@ -99,14 +130,19 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
         "replace > with < in TabletState<S>::write_provisional",
         "whether small records stand together in a run: unit tests of runs",
     ),
-    ("replace && with || in State::fold_left", "discards what a stream that left wrote, which nobody sees"),
+    (
+        "replace && with || in State::fold_left",
+        "discards what a stream that left wrote, which nobody sees",
+    ),
 ];
 
-/// If the simulator is not expected to kill a mutant, returns what covers it instead, or why nothing can.
+/// If the simulator is not expected to kill a mutant, returns what covers it instead, or why
+/// nothing can.
 pub fn exemption(name: &str) -> Option<&'static str> {
     let is_in = |function: &str| {
         let replaced = ["->", "with"].map(|then| format!("replace {function} {then} "));
-        name.ends_with(&format!(" in {function}")) || replaced.iter().any(|replaced| name.contains(replaced))
+        name.ends_with(&format!(" in {function}"))
+            || replaced.iter().any(|replaced| name.contains(replaced))
     };
     let functions = EXEMPT_FUNCTIONS.iter().filter(|(function, _)| is_in(function));
     let single = EXEMPT_MUTANTS.iter().filter(|(mutant, _)| name.ends_with(mutant));
@@ -114,11 +150,13 @@ pub fn exemption(name: &str) -> Option<&'static str> {
 }
 
 /// Name filters that select the tests of the core.
-const TESTS: [&str; 6] = ["coordinator", "flow", "mvcc", "scripts", "tablet::engine", "tablet::memory"];
+const TESTS: [&str; 6] =
+    ["coordinator", "flow", "mvcc", "scripts", "tablet::engine", "tablet::memory"];
 /// The timeout for these tests, in seconds. Without a mutant they take a few seconds.
 const TEST_TIMEOUT: &str = "180";
 
-/// Runs the product's own tests with a mutant enabled. Returns the first test that fails, or a note that the tests hang.
+/// Runs the product's own tests with a mutant enabled. Returns the first test that fails, or a note
+/// that the tests hang.
 pub fn first_failing_test(manifest: &Value, number: u64) -> Option<String> {
     let programs = manifest["tests"].as_array().into_iter().flatten().filter_map(Value::as_str);
     programs.into_iter().find_map(|program| {
@@ -133,7 +171,8 @@ pub fn first_failing_test(manifest: &Value, number: u64) -> Option<String> {
             return None;
         }
         let stdout = String::from_utf8_lossy(&run.stdout);
-        let failed = stdout.lines().find_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
+        let failed =
+            stdout.lines().find_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
         Some(failed.unwrap_or("tests that do not end").to_owned())
     })
 }

@@ -1,6 +1,13 @@
-//! `mutants`: measures how many mutants of the core the simulator kills on its own, without unit tests. All mutants are compiled into this program, each behind a switch (`tests/mutants` inserts them). Each is enabled in a separate process, because some never terminate and some exhaust memory.
+//! `mutants`: measures how many mutants of the core the simulator kills on its own, without unit
+//! tests. All mutants are compiled into this program, each behind a switch (`tests/mutants` inserts
+//! them). Each is enabled in a separate process, because some never terminate and some exhaust
+//! memory.
 //!
-//! A mutant is killed by the first run that fails, panics or hangs. `--n` is the number of mutants to sample, using the seed; `--only NUMBER` selects one. Only runs in which the mutant makes a difference count ([`survey`]). Mutants that the simulator cannot observe are listed with the tests that cover them, and do not count if they survive. Every survivor is also run against the product's own tests ([`judges`]).
+//! A mutant is killed by the first run that fails, panics or hangs. `--n` is the number of mutants
+//! to sample, using the seed; `--only NUMBER` selects one. Only runs in which the mutant makes a
+//! difference count ([`survey`]). Mutants that the simulator cannot observe are listed with the
+//! tests that cover them, and do not count if they survive. Every survivor is also run against the
+//! product's own tests ([`judges`]).
 
 mod judges;
 pub mod survey;
@@ -20,7 +27,8 @@ use untorn::planted::mutate;
 
 /// The default number of mutants to sample.
 const DEFAULT_SAMPLE: u64 = 100;
-/// The number of runs within which a mutant must be killed, counting only runs in which it makes a difference.
+/// The number of runs within which a mutant must be killed, counting only runs in which it makes a
+/// difference.
 const RUNS: usize = 360;
 /// Seconds after which a run counts as hung. An ordinary run takes less than one.
 const HANG_SECONDS: u64 = 120;
@@ -87,10 +95,14 @@ fn sample(manifest: &Value, options: &Options) -> Vec<Mutant> {
 pub fn run(options: &Options) -> Report {
     let Some(manifest) = read_manifest() else {
         let message = "this program holds no mutants".to_owned();
-        return Report { failures: vec![(message, "tests/prove mutants".into())], ..Report::default() };
+        return Report {
+            failures: vec![(message, "tests/prove mutants".into())],
+            ..Report::default()
+        };
     };
     let mutants = sample(&manifest, options);
-    let replay = |number: u64| format!("tests/prove mutants --only {number} --seed {}", options.seed);
+    let replay =
+        |number: u64| format!("tests/prove mutants --only {number} --seed {}", options.seed);
     let survey = match survey::load_or_run(options) {
         Ok(survey) => survey,
         // A run that fails without any mutant proves nothing.
@@ -116,7 +128,8 @@ pub fn run(options: &Options) -> Report {
             return;
         }
         let test = judges::first_failing_test(&manifest, *number);
-        let test_result = test.as_ref().map_or("passes all tests".into(), |test| format!("fails {test}"));
+        let test_result =
+            test.as_ref().map_or("passes all tests".into(), |test| format!("fails {test}"));
         options.log(&format!("{number} SURVIVED {} runs, and {test_result}: {name}", runs.len()));
         let mut results = results.lock().unwrap();
         if let Some(test) = test {
@@ -130,18 +143,24 @@ pub fn run(options: &Options) -> Report {
         results.unreached += u64::from(runs.is_empty());
         results.survivors.push((name.clone(), replay(*number)));
     });
-    let Results { files, survivors, hung, exempt, unreached, failed_tests } = results.into_inner().unwrap();
+    let Results { files, survivors, hung, exempt, unreached, failed_tests } =
+        results.into_inner().unwrap();
     let counted = mutants.len() - exempt.len();
     let killed = counted - survivors.len();
     let percent = (killed as f64 * 1000.0 / counted.max(1) as f64).round() / 10.0;
     let mut report = Report { n: mutants.len() as u64, ..Report::default() };
     if percent < MIN_PERCENT {
-        report.failures =
-            survivors.iter().map(|(name, replay)| (format!("survived: {name}"), replay.clone())).collect();
+        report.failures = survivors
+            .iter()
+            .map(|(name, replay)| (format!("survived: {name}"), replay.clone()))
+            .collect();
     }
-    let files =
-        files.into_iter().map(|(file, [killed, survived])| (file, json!({ "killed": killed, "survived": survived })));
-    let names = |survivors: Vec<(String, String)>| survivors.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+    let files = files.into_iter().map(|(file, [killed, survived])| {
+        (file, json!({ "killed": killed, "survived": survived }))
+    });
+    let names = |survivors: Vec<(String, String)>| {
+        survivors.into_iter().map(|(name, _)| name).collect::<Vec<_>>()
+    };
     let exercised = json!({
         "built": manifest["mutants"].as_array().map_or(0, Vec::len),
         "unviable": manifest["unviable"],
@@ -175,14 +194,22 @@ fn run_in_child(number: u64, runs: &[u64], options: &Options) -> (i32, String) {
         .args(["mutant", "--json", "--only", &numbers, "--seed", &options.seed.to_string()])
         .output()
         .unwrap();
-    let last_line = String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or_default().chars().take(160).collect();
+    let last_line = String::from_utf8_lossy(&output.stderr)
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .chars()
+        .take(160)
+        .collect();
     // A process that runs out of memory is terminated by a signal.
     (output.status.code().unwrap_or(KILLED), last_line)
 }
 
-/// Runs one mutant in this process. `only` is its number, followed by the runs in which it makes a difference.
+/// Runs one mutant in this process. `only` is its number, followed by the runs in which it makes a
+/// difference.
 pub fn run_one(options: &Options) -> Report {
-    let numbers: Vec<u64> = options.only.iter().flat_map(|only| only.split(',')).flat_map(str::parse).collect();
+    let numbers: Vec<u64> =
+        options.only.iter().flat_map(|only| only.split(',')).flat_map(str::parse).collect();
     let (&number, runs) = numbers.split_first().unwrap();
     mutate(u32::try_from(number).unwrap());
     static CURRENT_RUN: AtomicU64 = AtomicU64::new(0);
@@ -200,7 +227,10 @@ pub fn run_one(options: &Options) -> Report {
     });
     for &index in runs {
         CURRENT_RUN.store(index, Ordering::Relaxed);
-        let outcome = universe::run(RunConfig { tracing: options.trace, ..sim::config(options.seed + index) });
+        let outcome = universe::run(RunConfig {
+            tracing: options.trace,
+            ..sim::config(options.seed + index)
+        });
         if let Some(violation) = outcome.violations.first() {
             outcome.lines.iter().for_each(|line| println!("{line}"));
             eprintln!("in run {index}: {violation}");

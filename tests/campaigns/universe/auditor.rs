@@ -1,8 +1,9 @@
-//! Continuous readers. Each read fixes a read point, reads every table on every tablet at that point, and checks the result against all properties.
+//! Continuous readers. Each read fixes a read point, reads every table on every tablet at that
+//! point, and checks the result against all properties.
 
 use super::cdc;
 use super::draft::OPENING_BALANCE;
-use super::history::{ACCOUNTS, ENTRIES, History, TxnNumber, VisibleParts, TABLES};
+use super::history::{ACCOUNTS, ENTRIES, History, TABLES, TxnNumber, VisibleParts};
 use super::properties::model::Guarantee;
 use super::properties::monotone::LogWatch;
 use super::properties::{Snapshot, bank, counters, damaged, dense, lists, model, whole};
@@ -15,7 +16,8 @@ use untorn::coordinator::{CommitOrder, ReadPoint};
 use untorn::record::HybridTime;
 use untorn::tablet::{ReadRequest, TabletError};
 
-/// Every this many reads (about once per run), the auditor tests that the properties would detect a corrupted result.
+/// Every this many reads (about once per run), the auditor tests that the properties would detect a
+/// corrupted result.
 const CORRUPT_EVERY: u64 = 12;
 
 /// Reads the replica and checks the results.
@@ -56,7 +58,8 @@ pub enum ReadKind {
 }
 
 impl Auditor {
-    /// Reads once through the reader of a current or former leader. Returns `None` if the read does not complete, which by itself is neither a success nor a failure.
+    /// Reads once through the reader of a current or former leader. Returns `None` if the read does
+    /// not complete, which by itself is neither a success nor a failure.
     pub async fn read(&mut self, reader: &Reader, kind: ReadKind) -> Option<Snapshot> {
         let known = self.earlier_reads.len();
         let (point, guarantee) = match kind {
@@ -85,14 +88,21 @@ impl Auditor {
         };
         self.reads += 1;
         self.world.event((point.position, point.time, snapshot.rows.len()), || {
-            format!("read {kind:?} {point:?}: {} rows, {} transactions", snapshot.rows.len(), snapshot.markers.len())
+            format!(
+                "read {kind:?} {point:?}: {} rows, {} transactions",
+                snapshot.rows.len(),
+                snapshot.markers.len()
+            )
         });
         let parts = self.parts(point);
         let filtered = self.without_withdrawn(&snapshot);
         if let Some(violation) = self.check(&filtered, guarantee, &parts) {
             self.world.report_violation(format!("{kind:?} read at {point:?}: {violation}"));
         }
-        if self.reads.is_multiple_of(CORRUPT_EVERY) && guarantee != Guarantee::Atomic && parts.has_all_keyed_tables() {
+        if self.reads.is_multiple_of(CORRUPT_EVERY)
+            && guarantee != Guarantee::Atomic
+            && parts.has_all_keyed_tables()
+        {
             self.test_detection(&filtered, guarantee, &parts);
         }
         self.compare(kind, point, &filtered, parts);
@@ -102,11 +112,14 @@ impl Auditor {
     /// Returns the snapshot without the rows of tables that left their publication.
     fn without_withdrawn<'a>(&self, snapshot: &'a Snapshot) -> Cow<'a, Snapshot> {
         let history = self.history.lock().unwrap();
-        let Some(names) = self.stream_names.as_ref().filter(|_| !history.withdrawn.is_empty()) else {
+        let Some(names) = self.stream_names.as_ref().filter(|_| !history.withdrawn.is_empty())
+        else {
             return Cow::Borrowed(snapshot);
         };
         let mut filtered = snapshot.clone();
-        filtered.rows.retain(|key, _| !history.withdrawn.contains(&(cdc::home(key, names.len()), key.0)));
+        filtered
+            .rows
+            .retain(|key, _| !history.withdrawn.contains(&(cdc::home(key, names.len()), key.0)));
         Cow::Owned(filtered)
     }
 
@@ -119,7 +132,8 @@ impl Auditor {
         }
     }
 
-    /// Returns the table parts that, according to the log, are certainly visible at this read point.
+    /// Returns the table parts that, according to the log, are certainly visible at this read
+    /// point.
     pub fn parts(&self, point: ReadPoint) -> VisibleParts {
         let withdrawn = self.history.lock().unwrap().withdrawn.clone();
         self.visible_parts(point, |part| !withdrawn.contains(&part))
@@ -127,22 +141,37 @@ impl Auditor {
 
     /// Whether every table is visible at this read point and the snapshot matches the model.
     pub fn is_complete(&self, point: ReadPoint, snapshot: &Snapshot) -> bool {
-        let matches_model = || model::violation(snapshot, &self.history.lock().unwrap(), Guarantee::Atomic, &VisibleParts::All).is_none();
+        let matches_model = || {
+            model::violation(
+                snapshot,
+                &self.history.lock().unwrap(),
+                Guarantee::Atomic,
+                &VisibleParts::All,
+            )
+            .is_none()
+        };
         self.visible_parts(point, |_| true) == VisibleParts::All && matches_model()
     }
 
-    fn visible_parts(&self, point: ReadPoint, is_certain: impl Fn((usize, usize)) -> bool) -> VisibleParts {
+    fn visible_parts(
+        &self,
+        point: ReadPoint,
+        is_certain: impl Fn((usize, usize)) -> bool,
+    ) -> VisibleParts {
         let Some(names) = &self.stream_names else { return VisibleParts::All };
         let watch = self.watch.lock().unwrap();
         let parts = names.iter().enumerate().flat_map(|(server, name)| {
-            let visible = TABLES
-                .iter()
-                .enumerate()
-                .filter(|(number, table)| self.keyless_only && *number != ENTRIES || watch.is_visible(name, table, point));
+            let visible = TABLES.iter().enumerate().filter(|(number, table)| {
+                self.keyless_only && *number != ENTRIES || watch.is_visible(name, table, point)
+            });
             visible.map(move |(table, _)| (server, table)).collect::<Vec<_>>()
         });
         let parts: BTreeSet<_> = parts.filter(|part| is_certain(*part)).collect();
-        if parts.len() == names.len() * TABLES.len() { VisibleParts::All } else { VisibleParts::Only(names.len(), parts) }
+        if parts.len() == names.len() * TABLES.len() {
+            VisibleParts::All
+        } else {
+            VisibleParts::Only(names.len(), parts)
+        }
     }
 
     async fn scan(&self, reader: &Reader, at: ReadPoint) -> Result<Snapshot, TabletError> {
@@ -153,12 +182,19 @@ impl Auditor {
                 let Some(schema) = reader.table(name) else { continue };
                 let mut after = None;
                 loop {
-                    let request =
-                        ReadRequest { table: schema.table, at, key: None, after, history: false, max_bytes: page_bytes };
+                    let request = ReadRequest {
+                        table: schema.table,
+                        at,
+                        key: None,
+                        after,
+                        history: false,
+                        max_bytes: page_bytes,
+                    };
                     let page = reader.page(tablet, request).await?;
                     let schemas = reader.schemas();
                     for row in page.rows {
-                        if let Err(violation) = snapshot.add(number, schemas.of(schema.table), row) {
+                        if let Err(violation) = snapshot.add(number, schemas.of(schema.table), row)
+                        {
                             self.world.report_violation(violation);
                         }
                     }
@@ -193,15 +229,24 @@ impl Auditor {
                 ("the property", (corruption.check)(&corrupted, self.total(snapshot))),
             ];
             for (checker, _) in results.iter().filter(|(_, violation)| violation.is_none()) {
-                self.world.report_violation(format!("{checker} does not notice that {}", corruption.description));
+                self.world.report_violation(format!(
+                    "{checker} does not notice that {}",
+                    corruption.description
+                ));
             }
         }
     }
 
-    fn check(&mut self, snapshot: &Snapshot, guarantee: Guarantee, parts: &VisibleParts) -> Option<String> {
+    fn check(
+        &mut self,
+        snapshot: &Snapshot,
+        guarantee: Guarantee,
+        parts: &VisibleParts,
+    ) -> Option<String> {
         let total = self.total(snapshot);
         let history = self.history.lock().unwrap();
-        // Sequences and lists advance within a key. Every read preserves that order, except one of `latest` with a common clock.
+        // Sequences and lists advance within a key. Every read preserves that order, except one of
+        // `latest` with a common clock.
         let all = parts.has_all_keyed_tables();
         let in_order = guarantee != Guarantee::Atomic && all;
         model::violation(snapshot, &history, guarantee, parts)
@@ -212,25 +257,38 @@ impl Auditor {
             .or_else(|| in_order.then(|| lists::violation(snapshot, &mut self.longest)).flatten())
     }
 
-    /// Checks that a read point always returns the same transactions, and that later points return a superset.
-    fn compare(&mut self, kind: ReadKind, point: ReadPoint, snapshot: &Snapshot, parts: VisibleParts) {
+    /// Checks that a read point always returns the same transactions, and that later points return
+    /// a superset.
+    fn compare(
+        &mut self,
+        kind: ReadKind,
+        point: ReadPoint,
+        snapshot: &Snapshot,
+        parts: VisibleParts,
+    ) {
         let visible = snapshot.visible();
         // The set of visible transactions does not depend on the keyless table.
-        let is_comparable = |other: &VisibleParts| *other == parts || other.has_all_keyed_tables() && parts.has_all_keyed_tables();
-        for (other, before, _) in self.earlier_reads.iter().filter(|(_, _, other)| is_comparable(other)) {
-            let is_violated = if kind == ReadKind::Latest && self.commit_order == CommitOrder::CommonClock {
-                point.position >= other.position && !before.is_subset(&visible)
-            } else if other.time == point.time && kind != ReadKind::Latest {
-                *before != visible
-            } else if other.time < point.time && other.position <= point.position {
-                !before.is_subset(&visible)
-            } else {
-                false
-            };
+        let is_comparable = |other: &VisibleParts| {
+            *other == parts || other.has_all_keyed_tables() && parts.has_all_keyed_tables()
+        };
+        for (other, before, _) in
+            self.earlier_reads.iter().filter(|(_, _, other)| is_comparable(other))
+        {
+            let is_violated =
+                if kind == ReadKind::Latest && self.commit_order == CommitOrder::CommonClock {
+                    point.position >= other.position && !before.is_subset(&visible)
+                } else if other.time == point.time && kind != ReadKind::Latest {
+                    *before != visible
+                } else if other.time < point.time && other.position <= point.position {
+                    !before.is_subset(&visible)
+                } else {
+                    false
+                };
             if is_violated {
                 let lost = before.difference(&visible).next();
-                self.world
-                    .report_violation(format!("a read at {other:?} showed other transactions than one at {point:?}: {lost:?}"));
+                self.world.report_violation(format!(
+                    "a read at {other:?} showed other transactions than one at {point:?}: {lost:?}"
+                ));
                 break;
             }
         }
@@ -243,13 +301,16 @@ impl Auditor {
         }
     }
 
-    /// Checks that the current leader's read points are at least as far as its predecessor's were when it died.
+    /// Checks that the current leader's read points are at least as far as its predecessor's were
+    /// when it died.
     pub fn check_successor(&self, reader: &Reader, older: &Reader) {
         for (now, before) in [(reader.latest(), older.latest()), (reader.safe(), older.safe())] {
             if let (Ok(now), Ok(before)) = (now, before)
                 && now.position < before.position
             {
-                self.world.report_violation(format!("the owner before had shown {before:?}, and this one shows {now:?}"));
+                self.world.report_violation(format!(
+                    "the owner before had shown {before:?}, and this one shows {now:?}"
+                ));
             }
         }
     }
@@ -258,9 +319,11 @@ impl Auditor {
     pub fn check_monotonic(&mut self, reader: &Reader) {
         for (index, point) in [reader.latest().ok(), reader.safe().ok()].into_iter().enumerate() {
             if let (Some(before), Some(now)) = (self.newest[index], point)
-                && (now.position < before.position || (now.time < before.time && before.time < HybridTime::MAX))
+                && (now.position < before.position
+                    || (now.time < before.time && before.time < HybridTime::MAX))
             {
-                self.world.report_violation(format!("a read point went back from {before:?} to {now:?}"));
+                self.world
+                    .report_violation(format!("a read point went back from {before:?} to {now:?}"));
             }
             self.newest[index] = point.or(self.newest[index]);
         }

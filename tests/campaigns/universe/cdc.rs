@@ -1,4 +1,5 @@
-//! A source with a common clock: tablets whose streams carry Created, Write, Applying, Commit, Aborted and SafeTime records.
+//! A source with a common clock: tablets whose streams carry Created, Write, Applying, Commit,
+//! Aborted and SafeTime records.
 
 use super::faults::FaultKind;
 use super::history::{RowKey, TABLES};
@@ -13,10 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use untorn::record::{
-    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch, SourceTransactionId,
-    TableSchema, Write, WriteOp,
+    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch,
+    SourceTransactionId, TableSchema, Write, WriteOp,
 };
-use untorn::source::{Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent};
+use untorn::source::{
+    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent,
+};
 
 /// An entry in a tablet's WAL. Writes get the transaction log's table IDs only when they are sent.
 #[derive(Clone, Debug)]
@@ -83,7 +86,8 @@ impl CdcTablet {
         self.exists.load(Ordering::Relaxed)
     }
 
-    /// Returns the tablets that now serve this tablet's keys: itself, or its children after a split.
+    /// Returns the tablets that now serve this tablet's keys: itself, or its children after a
+    /// split.
     pub fn successors(self: &Arc<Self>) -> Vec<Arc<Self>> {
         self.children.get().map_or_else(|| vec![Arc::clone(self)], |children| children.to_vec())
     }
@@ -106,7 +110,9 @@ impl CdcTablet {
             (state.promised, state.pending_commits) = (promised, pending.clone());
             child.exists.store(true, Ordering::Relaxed);
         }
-        self.log(WalEntry::Other(Record::Split { children: into.iter().map(|child| child.name.clone()).collect() }));
+        self.log(WalEntry::Other(Record::Split {
+            children: into.iter().map(|child| child.name.clone()).collect(),
+        }));
         assert!(self.children.set(into).is_ok(), "a tablet is split once");
     }
 
@@ -121,7 +127,8 @@ impl CdcTablet {
         let state = &mut *self.state();
         state.last += 1;
         let last = state.last;
-        self.world.event(("wal", self.number, last), || format!("{} writes {last} {entry:?}", self.name));
+        self.world
+            .event(("wal", self.number, last), || format!("{} writes {last} {entry:?}", self.name));
         state.wal.push_back((OpId::new(1, last), entry));
         self.changed.notify_one();
     }
@@ -204,10 +211,19 @@ impl Source for SimCdc {
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
-        Ok(NewSlot { start: OpId::ZERO, identity: String::new(), snapshot: None, creation_guard: None })
+        Ok(NewSlot {
+            start: OpId::ZERO,
+            identity: String::new(),
+            snapshot: None,
+            creation_guard: None,
+        })
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         self.world.sleep_ms(1, 100).await;
         self.tablet.wait_responsive().await;
         let (trimmed, wal_lost) = {
@@ -215,7 +231,8 @@ impl Source for SimCdc {
             (state.trimmed, state.wal_lost)
         };
         if wal_lost || resume.after.index < trimmed {
-            // A puller that was replaced while it opened the stream may request records that were discarded.
+            // A puller that was replaced while it opened the stream may request records that were
+            // discarded.
             if !wal_lost && !self.node.is_checkpointed(&self.tablet.name, OpId::new(1, trimmed)) {
                 self.world.report_violation(format!(
                     "{} forgot what lies below {trimmed}, and is asked to go on after {}",
@@ -249,7 +266,8 @@ impl Probe for SimCdc {
         self.tablet.wait_responsive().await;
         self.world.sleep_ms(1, 200).await;
         let running = self.tablet.running.lock().unwrap();
-        let finished: Vec<_> = transactions.into_iter().filter(|id| !running.contains(id)).collect();
+        let finished: Vec<_> =
+            transactions.into_iter().filter(|id| !running.contains(id)).collect();
         if !finished.is_empty() {
             self.world.reached("an orphan is found by asking");
         }
@@ -274,8 +292,11 @@ fn write(at: OpId, Change { key: (table, id), op }: &Change, schema: &TableSchem
     let text = |text: &str| Cell::Text(text.to_owned().into());
     let key = Key::from_columns([id.as_bytes()]);
     let cells = |value: &super::history::Value, large: Cell| vec![text(id), text(&value[0]), large];
-    let row =
-        |cells| WriteOp::Put { row: Row { schema_version: schema.version, cells }, fill_from: None, is_insert: false };
+    let row = |cells| WriteOp::Put {
+        row: Row { schema_version: schema.version, cells },
+        fill_from: None,
+        is_insert: false,
+    };
     let (key, op) = match op {
         // This kind of source always sends complete rows.
         Op::Insert(value) | Op::Update { value, .. } | Op::Rekey { value, .. } => {
@@ -283,7 +304,9 @@ fn write(at: OpId, Change { key: (table, id), op }: &Change, schema: &TableSchem
         }
         Op::Delete => (key, WriteOp::Delete),
         Op::Truncate => (Key::default(), WriteOp::Truncate),
-        Op::Add | Op::Remove | Op::Become(_) => unreachable!("this kind of source gives every row a key"),
+        Op::Add | Op::Remove | Op::Become(_) => {
+            unreachable!("this kind of source gives every row a key")
+        }
     };
     debug_assert_eq!(schema.name, TABLES[*table]);
     Write { at, table: schema.table, key, op }
@@ -294,8 +317,13 @@ impl SimCdcStream {
         let mut loaded = Vec::new();
         for (number, table) in TABLES.iter().enumerate() {
             if !self.schemas.contains_key(&number) {
-                let column = |name: &str| Column { name: name.into(), type_name: "text".into(), key: name == "id" };
-                let schema = self.catalog.table(table, ["id", "a", "b"].map(column).into(), None).await?;
+                let column = |name: &str| Column {
+                    name: name.into(),
+                    type_name: "text".into(),
+                    key: name == "id",
+                };
+                let schema =
+                    self.catalog.table(table, ["id", "a", "b"].map(column).into(), None).await?;
                 self.schemas.insert(number, schema.clone());
                 loaded.push(schema);
             }
@@ -328,9 +356,12 @@ impl Stream for SimCdcStream {
             };
             let upto = *last;
             self.cursor = upto.index;
-            let mut batch = SourceBatch { upto, sent_at: self.world.now(), ..SourceBatch::default() };
+            let mut batch =
+                SourceBatch { upto, sent_at: self.world.now(), ..SourceBatch::default() };
             let first = entries.first().map_or(upto, |(at, _)| *at);
-            batch.records.extend(self.unsent_schemas.drain(..).map(|schema| (first, Record::Schema(schema))));
+            batch.records.extend(
+                self.unsent_schemas.drain(..).map(|schema| (first, Record::Schema(schema))),
+            );
             for (at, entry) in entries {
                 batch.bytes += 100;
                 let record = match entry {
@@ -347,10 +378,13 @@ impl Stream for SimCdcStream {
     }
 
     fn acknowledge(&mut self, upto: OpId) {
-        if upto.index > self.acknowledged && !self.world.should_inject(FaultKind::LateAcknowledgement, 0.8) {
+        if upto.index > self.acknowledged
+            && !self.world.should_inject(FaultKind::LateAcknowledgement, 0.8)
+        {
             self.acknowledged = upto.index;
-            self.world
-                .event(("confirmed", self.tablet.number, upto), || format!("{} may forget {upto}", self.tablet.name));
+            self.world.event(("confirmed", self.tablet.number, upto), || {
+                format!("{} may forget {upto}", self.tablet.name)
+            });
             self.node.check_ack_cdc(&self.world, &self.tablet.name, upto);
             self.tablet.acknowledge(upto.index);
         }
@@ -363,7 +397,8 @@ impl Stream for SimCdcStream {
 
 /// Returns the index of the tablet that a key hashes to.
 pub fn home(key: &RowKey, tablets: usize) -> usize {
-    let hash =
-        key.1.bytes().fold(key.0 as u64 + 7, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let hash = key.1.bytes().fold(key.0 as u64 + 7, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    });
     ((hash >> 17) % tablets as u64) as usize
 }

@@ -1,4 +1,5 @@
-//! The phases of a run: the users run their workload, all faults are healed, and the replica must converge.
+//! The phases of a run: the users run their workload, all faults are healed, and the replica must
+//! converge.
 
 use super::auditor::{self, Auditor};
 use super::faults::FaultKind;
@@ -17,7 +18,8 @@ use untorn::tablet::TabletLeader;
 
 /// Seconds after healing within which the replica must converge.
 const CONVERGES_WITHIN: u64 = 300;
-/// The same limit for runs with permanent faults, in which the core set never stopped and progress must not depend on luck.
+/// The same limit for runs with permanent faults, in which the core set never stopped and progress
+/// must not depend on luck.
 const LIVENESS_WITHIN: u64 = 150;
 
 impl Universe {
@@ -43,7 +45,9 @@ impl Universe {
         tasks.spawn(Arc::clone(&self).nemesis(mode));
         tasks.spawn(self.workload.clone().advance_safe_times());
         if !self.plan.embedded {
-            self.tablets.iter().for_each(|tablet| drop(tasks.spawn(Arc::clone(tablet).supervise())));
+            self.tablets
+                .iter()
+                .for_each(|tablet| drop(tasks.spawn(Arc::clone(tablet).supervise())));
         }
         let names = self.stream_names();
         for puller in 0..self.plan.pullers {
@@ -53,7 +57,10 @@ impl Universe {
         if self.world.is_active(FaultKind::SilentServer) {
             // One source is silent for about the first minute.
             let millis = self.world.with_rng(|rng| rng.between(5_000, 90_000));
-            self.on_random_source(|server| server.go_silent(millis), |tablet| tablet.go_silent(millis));
+            self.on_random_source(
+                |server| server.go_silent(millis),
+                |tablet| tablet.go_silent(millis),
+            );
             self.world.count_fault(FaultKind::SilentServer);
         }
         tokio::select! {
@@ -103,11 +110,14 @@ impl Universe {
                 () = self.recopy_lost_slots(), if self.recopies => {}
             }
         };
-        let converged = tokio::time::timeout(Duration::from_secs(within), convergence).await.is_ok();
+        let converged =
+            tokio::time::timeout(Duration::from_secs(within), convergence).await.is_ok();
         if !converged && !wal_lost && self.world.violations().is_empty() {
             let diagnosis = self.diagnose(auditor).await;
-            self.world
-                .report_violation(format!("converged: the replica did not come to the source's head within {within} s: {diagnosis}"));
+            self.world.report_violation(format!(
+                "converged: the replica did not come to the source's head within {within} s: \
+                     {diagnosis}"
+            ));
         }
     }
 
@@ -119,11 +129,14 @@ impl Universe {
         }
     }
 
-    /// Acts as the operator: recopies every stream whose slot is lost, as its error advises. Never returns.
+    /// Acts as the operator: recopies every stream whose slot is lost, as its error advises. Never
+    /// returns.
     async fn recopy_lost_slots(&self) {
         loop {
             self.world.sleep_ms(1_000, 5_000).await;
-            let (Database::Servers(servers), Some((_, inspector, true))) = (&self.database, self.reader()) else {
+            let (Database::Servers(servers), Some((_, inspector, true))) =
+                (&self.database, self.reader())
+            else {
                 continue;
             };
             for server in servers.iter().filter(|server| server.state().wal_lost) {
@@ -136,7 +149,8 @@ impl Universe {
         }
     }
 
-    /// Waits until everything that the source committed is visible on the replica, and nothing else is left there.
+    /// Waits until everything that the source committed is visible on the replica, and nothing else
+    /// is left there.
     async fn wait_for_convergence(&self, auditor: &tokio::sync::Mutex<Auditor>) {
         loop {
             self.world.sleep_ms(500, 2_000).await;
@@ -145,11 +159,16 @@ impl Universe {
                 continue;
             }
             let read = async { auditor.lock().await.read(&reader, auditor::ReadKind::Safe).await };
-            // The leader may still die of a crash that was scheduled before the healing, and then never responds.
+            // The leader may still die of a crash that was scheduled before the healing, and then
+            // never responds.
             let seen = tokio::time::timeout(Duration::from_secs(30), read).await.ok().flatten();
             let committed: BTreeSet<_> = {
                 let history = self.workload.history.lock().unwrap();
-                (0..).zip(&history.txns).filter(|(_, txn)| txn.committed).map(|(number, _)| number).collect()
+                (0..)
+                    .zip(&history.txns)
+                    .filter(|(_, txn)| txn.committed)
+                    .map(|(number, _)| number)
+                    .collect()
             };
             let converged = match (reader.latest(), &seen) {
                 (Ok(latest), Some(seen)) => {
@@ -158,7 +177,9 @@ impl Universe {
                 _ => false,
             };
             if converged {
-                if self.plan.commit_order == CommitOrder::CommonClock && self.plan.tablet_options.wal {
+                if self.plan.commit_order == CommitOrder::CommonClock
+                    && self.plan.tablet_options.wal
+                {
                     self.check_replica_wals().await;
                 }
                 self.check_sweep().await;
@@ -167,7 +188,8 @@ impl Universe {
         }
     }
 
-    /// Checks the tablets' own WALs against the source's history, because a replica can be a source.
+    /// Checks the tablets' own WALs against the source's history, because a replica can be a
+    /// source.
     async fn check_replica_wals(&self) {
         let mut wals = ReplicaWals::default();
         for tablet in &self.tablets {
@@ -189,7 +211,9 @@ impl Universe {
     async fn check_sweep(&self) {
         for tablet in &self.tablets {
             let violation = swept::violation(&tablet.disk()).await;
-            let violation = violation.unwrap_or_else(|error| Some(format!("swept: a copy of the disk answers: {error}")));
+            let violation = violation.unwrap_or_else(|error| {
+                Some(format!("swept: a copy of the disk answers: {error}"))
+            });
             violation.into_iter().for_each(|broken| self.world.report_violation(broken));
         }
     }
@@ -198,7 +222,8 @@ impl Universe {
     async fn leftovers(&self, inspector: &Inspector) -> Option<String> {
         let query = inspector.query(|machine, _| {
             let live = machine.state().streams.iter().filter(|stream| !stream.left);
-            let copying = live.flat_map(|stream| &stream.copies).find(|copy| !copy.is_complete()).cloned();
+            let copying =
+                live.flat_map(|stream| &stream.copies).find(|copy| !copy.is_complete()).cloned();
             (machine.state().transactions.len(), copying, invariants::leaked(machine.state()))
         });
         let Some((transactions, copying, left_over)) = query.await.ok() else {
@@ -215,7 +240,8 @@ impl Universe {
                 Err(error) => return Some(error.to_string()),
             }
         }
-        // A chunk that the network redelivers after its transaction has ended remains until its connection closes.
+        // A chunk that the network redelivers after its transaction has ended remains until its
+        // connection closes.
         let counts = self.world.fault_counts();
         if counts.contains_key(&FaultKind::Duplicate) || counts.contains_key(&FaultKind::Replay) {
             let staged = stats.iter_mut().filter(|stats| stats.provisional_branches == 0);
@@ -231,15 +257,28 @@ impl Universe {
         let Some((reader, inspector, _)) = self.reader() else { return "nobody leads".into() };
         let query = inspector.query(|machine, _| {
             let oldest = machine.oldest_waiting();
-            let transactions = machine.state().transactions.iter().map(|t| (t.id, t.clone())).collect::<BTreeMap<_, _>>();
+            let transactions = machine
+                .state()
+                .transactions
+                .iter()
+                .map(|t| (t.id, t.clone()))
+                .collect::<BTreeMap<_, _>>();
             let oldest = oldest.map(|oldest| format!("{oldest:?}"));
             let start = format!("{:?}", machine.state().start);
-            format!("oldest waiting {oldest:?}; start {start}; first held {:?}", transactions.values().next())
+            format!(
+                "oldest waiting {oldest:?}; start {start}; first held {:?}",
+                transactions.values().next()
+            )
         });
         let query = tokio::time::timeout(Duration::from_secs(5), query).await;
         let left = tokio::time::timeout(Duration::from_secs(5), self.leftovers(&inspector)).await;
         let known = inspector.query(|machine, _| {
-            machine.state().streams.iter().map(|stream| (stream.stream, stream.name.clone())).collect::<Vec<_>>()
+            machine
+                .state()
+                .streams
+                .iter()
+                .map(|stream| (stream.stream, stream.name.clone()))
+                .collect::<Vec<_>>()
         });
         let known = tokio::time::timeout(Duration::from_secs(5), known).await;
         let streams: Vec<String> = (known.ok().and_then(Result::ok).into_iter().flatten())
@@ -249,12 +288,19 @@ impl Universe {
             .collect();
         // The leader may no longer respond.
         let read = async { auditor.lock().await.read(&reader, auditor::ReadKind::Safe).await };
-        let missing = match tokio::time::timeout(Duration::from_secs(30), read).await.ok().flatten() {
+        let missing = match tokio::time::timeout(Duration::from_secs(30), read).await.ok().flatten()
+        {
             Some(seen) => {
                 let history = self.workload.history.lock().unwrap();
                 let visible = seen.visible();
-                let missing = (0..).zip(&history.txns).filter(|(n, txn)| txn.committed && !visible.contains(n));
-                format!("{} are missing, first {:?}", missing.clone().count(), missing.clone().next())
+                let missing = (0..)
+                    .zip(&history.txns)
+                    .filter(|(n, txn)| txn.committed && !visible.contains(n));
+                format!(
+                    "{} are missing, first {:?}",
+                    missing.clone().count(),
+                    missing.clone().next()
+                )
             }
             None => "no read comes to its end".into(),
         };

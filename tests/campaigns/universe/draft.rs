@@ -2,7 +2,8 @@
 
 use super::chance::SimRng;
 use super::history::{
-    ACCOUNTS, COUNTERS, DOCUMENTS, ENTRIES, History, LISTS, MARKERS, TxnNumber, RowKey, SCRATCH, SEQUENCE, Value, add_count,
+    ACCOUNTS, COUNTERS, DOCUMENTS, ENTRIES, History, LISTS, MARKERS, RowKey, SCRATCH, SEQUENCE,
+    TxnNumber, Value, add_count,
 };
 use super::server::{Change, Op};
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ pub struct WorkloadSpec {
     pub accounts: usize,
     /// The number of counters, and of lists.
     pub counters: usize,
-    /// Returns the tablet of a row that was never moved. In a source that is sharded by key, rows never move.
+    /// Returns the tablet of a row that was never moved. In a source that is sharded by key, rows
+    /// never move.
     pub home: fn(&RowKey, usize) -> usize,
     /// Whether rows may move from one source tablet to another.
     pub moves: bool,
@@ -45,7 +47,8 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Locks keys. Also fails for a key that this transaction has already locked, so that it writes each key once.
+    /// Locks keys. Also fails for a key that this transaction has already locked, so that it writes
+    /// each key once.
     fn lock(&mut self, history: &mut History, keys: Vec<RowKey>) -> bool {
         let locked = history.lock(&keys);
         if locked {
@@ -74,7 +77,8 @@ fn home(spec: &WorkloadSpec, history: &History, key: &RowKey) -> usize {
     history.home.get(key).copied().unwrap_or_else(|| (spec.home)(key, spec.tablets))
 }
 
-/// Generates a random transaction and locks its keys. Returns `None` if all of its operations ran into locked keys.
+/// Generates a random transaction and locks its keys. Returns `None` if all of its operations ran
+/// into locked keys.
 pub fn draw(spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) -> Option<Draft> {
     let mut draft = Draft { number: history.begin(), ..Draft::default() };
     let operations = if rng.happens(0.02) { 30 } else { rng.skewed(1, 5) };
@@ -98,8 +102,14 @@ pub fn draw(spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) -> Opt
     Some(draft)
 }
 
-/// Adds one or two marker rows per tablet, each containing the transaction's number and its total number of markers.
-pub fn add_markers(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
+/// Adds one or two marker rows per tablet, each containing the transaction's number and its total
+/// number of markers.
+pub fn add_markers(
+    draft: &mut Draft,
+    spec: &WorkloadSpec,
+    history: &mut History,
+    rng: &mut SimRng,
+) {
     let number = draft.number;
     let tablets: Vec<usize> = draft.parts.keys().copied().collect();
     let mut markers = Vec::new();
@@ -107,7 +117,8 @@ pub fn add_markers(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History
         for copy in 0..rng.between(1, 2) {
             // A tablet of a source that is sharded by key stores only its own keys.
             let marker_key = |salt: u32| (MARKERS, format!("{number}.{tablet}.{copy}.{salt}"));
-            let salt = (0..).find(|salt| spec.moves || (spec.home)(&marker_key(*salt), spec.tablets) == tablet);
+            let salt = (0..)
+                .find(|salt| spec.moves || (spec.home)(&marker_key(*salt), spec.tablets) == tablet);
             markers.push((tablet, marker_key(salt.unwrap_or(0))));
         }
     }
@@ -122,10 +133,13 @@ pub fn add_markers(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History
 
 fn transfer(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
     let count = if rng.happens(0.8) { 2 } else { rng.between(3, 8) };
-    let mut keys: Vec<RowKey> = (0..count).map(|_| (ACCOUNTS, format!("a{}", rng.below(spec.accounts)))).collect();
+    let mut keys: Vec<RowKey> =
+        (0..count).map(|_| (ACCOUNTS, format!("a{}", rng.below(spec.accounts)))).collect();
     keys.sort();
     keys.dedup();
-    if keys.len() < 2 || keys.iter().any(|key| !history.current.contains_key(key)) || !draft.lock(history, keys.clone())
+    if keys.len() < 2
+        || keys.iter().any(|key| !history.current.contains_key(key))
+        || !draft.lock(history, keys.clone())
     {
         return;
     }
@@ -139,7 +153,12 @@ fn transfer(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: 
     }
 }
 
-fn increment_counter(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
+fn increment_counter(
+    draft: &mut Draft,
+    spec: &WorkloadSpec,
+    history: &mut History,
+    rng: &mut SimRng,
+) {
     let name = format!("c{}", rng.below(spec.counters));
     let (counter, list) = ((COUNTERS, name.clone()), (LISTS, name));
     if !draft.lock(history, vec![counter.clone(), list.clone()]) {
@@ -147,12 +166,18 @@ fn increment_counter(draft: &mut Draft, spec: &WorkloadSpec, history: &mut Histo
     }
     let current = |key: &RowKey| history.current.get(key).map(|value| value[0].clone());
     let count: u64 = current(&counter).map_or(0, |text| text.parse().unwrap()) + 1;
-    let entries = current(&list).map_or(String::new(), |text| text + ",") + &draft.number.to_string();
+    let entries =
+        current(&list).map_or(String::new(), |text| text + ",") + &draft.number.to_string();
     draft.put(home(spec, history, &counter), counter, [count.to_string(), String::new()], history);
     draft.put(home(spec, history, &list), list, [entries, String::new()], history);
 }
 
-fn advance_sequence(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
+fn advance_sequence(
+    draft: &mut Draft,
+    spec: &WorkloadSpec,
+    history: &mut History,
+    rng: &mut SimRng,
+) {
     let tablet = rng.below(spec.tablets);
     let head = (SEQUENCE, format!("head.{tablet}"));
     if !draft.lock(history, vec![head.clone()]) {
@@ -193,7 +218,8 @@ fn write_document(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History,
 /// Moves a row between servers: a delete on one and an insert on the other.
 fn move_row(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
     let key = (DOCUMENTS, format!("d{}", rng.below(spec.accounts)));
-    let Some(value) = history.current.get(&key).cloned().filter(|_| spec.moves && spec.tablets > 1) else {
+    let Some(value) = history.current.get(&key).cloned().filter(|_| spec.moves && spec.tablets > 1)
+    else {
         return;
     };
     if !draft.lock(history, vec![key.clone()]) {
@@ -206,10 +232,14 @@ fn move_row(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: 
     draft.effects.insert(key, Some(value));
 }
 
-/// Changes a row's key, possibly to one that was in use until now. The old key may be reused immediately.
+/// Changes a row's key, possibly to one that was in use until now. The old key may be reused
+/// immediately.
 fn rekey_document(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
     let [from, to] = [0, 1].map(|_| (DOCUMENTS, format!("d{}", rng.below(spec.accounts))));
-    let Some([_, body]) = history.current.get(&from).cloned().filter(|_| spec.rekeys && from != to) else { return };
+    let Some([_, body]) = history.current.get(&from).cloned().filter(|_| spec.rekeys && from != to)
+    else {
+        return;
+    };
     let tablet = home(spec, history, &from);
     if home(spec, history, &to) != tablet || !draft.lock(history, vec![from.clone(), to.clone()]) {
         return;
@@ -220,14 +250,16 @@ fn rekey_document(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History,
     let value = [draft.number.to_string(), body];
     draft.change(tablet, to.clone(), Op::Rekey { from: from.1.clone(), value: value.clone() });
     draft.effects.insert(to, Some(value));
-    let reinserted = rng.happens(0.5).then(|| [draft.number.to_string(), format!("again {}", draft.number)]);
+    let reinserted =
+        rng.happens(0.5).then(|| [draft.number.to_string(), format!("again {}", draft.number)]);
     if let Some(value) = &reinserted {
         draft.change(tablet, from.clone(), Op::Insert(value.clone()));
     }
     draft.effects.insert(from, reinserted);
 }
 
-/// Writes rows that are inserted and deleted within one transaction, and sometimes truncates the table.
+/// Writes rows that are inserted and deleted within one transaction, and sometimes truncates the
+/// table.
 fn write_scratch(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, rng: &mut SimRng) {
     let tablet = rng.below(spec.tablets);
     if !draft.lock(history, vec![(SCRATCH, format!("table of {tablet}"))]) {
@@ -240,7 +272,8 @@ fn write_scratch(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, 
     let value = |text: &str| [format!("{text} {number}"), String::new()];
     if spec.truncates && rng.happens(0.1) {
         let suffix = format!(".{tablet}.");
-        // Includes deleted keys: a reader of `latest` may see this truncation without the transaction that deleted them.
+        // Includes deleted keys: a reader of `latest` may see this truncation without the
+        // transaction that deleted them.
         let truncated: Vec<RowKey> = history
             .keys
             .range((SCRATCH, String::new())..(SCRATCH + 1, String::new()))
@@ -288,7 +321,8 @@ fn write_keyless(draft: &mut Draft, spec: &WorkloadSpec, history: &mut History, 
     if !draft.lock(history, keys.clone()) {
         return;
     }
-    let mut counts: Vec<Option<Value>> = keys.iter().map(|key| history.current.get(key).cloned()).collect();
+    let mut counts: Vec<Option<Value>> =
+        keys.iter().map(|key| history.current.get(key).cloned()).collect();
     for _ in 0..rng.between(1, 4) {
         let (from, to) = (rng.below(keys.len()), rng.below(keys.len()));
         let op = match rng.below(5) {

@@ -1,4 +1,6 @@
-//! Decides which faults are injected, and when, in two stages. A kind is *active* in a quarter of all seeds, so that some runs have it and others do not, and many combinations occur. An active kind is *firing* in a quarter of the time windows.
+//! Decides which faults are injected, and when, in two stages. A kind is *active* in a quarter of
+//! all seeds, so that some runs have it and others do not, and many combinations occur. An active
+//! kind is *firing* in a quarter of the time windows.
 
 use super::chance::SimRng;
 use std::collections::BTreeMap;
@@ -26,7 +28,8 @@ pub enum FaultKind {
     LateAnswer,
     /// A log append succeeds, but its owner is told that the outcome is unknown.
     LostAppend,
-    /// A log append takes effect after its owner was told that the outcome is unknown, possibly after another owner's append.
+    /// A log append takes effect after its owner was told that the outcome is unknown, possibly
+    /// after another owner's append.
     LateAppend,
     /// The log is unreachable.
     LogUnavailable,
@@ -58,7 +61,8 @@ pub enum FaultKind {
     PullerChange,
     /// A source discards WAL that was not acknowledged.
     WalCollected,
-    /// The transaction manager crashes before it has committed all prepared branches, and resumes later.
+    /// The transaction manager crashes before it has committed all prepared branches, and resumes
+    /// later.
     ManagerDies,
     /// A gid is reused.
     GidReuse,
@@ -134,9 +138,15 @@ impl FaultKind {
     ];
 }
 
-/// Kinds that are active only on request, because they make runs longer. The `tables` campaign and the planted bugs in copies request them.
-pub const TABLE_FAULTS: [FaultKind; 5] =
-    [FaultKind::Recopy, FaultKind::StreamsComeAndGo, FaultKind::TableAdded, FaultKind::TableReplaced, FaultKind::TableAltered];
+/// Kinds that are active only on request, because they make runs longer. The `tables` campaign and
+/// the planted bugs in copies request them.
+pub const TABLE_FAULTS: [FaultKind; 5] = [
+    FaultKind::Recopy,
+    FaultKind::StreamsComeAndGo,
+    FaultKind::TableAdded,
+    FaultKind::TableReplaced,
+    FaultKind::TableAltered,
+];
 
 /// The length of a time window, in milliseconds.
 pub const WINDOW_MS: u64 = 10_000;
@@ -160,16 +170,20 @@ pub struct Faults {
 impl Faults {
     /// Draws at least one active kind at random, and adds the `extra` kinds.
     pub fn draw(rng: &mut SimRng, extra: &[FaultKind]) -> Self {
-        let mut active: Vec<_> = FaultKind::ALL.into_iter().filter(|_| rng.happens(ACTIVE)).collect();
+        let mut active: Vec<_> =
+            FaultKind::ALL.into_iter().filter(|_| rng.happens(ACTIVE)).collect();
         active.retain(|kind| !TABLE_FAULTS.contains(kind));
         if active.is_empty() {
             active.push(FaultKind::ALL[rng.below(FaultKind::ALL.len() - TABLE_FAULTS.len())]);
         }
-        // Losing needed WAL stops a stream for the rest of the run, so it is made rare and most runs complete. In runs with recopies, the stream joins again.
+        // Losing needed WAL stops a stream for the rest of the run, so it is made rare and most
+        // runs complete. In runs with recopies, the stream joins again.
         if !rng.happens(0.2) && !extra.contains(&FaultKind::Recopy) {
             active.retain(|kind| *kind != FaultKind::WalCollected);
         }
-        active.extend(extra.iter().filter(|kind| !active.contains(kind)).copied().collect::<Vec<_>>());
+        active.extend(
+            extra.iter().filter(|kind| !active.contains(kind)).copied().collect::<Vec<_>>(),
+        );
         Self { active, often: extra.to_vec(), ..Self::default() }
     }
 
@@ -188,8 +202,12 @@ impl Faults {
         if self.window != Some(window) {
             self.window = Some(window);
             let often = |kind| if self.often.contains(kind) { FIRING_OFTEN } else { FIRING };
-            self.firing =
-                self.active.iter().filter(|kind| self.always || rng.happens(often(kind))).copied().collect();
+            self.firing = self
+                .active
+                .iter()
+                .filter(|kind| self.always || rng.happens(often(kind)))
+                .copied()
+                .collect();
         }
     }
 

@@ -24,7 +24,8 @@ pub const TABLES: [&str; 8] = [
 ];
 /// Balances, whose sum never changes.
 pub const ACCOUNTS: usize = 0;
-/// Marker rows for each branch of a transaction, with their total count. They tell which transactions are visible, and whether atomically.
+/// Marker rows for each branch of a transaction, with their total count. They tell which
+/// transactions are visible, and whether atomically.
 pub const MARKERS: usize = 1;
 /// Gapless numbers, one sequence per source tablet.
 pub const SEQUENCE: usize = 2;
@@ -36,7 +37,8 @@ pub const LISTS: usize = 4;
 pub const DOCUMENTS: usize = 5;
 /// Rows that are occasionally removed by TRUNCATE.
 pub const SCRATCH: usize = 6;
-/// Keyless rows, any number of which may be identical. The model maps each row content to its number of copies.
+/// Keyless rows, any number of which may be identical. The model maps each row content to its
+/// number of copies.
 pub const ENTRIES: usize = 7;
 
 /// Adds `delta` to the number of copies of a keyless row. Returns `None` if none is left.
@@ -45,7 +47,8 @@ pub fn add_count(current: Option<&Value>, delta: i64) -> Option<Value> {
     (current + delta != 0).then(|| [(current + delta).to_string(), String::new()])
 }
 
-/// A transaction's interval in one source tablet's order: from its PREPARE, or its ordinary commit, to its commit.
+/// A transaction's interval in one source tablet's order: from its PREPARE, or its ordinary commit,
+/// to its commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     /// The source tablet.
@@ -69,12 +72,14 @@ pub struct Txn {
     pub spans: Vec<Span>,
 }
 
-/// The table parts that are visible to readers. They vary when streams join and leave, or tables are added.
+/// The table parts that are visible to readers. They vary when streams join and leave, or tables
+/// are added.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum VisibleParts {
     /// Every part.
     All,
-    /// The number of source tablets, and the visible (tablet, table) pairs. A row's key determines its tablet.
+    /// The number of source tablets, and the visible (tablet, table) pairs. A row's key determines
+    /// its tablet.
     Only(usize, BTreeSet<(usize, usize)>),
 }
 
@@ -92,7 +97,8 @@ impl VisibleParts {
         match self {
             Self::All => true,
             Self::Only(servers, parts) => {
-                parts.iter().filter(|(_, table)| *table != ENTRIES).count() == servers * (TABLES.len() - 1)
+                parts.iter().filter(|(_, table)| *table != ENTRIES).count()
+                    == servers * (TABLES.len() - 1)
             }
         }
     }
@@ -121,14 +127,21 @@ pub struct History {
     pub locked: BTreeSet<RowKey>,
     /// The number of committed transactions.
     pub committed: u64,
-    /// Table parts, as (server, table), that left their publication. Writes to them are not sent meanwhile, and there is no bound on when the replica notices, so their rows are checked only after convergence.
+    /// Table parts, as (server, table), that left their publication. Writes to them are not sent
+    /// meanwhile, and there is no bound on when the replica notices, so their rows are checked only
+    /// after convergence.
     pub withdrawn: BTreeSet<(usize, usize)>,
 }
 
 impl History {
     /// Starts a transaction and returns its number.
     pub fn begin(&mut self) -> TxnNumber {
-        self.txns.push(Txn { markers: BTreeMap::new(), committed: false, time: HybridTime::MIN, spans: Vec::new() });
+        self.txns.push(Txn {
+            markers: BTreeMap::new(),
+            committed: false,
+            time: HybridTime::MIN,
+            spans: Vec::new(),
+        });
         self.txns.len() as TxnNumber - 1
     }
 
@@ -147,7 +160,12 @@ impl History {
     }
 
     /// Commits a transaction: its effects become the current values of its keys.
-    pub fn commit(&mut self, number: TxnNumber, time: HybridTime, effects: &BTreeMap<RowKey, Option<Value>>) {
+    pub fn commit(
+        &mut self,
+        number: TxnNumber,
+        time: HybridTime,
+        effects: &BTreeMap<RowKey, Option<Value>>,
+    ) {
         let txn = &mut self.txns[number as usize];
         (txn.committed, txn.time) = (true, time);
         self.committed += 1;
@@ -161,18 +179,30 @@ impl History {
     }
 
     /// Returns the rows of a replica on which exactly these transactions are visible.
-    pub fn rows_after(&self, visible: &BTreeSet<TxnNumber>) -> impl Iterator<Item = (&RowKey, &Value)> {
+    pub fn rows_after(
+        &self,
+        visible: &BTreeSet<TxnNumber>,
+    ) -> impl Iterator<Item = (&RowKey, &Value)> {
         self.keys.iter().filter_map(|(key, versions)| {
             let (_, value) = versions.iter().rev().find(|(number, _)| visible.contains(number))?;
             Some((key, value.as_ref()?))
         })
     }
 
-    /// Finds a committed transaction outside `visible` that precedes a visible one on some visible source tablet. Returns both, and the tablet.
-    pub fn find_gap(&self, visible: &BTreeSet<TxnNumber>, parts: &VisibleParts) -> Option<(TxnNumber, TxnNumber, usize)> {
+    /// Finds a committed transaction outside `visible` that precedes a visible one on some visible
+    /// source tablet. Returns both, and the tablet.
+    pub fn find_gap(
+        &self,
+        visible: &BTreeSet<TxnNumber>,
+        parts: &VisibleParts,
+    ) -> Option<(TxnNumber, TxnNumber, usize)> {
         let mut newest: BTreeMap<usize, (u64, TxnNumber)> = BTreeMap::new();
         for &number in visible {
-            for span in self.txns[number as usize].spans.iter().filter(|span| parts.has(span.server, MARKERS)) {
+            for span in self.txns[number as usize]
+                .spans
+                .iter()
+                .filter(|span| parts.has(span.server, MARKERS))
+            {
                 let entry = newest.entry(span.server).or_insert((span.from, number));
                 *entry = (*entry).max((span.from, number));
             }
@@ -183,12 +213,19 @@ impl History {
                 let (from, inside) = newest.get(&span.server)?;
                 span.to.is_some_and(|to| to < *from).then_some((*inside, span.server))
             });
-            before.filter(|_| !visible.contains(&number)).map(|(inside, server)| (number, inside, server))
+            before
+                .filter(|_| !visible.contains(&number))
+                .map(|(inside, server)| (number, inside, server))
         })
     }
 
-    /// Finds a transaction outside `visible` that wrote a key before a visible one did. Returns both.
-    pub fn find_overtaken(&self, visible: &BTreeSet<TxnNumber>, parts: &VisibleParts) -> Option<(TxnNumber, TxnNumber)> {
+    /// Finds a transaction outside `visible` that wrote a key before a visible one did. Returns
+    /// both.
+    pub fn find_overtaken(
+        &self,
+        visible: &BTreeSet<TxnNumber>,
+        parts: &VisibleParts,
+    ) -> Option<(TxnNumber, TxnNumber)> {
         self.keys.iter().filter(|(key, _)| parts.covers(key)).find_map(|(_, versions)| {
             let last = versions.iter().rposition(|(number, _)| visible.contains(number))?;
             let missing = versions[..last].iter().find(|(number, _)| !visible.contains(number))?;

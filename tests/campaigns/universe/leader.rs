@@ -1,16 +1,17 @@
-//! The transaction leader as pullers in other processes reach it. The network reorders calls, and on the leader's side the product's own code restores the order of reports.
+//! The transaction leader as pullers in other processes reach it. The network reorders calls, and
+//! on the leader's side the product's own code restores the order of reports.
 
-use super::network::{Network, Endpoint};
+use super::network::{Endpoint, Network};
 use super::process::Node;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex};
 use untorn::applier::leader::grpc::ReportOrder;
 use untorn::applier::leader::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported, StreamOpened,
-    StreamState, TransactionLeader,
+    CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported,
+    StreamOpened, StreamState, TransactionLeader,
 };
-use untorn::coordinator::{PublishedTable, Report, RelationInfo};
+use untorn::coordinator::{PublishedTable, RelationInfo, Report};
 use untorn::proto::transaction::TransactionRecord;
 use untorn::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableSchema, TransactionId};
 
@@ -58,7 +59,8 @@ impl LeaderClient {
                 None => Box::pin(async { Err(LeaderError::Unavailable("nobody leads".into())) }),
             }
         };
-        let response = self.network.call(self.node.endpoint(), Endpoint::Leader, label, deliver).await;
+        let response =
+            self.network.call(self.node.endpoint(), Endpoint::Leader, label, deliver).await;
         self.node.io_point().await;
         response.unwrap_or_else(|| Err(LeaderError::Unavailable("no answer came".into())))
     }
@@ -66,7 +68,11 @@ impl LeaderClient {
 
 #[async_trait]
 impl TransactionLeader for LeaderClient {
-    async fn open_stream(&self, name: &str, request: OpenStreamRequest) -> LeaderResult<StreamOpened> {
+    async fn open_stream(
+        &self,
+        name: &str,
+        request: OpenStreamRequest,
+    ) -> LeaderResult<StreamOpened> {
         let name = name.to_owned();
         self.call("open a stream", move |leader| {
             let (name, request) = (name.clone(), request.clone());
@@ -111,7 +117,12 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn published(&self, puller: PullerId, flushed: OpId, tables: Vec<PublishedTable>) -> LeaderResult<Vec<String>> {
+    async fn published(
+        &self,
+        puller: PullerId,
+        flushed: OpId,
+        tables: Vec<PublishedTable>,
+    ) -> LeaderResult<Vec<String>> {
         self.call("a publication", move |leader| {
             let tables = tables.clone();
             Box::pin(async move { leader.leader.published(puller, flushed, tables).await })
@@ -135,7 +146,12 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn stream_state(&self, stream: SourceTabletId, puller: Epoch, state: StreamState) -> LeaderResult<Directives> {
+    async fn stream_state(
+        &self,
+        stream: SourceTabletId,
+        puller: Epoch,
+        state: StreamState,
+    ) -> LeaderResult<Directives> {
         self.call("a state", move |leader| {
             let state = state.clone();
             Box::pin(async move { leader.leader.stream_state(stream, puller, state).await })
@@ -143,7 +159,10 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn transaction_record(&self, transaction: TransactionId) -> LeaderResult<Option<TransactionRecord>> {
+    async fn transaction_record(
+        &self,
+        transaction: TransactionId,
+    ) -> LeaderResult<Option<TransactionRecord>> {
         self.call("a record", move |leader| {
             Box::pin(async move { leader.leader.transaction_record(transaction).await })
         })

@@ -1,4 +1,7 @@
-//! A single-threaded simulation. Sources, network links, disks and clocks are simulated. The applier is the product's own code, from its runtime down to the tablets' storage rules, and so are the transaction log's rules and the assembler of PostgreSQL's messages. Time is virtual and all randomness comes from the seed, so a run can be replayed.
+//! A single-threaded simulation. Sources, network links, disks and clocks are simulated. The
+//! applier is the product's own code, from its runtime down to the tablets' storage rules, and so
+//! are the transaction log's rules and the assembler of PostgreSQL's messages. Time is virtual and
+//! all randomness comes from the seed, so a run can be replayed.
 
 pub mod auditor;
 pub mod cdc;
@@ -47,8 +50,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use txn_log::SimLog;
 use untorn::applier::{
-    Applier, Clock, Components, CopyOptions, ExitReason, Host, Inspector, Leadership, NamedTablet, Reader, StartError,
-    Tablets,
+    Applier, Clock, Components, CopyOptions, ExitReason, Host, Inspector, Leadership, NamedTablet,
+    Reader, StartError, Tablets,
 };
 use untorn::coordinator::{CommitOrder, Settings, invariants};
 use untorn::record::HybridTime;
@@ -65,7 +68,8 @@ pub mod world;
 pub enum Mode {
     /// Faults are transient.
     Safety,
-    /// Faults last until everything is healed. The replica must then catch up with the source within a time limit.
+    /// Faults last until everything is healed. The replica must then catch up with the source
+    /// within a time limit.
     Liveness,
 }
 
@@ -89,7 +93,14 @@ pub struct RunConfig {
 impl RunConfig {
     /// Returns a configuration in which everything is drawn from the seed.
     pub fn from_seed(seed: u64) -> Self {
-        Self { seed, mode: Mode::Safety, only_faults: None, extra_faults: &[], commit_order: None, tracing: false }
+        Self {
+            seed,
+            mode: Mode::Safety,
+            only_faults: None,
+            extra_faults: &[],
+            commit_order: None,
+            tracing: false,
+        }
     }
 }
 
@@ -119,9 +130,11 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Whether the run counts toward the simulated hours: it had at least 1,000 transactions an hour and at least one fault.
+    /// Whether the run counts toward the simulated hours: it had at least 1,000 transactions an
+    /// hour and at least one fault.
     pub fn is_significant(&self) -> bool {
-        self.transactions as f64 >= 1_000.0 * self.seconds / 3_600.0 && self.faults.values().sum::<u64>() > 0
+        self.transactions as f64 >= 1_000.0 * self.seconds / 3_600.0
+            && self.faults.values().sum::<u64>() > 0
     }
 }
 
@@ -131,17 +144,21 @@ thread_local! {
 
 /// Installs a hook that records panics instead of printing them. Each panic fails its run.
 pub fn record_panics() {
-    std::panic::set_hook(Box::new(|panic| PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()))));
+    std::panic::set_hook(Box::new(|panic| {
+        PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()))
+    }));
 }
 
 /// Runs a seed.
 pub fn run(config: RunConfig) -> Outcome {
-    let (mut outcome, panics) = simulate(config.seed, async { Universe::new(&config).run(config.seed, config.mode).await });
+    let (mut outcome, panics) =
+        simulate(config.seed, async { Universe::new(&config).run(config.seed, config.mode).await });
     outcome.violations.extend(panics);
     outcome
 }
 
-/// Runs a future in virtual time, with task scheduling determined by the seed. Returns its output and any panics.
+/// Runs a future in virtual time, with task scheduling determined by the seed. Returns its output
+/// and any panics.
 pub fn simulate<T>(seed: u64, future: impl Future<Output = T>) -> (T, Vec<String>) {
     PANICS.with_borrow_mut(Vec::clear);
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -153,7 +170,14 @@ pub fn simulate<T>(seed: u64, future: impl Future<Output = T>) -> (T, Vec<String
     let runtime = builder.build().unwrap();
     let outcome = runtime.block_on(future);
     drop(runtime);
-    (outcome, PANICS.with_borrow_mut(std::mem::take).into_iter().map(|panic| format!("panic: {panic}")).collect())
+    (
+        outcome,
+        PANICS
+            .with_borrow_mut(std::mem::take)
+            .into_iter()
+            .map(|panic| format!("panic: {panic}"))
+            .collect(),
+    )
 }
 
 /// All components of a run.
@@ -177,7 +201,8 @@ pub struct Universe {
     /// Signals that the leader should drain and exit.
     drain: Notify,
     next_node: AtomicU32,
-    /// Whether streams join and leave or tables are added, so that part of the source is sometimes not visible.
+    /// Whether streams join and leave or tables are added, so that part of the source is sometimes
+    /// not visible.
     membership_changes: bool,
     /// Whether tables are recopied. Keyless tables are hidden during a recopy.
     recopies: bool,
@@ -202,20 +227,29 @@ impl Universe {
         plan.commit_order = config.commit_order.unwrap_or(plan.commit_order);
         world.set_clock_micros(plan.clock_micros);
         if world.is_active(FaultKind::LostAbort) {
-            // Only the leader's own pullers ask the source about transactions whose abort record was lost.
+            // Only the leader's own pullers ask the source about transactions whose abort record
+            // was lost.
             plan.pullers = 0;
         }
         let common_clock = plan.commit_order == CommitOrder::CommonClock;
-        // Pullers in other processes would not learn of new tablets. Drawn from a separate generator, like the windows.
-        plan.reshapes = !(common_clock && plan.pullers > 0) && SimRng::new(!config.seed).happens(0.3);
+        // Pullers in other processes would not learn of new tablets. Drawn from a separate
+        // generator, like the windows.
+        plan.reshapes =
+            !(common_clock && plan.pullers > 0) && SimRng::new(!config.seed).happens(0.3);
         let is_enabled = |kind| !common_clock && world.is_active(kind);
-        let (streams_change, tables_added) = (is_enabled(FaultKind::StreamsComeAndGo), is_enabled(FaultKind::TableAdded));
+        let (streams_change, tables_added) =
+            (is_enabled(FaultKind::StreamsComeAndGo), is_enabled(FaultKind::TableAdded));
         // A stopped stream that is recopied joins again.
-        let stopped_rejoins = is_enabled(FaultKind::Recopy) && (is_enabled(FaultKind::WalCollected) || is_enabled(FaultKind::RefusedWrite));
-        let membership_changes =
-            streams_change || tables_added || stopped_rejoins || is_enabled(FaultKind::TableReplaced) || is_enabled(FaultKind::TableAltered);
+        let stopped_rejoins = is_enabled(FaultKind::Recopy)
+            && (is_enabled(FaultKind::WalCollected) || is_enabled(FaultKind::RefusedWrite));
+        let membership_changes = streams_change
+            || tables_added
+            || stopped_rejoins
+            || is_enabled(FaultKind::TableReplaced)
+            || is_enabled(FaultKind::TableAltered);
         if streams_change {
-            // Pullers in other processes have their own configuration, which would have to change with the leader's.
+            // Pullers in other processes have their own configuration, which would have to change
+            // with the leader's.
             plan.pullers = 0;
         }
         let network = Network::new(&world);
@@ -236,7 +270,8 @@ impl Universe {
         };
         let pause_ms = 2 * plan.seconds * 1000 * plan.users as u64 / plan.transactions;
         let database = if common_clock {
-            let tablet = |number| CdcTablet::new(&world, (number, number < plan.source_tablets), &running);
+            let tablet =
+                |number| CdcTablet::new(&world, (number, number < plan.source_tablets), &running);
             // The last two are the children of the tablet that is split.
             Database::Tablets((0..plan.source_tablets + 2).map(tablet).collect())
         } else {
@@ -252,32 +287,45 @@ impl Universe {
             gids: Arc::default(),
             running,
             clock: Arc::new(Mutex::new(HybridTime::MIN)),
-            // An aborted transaction's writes may arrive after it was garbage-collected. Only the leader's own pullers ask the source about such orphans.
+            // An aborted transaction's writes may arrive after it was garbage-collected. Only the
+            // leader's own pullers ask the source about such orphans.
             aborts: plan.pullers == 0,
             watch: Arc::clone(&watch),
         };
         if !common_clock {
             let opening = workload.opening();
-            workload.history.lock().unwrap().commit(opening.number, HybridTime::MIN, &opening.effects);
+            workload.history.lock().unwrap().commit(
+                opening.number,
+                HybridTime::MIN,
+                &opening.effects,
+            );
             let servers = (0..plan.source_tablets).map(|number| {
                 let changes = opening.parts.get(&number).into_iter().flatten();
                 let rows = changes.filter_map(|change| {
                     Some((change.key.clone(), opening.effects.get(&change.key).cloned().flatten()?))
                 });
-                let skew = world.with_rng(|rng| rng.between(0, 400_000)) / plan.clock_micros * plan.clock_micros;
-                Server::new(&world, (number, plan.uniform_wal), skew as i64 - 200_000, rows.collect())
+                let skew = world.with_rng(|rng| rng.between(0, 400_000)) / plan.clock_micros
+                    * plan.clock_micros;
+                Server::new(
+                    &world,
+                    (number, plan.uniform_wal),
+                    skew as i64 - 200_000,
+                    rows.collect(),
+                )
             });
             let servers: Vec<_> = servers.collect();
             if is_enabled(FaultKind::TableAltered) {
                 servers.iter().for_each(|server| server.start_with_first_layout());
             }
             for server in servers.iter().filter(|_| tables_added) {
-                let added = LATER_TABLES.into_iter().filter(|_| world.with_rng(|rng| rng.happens(0.5)));
+                let added =
+                    LATER_TABLES.into_iter().filter(|_| world.with_rng(|rng| rng.happens(0.5)));
                 server.start_unpublished(added);
             }
             workload.database = Database::Servers(servers);
         }
-        let absent = (1..plan.source_tablets).filter(|_| streams_change && world.with_rng(|rng| rng.happens(0.3)));
+        let absent = (1..plan.source_tablets)
+            .filter(|_| streams_change && world.with_rng(|rng| rng.happens(0.3)));
         let absent = Mutex::new(absent.collect());
         let node = Node::new(&world, 0, &watch);
         Arc::new(Self {
@@ -308,8 +356,11 @@ impl Universe {
 
     fn host(&self) -> Host {
         let (world, skew) = (self.world.clone(), Arc::clone(&self.clock_skew_micros));
-        let now =
-            move || HybridTime::from_micros(world.now().micros().saturating_add_signed(skew.load(Ordering::Relaxed)));
+        let now = move || {
+            HybridTime::from_micros(
+                world.now().micros().saturating_add_signed(skew.load(Ordering::Relaxed)),
+            )
+        };
         Host {
             clock: Clock::new(now),
             seed: self.world.with_rng(|rng| rng.between(0, u64::MAX)),
@@ -326,7 +377,8 @@ impl Universe {
                 .iter()
                 .filter(|server| !self.absent.lock().unwrap().contains(&server.number))
                 .map(|server| {
-                    let (world, server, node) = (world.clone(), Arc::clone(server), Arc::clone(node));
+                    let (world, server, node) =
+                        (world.clone(), Arc::clone(server), Arc::clone(node));
                     Arc::new(SimPostgres { world, server, node }) as Arc<dyn Source>
                 })
                 .collect(),
@@ -334,7 +386,8 @@ impl Universe {
                 .iter()
                 .filter(|tablet| tablet.exists())
                 .map(|tablet| {
-                    let (world, tablet, node) = (world.clone(), Arc::clone(tablet), Arc::clone(node));
+                    let (world, tablet, node) =
+                        (world.clone(), Arc::clone(tablet), Arc::clone(node));
                     Arc::new(SimCdc { world, tablet, node }) as Arc<dyn Source>
                 })
                 .collect(),
@@ -344,14 +397,20 @@ impl Universe {
     fn tablets(&self, node: &Arc<Node>) -> Tablets {
         let named = self.tablets.iter().enumerate().map(|(number, process)| {
             let network = (!self.plan.embedded).then(|| self.network.clone());
-            let client = TabletClient { process: Arc::clone(process), node: Arc::clone(node), network };
+            let client =
+                TabletClient { process: Arc::clone(process), node: Arc::clone(node), network };
             let leader: Arc<dyn TabletLeader> = Arc::new(client);
             NamedTablet { name: format!("replica-{number}"), from_key: None, leader }
         });
         Tablets::new(named, self.plan.embedded)
     }
 
-    fn components(&self, node: &Arc<Node>, leadership: Leadership, pull: Option<Vec<String>>) -> Components {
+    fn components(
+        &self,
+        node: &Arc<Node>,
+        leadership: Leadership,
+        pull: Option<Vec<String>>,
+    ) -> Components {
         Components {
             leadership,
             tablets: self.tablets(node),
@@ -365,10 +424,14 @@ impl Universe {
 
     fn stream_names(&self) -> Vec<String> {
         match &self.database {
-            Database::Servers(servers) => servers.iter().map(|server| server.name.clone()).collect(),
-            Database::Tablets(tablets) => {
-                tablets.iter().filter(|tablet| tablet.exists()).map(|tablet| tablet.name.clone()).collect()
+            Database::Servers(servers) => {
+                servers.iter().map(|server| server.name.clone()).collect()
             }
+            Database::Tablets(tablets) => tablets
+                .iter()
+                .filter(|tablet| tablet.exists())
+                .map(|tablet| tablet.name.clone())
+                .collect(),
         }
     }
 
@@ -400,7 +463,8 @@ impl Universe {
             let leadership = Leadership::Local { log: Box::new(log), settings };
             let pull = (self.plan.pullers > 0).then(Vec::new);
             let components = self.components(&node, leadership, pull);
-            let configured: BTreeSet<String> = components.sources.iter().map(|source| source.name().to_owned()).collect();
+            let configured: BTreeSet<String> =
+                components.sources.iter().map(|source| source.name().to_owned()).collect();
             let started = tokio::select! {
                 biased;
                 () = node.died() => None,
@@ -410,14 +474,19 @@ impl Universe {
                 Some(Ok(applier)) => {
                     let (world, inspector) = (self.world.clone(), applier.inspector());
                     tokio::spawn(async move {
-                        named::violation(inspector, configured).await.into_iter().for_each(|broken| world.report_violation(broken));
+                        named::violation(inspector, configured)
+                            .await
+                            .into_iter()
+                            .for_each(|broken| world.report_violation(broken));
                     });
                     self.lead_until_exit(applier, &node).await
                 }
                 Some(Err(StartError::Configuration(reason))) => {
                     self.world.report_violation(format!("an applier does not start: {reason}"))
                 }
-                Some(Err(error)) => self.world.event((), || format!("an applier does not start: {error}")),
+                Some(Err(error)) => {
+                    self.world.event((), || format!("an applier does not start: {error}"))
+                }
                 None => {}
             }
             if self.plan.embedded {
@@ -430,10 +499,13 @@ impl Universe {
     async fn lead_until_exit(self: &Arc<Self>, mut applier: Applier, node: &Arc<Node>) {
         *self.current.lock().unwrap() = Some(leader::LeaderServer::new(applier.leader()));
         if let Some(reader) = applier.reader() {
-            let (world, watch, mut read_state) = (self.world.clone(), Arc::clone(&self.watch), reader.read_state());
+            let (world, watch, mut read_state) =
+                (self.world.clone(), Arc::clone(&self.watch), reader.read_state());
             tokio::spawn(async move {
                 while read_state.changed().await.is_ok() {
-                    if let Some(violation) = shown::violation(&read_state.borrow_and_update(), &watch.lock().unwrap()) {
+                    if let Some(violation) =
+                        shown::violation(&read_state.borrow_and_update(), &watch.lock().unwrap())
+                    {
                         world.report_violation(violation);
                     }
                 }
@@ -489,7 +561,8 @@ impl Universe {
                 network: self.network.clone(),
                 node: Arc::clone(&node),
             };
-            let components = self.components(&node, Leadership::Remote(Arc::new(leader)), Some(streams.clone()));
+            let components =
+                self.components(&node, Leadership::Remote(Arc::new(leader)), Some(streams.clone()));
             if let Ok(mut applier) = Applier::start_on(self.host(), components).await {
                 let deadline = async {
                     match until {
@@ -508,7 +581,8 @@ impl Universe {
         }
     }
 
-    /// Returns the newest leader's reader and inspector, or occasionally its predecessor's, and whether they are the newest.
+    /// Returns the newest leader's reader and inspector, or occasionally its predecessor's, and
+    /// whether they are the newest.
     fn reader(&self) -> Option<(Reader, Inspector, bool)> {
         let readers = self.readers.lock().unwrap();
         let newest = readers.len().checked_sub(1)?;
@@ -532,9 +606,14 @@ impl Universe {
                 // The query runs between two of the leader's inputs.
                 let query = inspector.query(|machine, _| invariants::all_broken(machine));
                 let violation = tokio::time::timeout(Duration::from_secs(5), query).await;
-                violation.into_iter().flatten().flatten().for_each(|broken| self.world.report_violation(broken));
+                violation
+                    .into_iter()
+                    .flatten()
+                    .flatten()
+                    .for_each(|broken| self.world.report_violation(broken));
                 if let Ok(Some(violation)) =
-                    tokio::time::timeout(Duration::from_secs(5), refused::violation(&inspector)).await
+                    tokio::time::timeout(Duration::from_secs(5), refused::violation(&inspector))
+                        .await
                 {
                     self.world.report_violation(violation);
                 }
@@ -542,8 +621,15 @@ impl Universe {
             let mut auditor = auditor.lock().await;
             if newest {
                 auditor.check_monotonic(&reader);
-                let older: Vec<Reader> =
-                    self.readers.lock().unwrap().iter().rev().skip(1).map(|r| r.0.clone()).collect();
+                let older: Vec<Reader> = self
+                    .readers
+                    .lock()
+                    .unwrap()
+                    .iter()
+                    .rev()
+                    .skip(1)
+                    .map(|r| r.0.clone())
+                    .collect();
                 older.iter().for_each(|older| auditor.check_successor(&reader, older));
             }
             let kind = *self.world.with_rng(|rng| {
@@ -556,7 +642,9 @@ impl Universe {
             });
             // A former leader may never respond.
             tokio::time::timeout(Duration::from_secs(20), auditor.read(&reader, kind)).await.ok();
-            if let Some(violation) = bounded::violation(inspector.budget(), self.stream_names().len(), 64 << 10) {
+            if let Some(violation) =
+                bounded::violation(inspector.budget(), self.stream_names().len(), 64 << 10)
+            {
                 self.world.report_violation(violation);
             }
         }

@@ -1,4 +1,5 @@
-//! The nemesis injects the faults that are not tied to a single call: crashes, partitions and takeovers.
+//! The nemesis injects the faults that are not tied to a single call: crashes, partitions and
+//! takeovers.
 
 use super::faults::{FaultKind, WINDOW_MS};
 use super::history::TABLES;
@@ -38,7 +39,9 @@ impl Universe {
                 self.inject_distributed_faults();
             }
             if should_inject(FaultKind::StoppedTablet) {
-                let tablet = Arc::clone(&self.tablets[self.world.with_rng(|rng| rng.below(self.tablets.len()))]);
+                let tablet = Arc::clone(
+                    &self.tablets[self.world.with_rng(|rng| rng.below(self.tablets.len()))],
+                );
                 let world = self.world.clone();
                 tokio::spawn(async move {
                     tablet.set_stopped(true);
@@ -48,10 +51,14 @@ impl Universe {
             }
             if should_inject(FaultKind::SilentServer) {
                 let millis = self.world.with_rng(|rng| rng.skewed(500, 30_000));
-                self.on_random_source(|server| server.go_silent(millis), |tablet| tablet.go_silent(millis));
+                self.on_random_source(
+                    |server| server.go_silent(millis),
+                    |tablet| tablet.go_silent(millis),
+                );
             }
             if should_inject(FaultKind::ClockSkew) {
-                let skew = self.world.with_rng(|rng| rng.between(0, 1_200_000_000)) as i64 - 600_000_000;
+                let skew =
+                    self.world.with_rng(|rng| rng.between(0, 1_200_000_000)) as i64 - 600_000_000;
                 self.clock_skew_micros.store(skew, Ordering::Relaxed);
             }
             if let Database::Servers(servers) = &self.database {
@@ -69,7 +76,8 @@ impl Universe {
         }
     }
 
-    /// Splits a tablet into the last two, which are in the configuration from the leader's next start.
+    /// Splits a tablet into the last two, which are in the configuration from the leader's next
+    /// start.
     fn split(&self, tablets: &[Arc<super::CdcTablet>]) {
         let (existing, children) = tablets.split_at(self.plan.source_tablets);
         let [first, second] = children else { return };
@@ -89,29 +97,40 @@ impl Universe {
             let lost = lost.filter(|_| self.world.with_rng(|rng| rng.happens(0.5)));
             let any = || self.world.with_rng(|rng| rng.happens(0.6).then(|| rng.pick(servers)));
             let stream = lost.or_else(any).map(|server| server.name.clone());
-            let one_table = stream.is_none() || lost.is_none() && self.world.with_rng(|rng| rng.happens(0.7));
+            let one_table =
+                stream.is_none() || lost.is_none() && self.world.with_rng(|rng| rng.happens(0.7));
             let table = one_table.then(|| *self.world.with_rng(|rng| rng.pick(&TABLES)));
             let world = self.world.clone();
             tokio::spawn(async move {
-                let copied =
-                    inspector.recopy(stream.as_deref(), table).await.ok().and_then(Result::ok).unwrap_or_default();
+                let copied = inspector
+                    .recopy(stream.as_deref(), table)
+                    .await
+                    .ok()
+                    .and_then(Result::ok)
+                    .unwrap_or_default();
                 let other = copied.iter().find(|(source, name)| {
-                    stream.as_ref().is_some_and(|stream| stream != source) || table.is_some_and(|table| table != name)
+                    stream.as_ref().is_some_and(|stream| stream != source)
+                        || table.is_some_and(|table| table != name)
                 });
                 if let Some(other) = other {
-                    world.report_violation(format!("{stream:?} and {table:?} were to be copied, and {other:?} is"));
+                    world.report_violation(format!(
+                        "{stream:?} and {table:?} were to be copied, and {other:?} is"
+                    ));
                 }
             });
         }
-        if self.world.is_active(FaultKind::TableAdded) && self.world.with_rng(|rng| rng.happens(0.2)) {
+        if self.world.is_active(FaultKind::TableAdded)
+            && self.world.with_rng(|rng| rng.happens(0.2))
+        {
             let server = self.world.with_rng(|rng| rng.pick(servers));
             if server.publish_all() {
                 self.world.count_fault(FaultKind::TableAdded);
             }
         }
         if self.plan.reshapes && self.world.should_inject(FaultKind::TableAdded, 0.1) {
-            let (server, table) =
-                self.world.with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
+            let (server, table) = self
+                .world
+                .with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
             if server.unpublish(table) {
                 // The table stays visible in its old state until the change is noticed.
                 self.workload.history.lock().unwrap().withdrawn.insert((server.number, table));
@@ -119,16 +138,19 @@ impl Universe {
             }
         }
         if self.world.should_inject(FaultKind::TableReplaced, 0.2) {
-            // Only some tables are replaced: the others tell the auditor which transactions are visible.
-            let (server, table) =
-                self.world.with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
+            // Only some tables are replaced: the others tell the auditor which transactions are
+            // visible.
+            let (server, table) = self
+                .world
+                .with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
             if server.replace_table(table) {
                 self.world.reached("a table is another one of its name");
             }
         }
         if self.world.should_inject(FaultKind::TableAltered, 0.4) {
-            let (server, table) =
-                self.world.with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
+            let (server, table) = self
+                .world
+                .with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
             if server.alter_table(table) {
                 self.world.reached("a table is altered");
             }
@@ -145,7 +167,11 @@ impl Universe {
         }
     }
 
-    pub(super) fn on_random_source(&self, server: impl FnOnce(&super::Server), tablet: impl FnOnce(&super::CdcTablet)) {
+    pub(super) fn on_random_source(
+        &self,
+        server: impl FnOnce(&super::Server),
+        tablet: impl FnOnce(&super::CdcTablet),
+    ) {
         let number = self.world.with_rng(|rng| rng.below(self.plan.source_tablets));
         match &self.database {
             Database::Servers(servers) => server(&servers[number]),
@@ -155,7 +181,8 @@ impl Universe {
 
     fn random_link(&self) -> (Endpoint, Endpoint) {
         let node = self.node.lock().unwrap().endpoint();
-        let tablet = Endpoint::Tablet(self.world.with_rng(|rng| rng.below(self.tablets.len())) as u32);
+        let tablet =
+            Endpoint::Tablet(self.world.with_rng(|rng| rng.below(self.tablets.len())) as u32);
         if self.world.with_rng(|rng| rng.happens(0.5)) { (node, tablet) } else { (tablet, node) }
     }
 
@@ -172,8 +199,8 @@ impl Universe {
             let names = self.stream_names();
             let stolen: Vec<_> =
                 names.into_iter().filter(|_| self.world.with_rng(|rng| rng.happens(0.3))).collect();
-            let until =
-                Instant::now() + Duration::from_millis(self.world.with_rng(|rng| rng.skewed(1_000, 60_000)));
+            let until = Instant::now()
+                + Duration::from_millis(self.world.with_rng(|rng| rng.skewed(1_000, 60_000)));
             tokio::spawn(Arc::clone(self).pull(stolen, Some(until)));
         }
         if should_inject(FaultKind::OneWayPartition) {
@@ -185,7 +212,8 @@ impl Universe {
             });
         }
         if should_inject(FaultKind::SwizzleClog) {
-            let mut links: Vec<_> = (0..self.tablets.len() * 2).map(|_| self.random_link()).collect();
+            let mut links: Vec<_> =
+                (0..self.tablets.len() * 2).map(|_| self.random_link()).collect();
             let universe = Arc::clone(self);
             tokio::spawn(async move {
                 for (from, to) in &links {
@@ -193,7 +221,8 @@ impl Universe {
                     universe.world.sleep_ms(1, 1_000).await;
                 }
                 while !links.is_empty() {
-                    let (from, to) = links.swap_remove(universe.world.with_rng(|rng| rng.below(links.len())));
+                    let (from, to) =
+                        links.swap_remove(universe.world.with_rng(|rng| rng.below(links.len())));
                     universe.network.restore(from, to);
                     universe.world.sleep_ms(1, 1_000).await;
                 }
@@ -201,13 +230,17 @@ impl Universe {
         }
     }
 
-    /// Injects permanent faults outside a core set: every other tablet stops, and one source goes silent.
+    /// Injects permanent faults outside a core set: every other tablet stops, and one source goes
+    /// silent.
     fn inject_permanent_faults(&self) {
         for tablet in self.tablets.iter().skip(1).step_by(2) {
             tablet.set_stopped(true);
             self.world.count_fault(FaultKind::StoppedTablet);
         }
-        self.on_random_source(|server| server.go_silent(1 << 40), |tablet| tablet.go_silent(1 << 40));
+        self.on_random_source(
+            |server| server.go_silent(1 << 40),
+            |tablet| tablet.go_silent(1 << 40),
+        );
         self.world.count_fault(FaultKind::SilentServer);
     }
 

@@ -33,7 +33,8 @@ pub struct Network {
 impl Network {
     /// Creates a network with a random timeout and delay.
     pub fn new(world: &World) -> Self {
-        let (timeout_ms, delay_ms) = world.with_rng(|rng| (rng.skewed(1_000, 10_000), rng.skewed(1, 40)));
+        let (timeout_ms, delay_ms) =
+            world.with_rng(|rng| (rng.skewed(1_000, 10_000), rng.skewed(1, 40)));
         Self { world: world.clone(), cut: Arc::default(), timeout_ms, delay_ms }
     }
 
@@ -63,7 +64,9 @@ impl Network {
         }
     }
 
-    /// Calls `deliver` at the other end, possibly never or more than once, and returns the result of the first delivery if it arrives in time. A delivery continues even if its caller is dropped.
+    /// Calls `deliver` at the other end, possibly never or more than once, and returns the result
+    /// of the first delivery if it arrives in time. A delivery continues even if its caller is
+    /// dropped.
     pub async fn call<T: Send + 'static>(
         &self,
         from: Endpoint,
@@ -91,7 +94,9 @@ impl Network {
         if self.is_cut(from, to) {
             return;
         }
-        for (kind, first, last) in [(FaultKind::Duplicate, 1, 500), (FaultKind::Replay, 20_000, 200_000)] {
+        for (kind, first, last) in
+            [(FaultKind::Duplicate, 1, 500), (FaultKind::Replay, 20_000, 200_000)]
+        {
             if self.world.should_inject(kind, if kind == FaultKind::Replay { 0.02 } else { 0.1 }) {
                 let (network, deliver) = (self.clone(), Arc::clone(&deliver));
                 tokio::spawn(async move {

@@ -17,7 +17,8 @@ pub struct Plan {
     pub replica_tablets: usize,
     /// Whether the replica tablets live in the leader's process.
     pub embedded: bool,
-    /// The number of processes that pull streams for the leader. With none, the leader pulls them itself.
+    /// The number of processes that pull streams for the leader. With none, the leader pulls them
+    /// itself.
     pub pullers: usize,
     /// The number of transactions that the source commits.
     pub transactions: u64,
@@ -35,15 +36,19 @@ pub struct Plan {
     pub tablet_options: TabletOptions,
     /// The leader's windows.
     pub windows: Windows,
-    /// Whether all servers' WALs grow by the same steps, so that positions in different streams often coincide.
+    /// Whether all servers' WALs grow by the same steps, so that positions in different streams
+    /// often coincide.
     pub uniform_wal: bool,
-    /// Whether a source tablet is split during the run, or tables leave their publications for a while.
+    /// Whether a source tablet is split during the run, or tables leave their publications for a
+    /// while.
     pub reshapes: bool,
-    /// The resolution of every clock, in microseconds. The coarser it is, the more timestamps coincide.
+    /// The resolution of every clock, in microseconds. The coarser it is, the more timestamps
+    /// coincide.
     pub clock_micros: u64,
 }
 
-/// Limits on the leader's work in flight. They are drawn from a separate generator, so that they do not change the rest of a seed's run.
+/// Limits on the leader's work in flight. They are drawn from a separate generator, so that they do
+/// not change the rest of a seed's run.
 #[derive(Clone, Copy, Debug)]
 pub struct Windows {
     /// The limit on decisions in flight to one replica tablet.
@@ -72,10 +77,15 @@ impl Windows {
 impl Plan {
     /// Draws a random plan.
     pub fn draw(rng: &mut SimRng, windows: Windows) -> Self {
-        let commit_order =
-            *rng.pick(&[CommitOrder::CommonClock, CommitOrder::Ordered, CommitOrder::Ordered, CommitOrder::Atomic]);
+        let commit_order = *rng.pick(&[
+            CommitOrder::CommonClock,
+            CommitOrder::Ordered,
+            CommitOrder::Ordered,
+            CommitOrder::Atomic,
+        ]);
         let embedded = rng.happens(0.4);
-        // Many small universes cover more than a few large ones. The largest run long enough for slow effects.
+        // Many small universes cover more than a few large ones. The largest run long enough for
+        // slow effects.
         let transactions = rng.skewed(100, 1_200);
         let seconds = transactions * rng.between(20, 40) / 100;
         let keep_age = match rng.below(3) {

@@ -1,9 +1,13 @@
-//! The stream of a simulated PostgreSQL server: pgoutput's messages go through the product's own assembler.
+//! The stream of a simulated PostgreSQL server: pgoutput's messages go through the product's own
+//! assembler.
 
 use super::faults::FaultKind;
 use super::history::{ENTRIES, RowKey, Value};
 use super::process::Node;
-use super::server::{Body, Change, TableDescription, WalRecord, ServerSnapshot, Op, Part, Relations, Server, relations};
+use super::server::{
+    Body, Change, Op, Part, Relations, Server, ServerSnapshot, TableDescription, WalRecord,
+    relations,
+};
 use super::shapes::{self, LAYOUTS};
 use super::stall::Stall;
 use super::world::World;
@@ -13,15 +17,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
-use untorn::coordinator::{PublishedTable, Scope, RelationInfo};
-use untorn::record::{Cell, HybridTime, Key, OpId, Row, XidSnapshot, SourceTransactionId, TableSchema};
+use untorn::coordinator::{PublishedTable, RelationInfo, Scope};
+use untorn::record::{
+    Cell, HybridTime, Key, OpId, Row, SourceTransactionId, TableSchema, XidSnapshot,
+};
 use untorn::source::postgres::GidPattern;
 use untorn::source::postgres::decoding::assemble::{Change as From, TransactionAssembler};
 use untorn::source::postgres::decoding::confirm::ConfirmTracker;
 use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use untorn::source::{
-    Catalog, CopyReader, ConnectionTask, NewSlot, Prepared, Probe, Resume, SnapshotTable, Source, SourceError, SourceSnapshot,
-    Stream, StreamEvent,
+    Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SnapshotTable, Source,
+    SourceError, SourceSnapshot, Stream, StreamEvent,
 };
 
 /// The time from 1970 to PostgreSQL's epoch, in microseconds.
@@ -40,25 +46,44 @@ pub struct SimPostgres {
 fn shape(table: u32, schema: TableSchema) -> TableLayout {
     TableLayout {
         schema,
-        identity: if table as usize == ENTRIES { ReplicaIdentity::Full } else { ReplicaIdentity::Key },
+        identity: if table as usize == ENTRIES {
+            ReplicaIdentity::Full
+        } else {
+            ReplicaIdentity::Key
+        },
         unreadable: None,
     }
 }
 
 /// Returns the pattern of gids: the transaction's name, `@`, and the branch's server.
 pub fn gid_pattern() -> GidPattern {
-    static PATTERN: LazyLock<GidPattern> = LazyLock::new(|| GidPattern::parse("^(?<txn>.+)@.*$").unwrap());
+    static PATTERN: LazyLock<GidPattern> =
+        LazyLock::new(|| GidPattern::parse("^(?<txn>.+)@.*$").unwrap());
     PATTERN.clone()
 }
 
 fn published_tables(server: &Server) -> Vec<PublishedTable> {
     let descriptions = server.state().relations;
-    let table = |((_, name), TableDescription { relation, layout, switches }): ((u32, &str), TableDescription)| {
+    let table = |((_, name), TableDescription { relation, layout, switches }): (
+        (u32, &str),
+        TableDescription,
+    )| {
         let since = switches.to_string();
-        let scope = Scope { publication: "1", since: &since, columns: "", types: "", file: "", sent: "" }.to_string();
-        PublishedTable { name: name.to_owned(), relation, columns: shapes::published(layout), scope }
+        let scope =
+            Scope { publication: "1", since: &since, columns: "", types: "", file: "", sent: "" }
+                .to_string();
+        PublishedTable {
+            name: name.to_owned(),
+            relation,
+            columns: shapes::published(layout),
+            scope,
+        }
     };
-    relations().zip(descriptions).filter(|(_, described)| described.is_published()).map(table).collect()
+    relations()
+        .zip(descriptions)
+        .filter(|(_, described)| described.is_published())
+        .map(table)
+        .collect()
 }
 
 /// A snapshot of a server, taken for a copy.
@@ -73,11 +98,23 @@ struct SimSnapshot {
 }
 
 impl SimSnapshot {
-    fn capture(world: &World, server: &Server, (position, rows, seen): ServerSnapshot) -> Box<dyn SourceSnapshot> {
+    fn capture(
+        world: &World,
+        server: &Server,
+        (position, rows, seen): ServerSnapshot,
+    ) -> Box<dyn SourceSnapshot> {
         let table = |published: PublishedTable| SnapshotTable { published, estimate: None };
         let tables = published_tables(server).into_iter().map(table).collect();
         let descriptions = server.state().relations;
-        Box::new(Self { world: world.clone(), server: server.name.clone(), position, seen, rows, descriptions, tables })
+        Box::new(Self {
+            world: world.clone(),
+            server: server.name.clone(),
+            position,
+            seen,
+            rows,
+            descriptions,
+            tables,
+        })
     }
 }
 
@@ -95,21 +132,30 @@ impl SourceSnapshot for SimSnapshot {
         &self.tables
     }
 
-    async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError> {
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError> {
         self.world.sleep_ms(1, 50).await;
-        let number = relations().find(|(_, name)| *name == table).map(|(number, _)| number).unwrap();
+        let number =
+            relations().find(|(_, name)| *name == table).map(|(number, _)| number).unwrap();
         let columns = shapes::columns(number, self.descriptions[number as usize].layout);
         let schema = catalog.table(table, columns, None).await?;
         let shape = shape(number, schema.clone());
         let (none, keyless) = (Value::default(), number as usize == ENTRIES);
-        let of_table = self.rows.iter().filter(|((table_index, _), _)| *table_index == number as usize);
+        let of_table =
+            self.rows.iter().filter(|((table_index, _), _)| *table_index == number as usize);
         let lines = of_table.flat_map(|((_, id), value)| {
-            let (value, times) = if keyless { (&none, value[0].parse().unwrap()) } else { (value, 1) };
+            let (value, times) =
+                if keyless { (&none, value[0].parse().unwrap()) } else { (value, 1) };
             std::iter::repeat_n((id, value), times)
         });
         let rows = (1..).zip(lines).map(|(line, (id, value))| {
-            let columns = shape.schema.columns.iter().map(|column| shapes::cell(&column.name, id, value));
-            let cells = columns.map(|cell| cell.map_or(Cell::Null, |text| Cell::Text(text.to_owned().into())));
+            let columns =
+                shape.schema.columns.iter().map(|column| shapes::cell(&column.name, id, value));
+            let cells = columns
+                .map(|cell| cell.map_or(Cell::Null, |text| Cell::Text(text.to_owned().into())));
             shape.copied_row(cells.collect(), &self.server, line).unwrap()
         });
         let rows: Vec<_> = rows.collect();
@@ -135,7 +181,9 @@ impl CopyReader for SimCopyReader {
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
-        self.world.sleep_ms(1, if self.world.is_active(FaultKind::LateBranch) { 3_000 } else { 50 }).await;
+        self.world
+            .sleep_ms(1, if self.world.is_active(FaultKind::LateBranch) { 3_000 } else { 50 })
+            .await;
         if self.world.should_inject(FaultKind::ConnectionLost, 0.1) {
             return Err(SourceError::Retry("the connection of the copy was lost".into()));
         }
@@ -151,7 +199,8 @@ impl Source for SimPostgres {
 
     async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
         self.node.io_point().await;
-        let responsive = tokio::time::timeout(Duration::from_secs(10), self.server.wait_responsive());
+        let responsive =
+            tokio::time::timeout(Duration::from_secs(10), self.server.wait_responsive());
         responsive.await.map_err(|_| SourceError::Retry("the server does not answer".into()))?;
         Ok(self.server.state().slot.then(|| "the slot".to_owned()))
     }
@@ -159,7 +208,9 @@ impl Source for SimPostgres {
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         self.server.wait_responsive().await;
         let Some((state, making)) = Arc::clone(&self.server).create_slot().await else {
-            return Err(SourceError::Retry("another process is making the slot, or reads it".into()));
+            return Err(SourceError::Retry(
+                "another process is making the slot, or reads it".into(),
+            ));
         };
         let (start, identity) = (OpId::end_of_term(state.0), self.server.name.clone());
         let snapshot = Some(SimSnapshot::capture(&self.world, &self.server, state));
@@ -177,7 +228,11 @@ impl Source for SimPostgres {
         Ok(self.flushed().await?.map(|flushed| (tables, flushed)))
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         self.server.wait_responsive().await;
         self.world.sleep_ms(1, 100).await;
         let after = if resume.after.index == u64::MAX { resume.after.term } else { 0 };
@@ -185,8 +240,11 @@ impl Source for SimPostgres {
         let cursor = {
             let mut state = self.server.state();
             if state.wal_lost || resume.after.term < state.trimmed {
-                // A puller that was replaced while it opened the stream may request WAL that was discarded.
-                if !state.wal_lost && !self.node.is_checkpointed(&self.server.name, OpId::new(state.trimmed, 0)) {
+                // A puller that was replaced while it opened the stream may request WAL that was
+                // discarded.
+                if !state.wal_lost
+                    && !self.node.is_checkpointed(&self.server.name, OpId::new(state.trimmed, 0))
+                {
                     let trimmed = state.trimmed;
                     self.world.report_violation(format!(
                         "{} forgot what lies below {trimmed}, and is asked to go on after {}",
@@ -196,7 +254,9 @@ impl Source for SimPostgres {
                 return Err(SourceError::Stop("the server has forgotten what comes next".into()));
             }
             if state.slot && state.confirmed > after {
-                return Err(SourceError::Stop("the slot was confirmed beyond what the log knows".into()));
+                return Err(SourceError::Stop(
+                    "the slot was confirmed beyond what the log knows".into(),
+                ));
             }
             if !state.slot {
                 return Err(SourceError::Retry("the slot is gone, or being made".into()));
@@ -210,7 +270,12 @@ impl Source for SimPostgres {
             server: Arc::clone(&self.server),
             node: Arc::clone(&self.node),
             catalog,
-            assembler: TransactionAssembler::new(&self.server.name, gid_pattern(), connection, &resume),
+            assembler: TransactionAssembler::new(
+                &self.server.name,
+                gid_pattern(),
+                connection,
+                &resume,
+            ),
             connection,
             cursor,
             streamed_end: 0,
@@ -286,7 +351,8 @@ struct SimStream {
     cursor: u64,
     /// The end position of the transaction whose blocks were already sent.
     streamed_end: u64,
-    /// For each table index, the server's description and the schema that were last registered with the leader.
+    /// For each table index, the server's description and the schema that were last registered with
+    /// the leader.
     schemas: BTreeMap<u32, (TableDescription, TableSchema)>,
     confirmable: ConfirmTracker,
     confirmed: u64,
@@ -297,12 +363,16 @@ struct SimStream {
 }
 
 impl SimStream {
-    /// Registers each table's definition for the next record with the leader, one at a time. If canceled, the next call resumes where it stopped.
+    /// Registers each table's definition for the next record with the leader, one at a time. If
+    /// canceled, the next call resumes where it stopped.
     async fn register_relations(&mut self) -> Result<(), SourceError> {
         for ((number, table), description) in relations().zip(self.next_relations()) {
-            if description.is_published() && self.schemas.get(&number).is_none_or(|(known, _)| *known != description) {
+            if description.is_published()
+                && self.schemas.get(&number).is_none_or(|(known, _)| *known != description)
+            {
                 let TableDescription { relation, layout: now, .. } = description;
-                let content = if number as usize == ENTRIES { shapes::published(now) } else { Vec::new() };
+                let content =
+                    if number as usize == ENTRIES { shapes::published(now) } else { Vec::new() };
                 let info = Some(RelationInfo { relation, content });
                 let schema = self.catalog.table(table, shapes::columns(number, now), info).await?;
                 self.schemas.insert(number, (description, schema.clone()));
@@ -314,12 +384,15 @@ impl SimStream {
 
     /// Returns the table descriptions that apply to the next record.
     fn next_relations(&self) -> Relations {
-        self.server.item_after(self.cursor).map_or_else(|| self.server.state().relations, |item| item.relations)
+        self.server
+            .item_after(self.cursor)
+            .map_or_else(|| self.server.state().relations, |item| item.relations)
     }
 
     fn is_registered(&self, relations: &Relations) -> bool {
         let is_known = |(number, description): (u32, &TableDescription)| {
-            !description.is_published() || self.schemas.get(&number).is_some_and(|(known, _)| known == description)
+            !description.is_published()
+                || self.schemas.get(&number).is_some_and(|(known, _)| known == description)
         };
         (0..).zip(relations).all(is_known)
     }
@@ -328,7 +401,13 @@ impl SimStream {
         self.assembler.message(from, at, message).map_err(|cause| SourceError::Stop(cause.into()))
     }
 
-    fn send_changes(&mut self, at: HybridTime, changes: &[Change], sub_xid: u32, wal_at: u64) -> Result<(), SourceError> {
+    fn send_changes(
+        &mut self,
+        at: HybridTime,
+        changes: &[Change],
+        sub_xid: u32,
+        wal_at: u64,
+    ) -> Result<(), SourceError> {
         for (wal_at, Change { key: (table, id), op }) in (wal_at..).zip(changes) {
             let relation_id = *table as u32;
             let columns = LAYOUTS[self.schemas[&relation_id].0.layout];
@@ -338,7 +417,9 @@ impl SimStream {
             );
             let entry = |id: &str| tuple(id, &Value::default(), false);
             let message = match op {
-                Op::Insert(value) => Message::Insert { relation_id, tuple: tuple(id, value, false) },
+                Op::Insert(value) => {
+                    Message::Insert { relation_id, tuple: tuple(id, value, false) }
+                }
                 Op::Update { value, unchanged } => Message::Update {
                     relation_id,
                     old_tuple: None,
@@ -351,7 +432,9 @@ impl SimStream {
                     new_tuple: tuple(id, value, true),
                     key_type: Some('K'),
                 },
-                Op::Delete => Message::Delete { relation_id, old_tuple: key_tuple(id), key_type: 'K' },
+                Op::Delete => {
+                    Message::Delete { relation_id, old_tuple: key_tuple(id), key_type: 'K' }
+                }
                 Op::Add => Message::Insert { relation_id, tuple: entry(id) },
                 Op::Remove => Message::Delete { relation_id, old_tuple: entry(id), key_type: 'O' },
                 Op::Become(from) => Message::Update {
@@ -367,7 +450,8 @@ impl SimStream {
         Ok(())
     }
 
-    /// Streams a transaction in blocks: the first half, a subtransaction that is rolled back, and the rest.
+    /// Streams a transaction in blocks: the first half, a subtransaction that is rolled back, and
+    /// the rest.
     fn send_blocks(&mut self, at: HybridTime, part: &Part, end: u64) -> Result<(), SourceError> {
         let xid = part.xid;
         let (first, rest) = part.changes.split_at(part.changes.len() / 2);
@@ -376,11 +460,18 @@ impl SimStream {
         self.send(from, at, Message::StreamStart { xid, first_segment: true })?;
         self.send_changes(at, first, xid, wal_at)?;
         let sub = xid + 1_000_000;
-        let undone =
-            Change { key: (super::history::MARKERS, format!("undone.{xid}")), op: Op::Insert(Value::default()) };
+        let undone = Change {
+            key: (super::history::MARKERS, format!("undone.{xid}")),
+            op: Op::Insert(Value::default()),
+        };
         self.send_changes(at, &[undone], sub, wal_at + first.len() as u64)?;
         self.send(from, at, Message::StreamStop)?;
-        let aborted = Message::StreamAbort { xid, subtransaction_xid: sub, abort_lsn: None, abort_timestamp: None };
+        let aborted = Message::StreamAbort {
+            xid,
+            subtransaction_xid: sub,
+            abort_lsn: None,
+            abort_timestamp: None,
+        };
         self.send(from, at, aborted)?;
         self.send(from, at, Message::StreamStart { xid, first_segment: false })?;
         self.send_changes(at, rest, xid, wal_at + part.changes.len() as u64)?;
@@ -389,7 +480,13 @@ impl SimStream {
         Ok(())
     }
 
-    fn prepare(&mut self, gid: &str, part: &Part, end: u64, time: HybridTime) -> Result<(), SourceError> {
+    fn prepare(
+        &mut self,
+        gid: &str,
+        part: &Part,
+        end: u64,
+        time: HybridTime,
+    ) -> Result<(), SourceError> {
         let (at, timestamp, gid) = (time, postgres_time(time), gid.to_owned());
         let (prepare_lsn, end_lsn, xid, flags) = (end - 4, end, part.xid, 0);
         if part.streamed {
@@ -397,10 +494,12 @@ impl SimStream {
                 // A late branch is sent all at once.
                 self.send_blocks(at, part, end)?;
             }
-            let message = Message::StreamPrepare { flags, prepare_lsn, end_lsn, timestamp, xid, gid };
+            let message =
+                Message::StreamPrepare { flags, prepare_lsn, end_lsn, timestamp, xid, gid };
             return self.send(From::default(), at, message);
         }
-        let begin = Message::BeginPrepare { prepare_lsn, end_lsn, timestamp, xid, gid: gid.clone() };
+        let begin =
+            Message::BeginPrepare { prepare_lsn, end_lsn, timestamp, xid, gid: gid.clone() };
         self.send(From::default(), at, begin)?;
         self.send_changes(at, &part.changes, 0, first_change_position(end))?;
         let message = Message::Prepare { flags, prepare_lsn, end_lsn, timestamp, xid, gid };
@@ -413,12 +512,24 @@ impl SimStream {
         match &item.body {
             Body::Commit(part) if part.streamed => {
                 let (xid, commit_lsn) = (part.xid, end - 4);
-                self.send(from, at, Message::StreamCommit { xid, flags, commit_lsn, end_lsn: end, timestamp })
+                self.send(
+                    from,
+                    at,
+                    Message::StreamCommit { xid, flags, commit_lsn, end_lsn: end, timestamp },
+                )
             }
             Body::Commit(part) => {
-                self.send(from, at, Message::Begin { final_lsn: end - 4, timestamp, xid: part.xid })?;
+                self.send(
+                    from,
+                    at,
+                    Message::Begin { final_lsn: end - 4, timestamp, xid: part.xid },
+                )?;
                 self.send_changes(at, &part.changes, 0, first_change_position(end))?;
-                self.send(from, at, Message::Commit { flags, commit_lsn: end - 4, end_lsn: end, timestamp })
+                self.send(
+                    from,
+                    at,
+                    Message::Commit { flags, commit_lsn: end - 4, end_lsn: end, timestamp },
+                )
             }
             Body::Prepare(gid, part) => self.prepare(gid, part, end, at),
             Body::CommitPrepared(gid, late) => {
@@ -429,7 +540,14 @@ impl SimStream {
                 self.send(
                     from,
                     at,
-                    Message::CommitPrepared { flags, commit_lsn: end - 4, end_lsn: end, timestamp, xid, gid },
+                    Message::CommitPrepared {
+                        flags,
+                        commit_lsn: end - 4,
+                        end_lsn: end,
+                        timestamp,
+                        xid,
+                        gid,
+                    },
                 )
             }
             Body::RollbackPrepared(gid) => {
@@ -453,8 +571,9 @@ impl SimStream {
             && !self.world.should_inject(FaultKind::LateAcknowledgement, 0.8)
         {
             self.confirmed = upto;
-            self.world
-                .event(("confirmed", self.server.number, upto), || format!("{} may forget {upto}", self.server.name));
+            self.world.event(("confirmed", self.server.number, upto), || {
+                format!("{} may forget {upto}", self.server.name)
+            });
             self.node.check_ack(&self.world, &self.server, upto);
             self.server.confirm(upto);
         }
@@ -494,7 +613,8 @@ impl Stream for SimStream {
             self.stall.inject(&self.world).await?;
             self.register_relations().await?;
             if !self.is_registered(&self.next_relations()) {
-                // A table was added or replaced in the meantime, and the next record may refer to it.
+                // A table was added or replaced in the meantime, and the next record may refer to
+                // it.
                 continue;
             }
             let item = self.server.item_after(self.cursor);
@@ -503,7 +623,8 @@ impl Stream for SimStream {
                     && part.streamed
                     && self.streamed_end != item.end
                 {
-                    // The end is sent when the puller polls again. Much can happen to the blocks until then.
+                    // The end is sent when the puller polls again. Much can happen to the blocks
+                    // until then.
                     self.send_blocks(item.time, part, item.end)?;
                     self.streamed_end = item.end;
                     continue;
@@ -524,7 +645,8 @@ impl Stream for SimStream {
             if now >= self.keepalive_at || (requested > self.cursor && sent > self.cursor) {
                 let seconds = self.world.with_rng(|rng| rng.between(1, 15));
                 self.keepalive_at = now + Duration::from_secs(seconds);
-                // Everything up to here was sent, but a header may carry an older position, or none.
+                // Everything up to here was sent, but a header may carry an older position, or
+                // none.
                 let odd = self.world.with_rng(|rng| rng.between(0, 9));
                 let reported = if odd == 0 {
                     0
@@ -556,7 +678,8 @@ impl Stream for SimStream {
     }
 }
 
-/// Returns the WAL position of the first change of the transaction that ends at `end`. Its range overlaps no other transaction's.
+/// Returns the WAL position of the first change of the transaction that ends at `end`. Its range
+/// overlaps no other transaction's.
 fn first_change_position(end: u64) -> u64 {
     end << 16
 }

@@ -64,7 +64,8 @@ impl Node {
         self.dead.subscribe().wait_for(|dead| *dead).await.ok();
     }
 
-    /// Marks an I/O point: a request is about to leave, or a response has just arrived. The node may die or freeze here.
+    /// Marks an I/O point: a request is about to leave, or a response has just arrived. The node
+    /// may die or freeze here.
     pub async fn io_point(&self) {
         let last = {
             let mut remaining = self.dies_after.lock().unwrap();
@@ -73,7 +74,8 @@ impl Node {
         };
         if last && !*self.dead.borrow() {
             self.world.count_fault(FaultKind::CrashLeader);
-            self.world.event(("dies", self.number), || format!("node {} dies at an output", self.number));
+            self.world
+                .event(("dies", self.number), || format!("node {} dies at an output", self.number));
             self.die();
         }
         if *self.dead.borrow() {
@@ -82,7 +84,8 @@ impl Node {
         self.frozen.subscribe().wait_for(|frozen| !frozen).await.ok();
     }
 
-    /// Whether the log has checkpointed a stream up to `upto`, so that its owner never requests anything earlier.
+    /// Whether the log has checkpointed a stream up to `upto`, so that its owner never requests
+    /// anything earlier.
     pub fn is_checkpointed(&self, stream: &str, upto: OpId) -> bool {
         self.watch.lock().unwrap().checkpoint(stream) >= upto
     }
@@ -99,7 +102,9 @@ impl Node {
     pub fn check_ack_cdc(&self, world: &World, tablet: &str, upto: OpId) {
         let checkpoint = self.watch.lock().unwrap().checkpoint(tablet);
         if upto > checkpoint {
-            world.report_violation(format!("{tablet} may forget {upto}, and only {checkpoint} is durable in the log"));
+            world.report_violation(format!(
+                "{tablet} may forget {upto}, and only {checkpoint} is durable in the log"
+            ));
         }
     }
 }

@@ -1,9 +1,10 @@
-//! A simulated PostgreSQL server, as seen through its replication stream: two-phase commits, a slot, and WAL positions.
+//! A simulated PostgreSQL server, as seen through its replication stream: two-phase commits, a
+//! slot, and WAL positions.
 
 use super::LATER_TABLES;
 use super::faults::FaultKind;
 use super::history::{RowKey, TABLES, Value, add_count};
-use super::shapes::{LAYOUTS, DEFAULT_LAYOUT};
+use super::shapes::{DEFAULT_LAYOUT, LAYOUTS};
 use super::stall::Silence;
 use super::world::World;
 use std::collections::{BTreeMap, VecDeque};
@@ -69,7 +70,8 @@ pub struct TableDescription {
     pub relation: u32,
     /// Its column layout: an index into [`super::shapes::LAYOUTS`].
     pub layout: usize,
-    /// How often it was added to or removed from the publication. It is published while this is odd.
+    /// How often it was added to or removed from the publication. It is published while this is
+    /// odd.
     pub switches: u32,
 }
 
@@ -123,7 +125,8 @@ pub struct Prepared {
     pub part: Arc<Part>,
     /// The subset of its writes that was published.
     pub sent: Arc<Part>,
-    /// Whether it was prepared before the slot existed. It is then sent only with its COMMIT PREPARED.
+    /// Whether it was prepared before the slot existed. It is then sent only with its COMMIT
+    /// PREPARED.
     pub late: bool,
 }
 
@@ -163,7 +166,8 @@ pub struct State {
 impl State {
     /// Returns the published subset of a transaction's part.
     fn published(&self, part: &Part) -> Part {
-        let changes = part.changes.iter().filter(|change| self.relations[change.key.0].is_published());
+        let changes =
+            part.changes.iter().filter(|change| self.relations[change.key.0].is_published());
         Part { changes: changes.cloned().collect(), ..*part }
     }
 
@@ -174,7 +178,8 @@ impl State {
     }
 
     fn snapshot(&self) -> ServerSnapshot {
-        let mut running: Vec<u32> = self.prepared.values().map(|prepared| prepared.part.xid).collect();
+        let mut running: Vec<u32> =
+            self.prepared.values().map(|prepared| prepared.part.xid).collect();
         running.sort_unstable();
         let begun_below = self.next_xid + 1;
         let ended_below = running.first().copied().unwrap_or(begun_below);
@@ -247,7 +252,9 @@ impl Server {
 
     /// Reads the server's clock.
     pub fn now(&self) -> HybridTime {
-        HybridTime::from_micros(self.world.now().micros().saturating_add_signed(self.clock_skew_micros))
+        HybridTime::from_micros(
+            self.world.now().micros().saturating_add_signed(self.clock_skew_micros),
+        )
     }
 
     /// Waits while the server is silent.
@@ -261,10 +268,12 @@ impl Server {
     }
 
     fn write(&self, state: &mut State, body: Body) -> u64 {
-        state.lsn += if self.uniform_wal { 32 } else { self.world.with_rng(|rng| rng.between(8, 400)) };
+        state.lsn +=
+            if self.uniform_wal { 32 } else { self.world.with_rng(|rng| rng.between(8, 400)) };
         state.order += 1;
         let item = WalRecord { end: state.lsn, relations: state.relations, time: self.now(), body };
-        self.world.event(("wal", self.number, item.end), || format!("{} writes {:?}", self.name, item));
+        self.world
+            .event(("wal", self.number, item.end), || format!("{} writes {:?}", self.name, item));
         if state.slot {
             state.wal.push_back(item);
         }
@@ -298,7 +307,11 @@ impl Server {
         let order = self.write(state, Body::Prepare(gid.to_owned(), Arc::clone(&sent)));
         let end = state.wal.back().map_or(state.lsn, |item| item.end);
         let prepared = Prepared { end, time: self.now(), part, sent, late: false };
-        assert!(state.prepared.insert(gid.to_owned(), prepared).is_none(), "gid {gid} is in use on {}", self.name);
+        assert!(
+            state.prepared.insert(gid.to_owned(), prepared).is_none(),
+            "gid {gid} is in use on {}",
+            self.name
+        );
         order
     }
 
@@ -307,7 +320,10 @@ impl Server {
         let state = &mut *self.state();
         let prepared = state.prepared.remove(gid).unwrap();
         apply(&mut state.rows, &prepared.part);
-        self.write(state, Body::CommitPrepared(gid.to_owned(), Some(prepared).filter(|prepared| prepared.late)))
+        self.write(
+            state,
+            Body::CommitPrepared(gid.to_owned(), Some(prepared).filter(|prepared| prepared.late)),
+        )
     }
 
     /// Rolls a prepared branch back.
@@ -323,7 +339,9 @@ impl Server {
         self.state().snapshot()
     }
 
-    /// Drops any existing slot, waits until all currently prepared transactions have ended, and creates a slot. Returns the snapshot at its start. Returns `None` if the slot is being read, or is being created (while an earlier call's guard is alive).
+    /// Drops any existing slot, waits until all currently prepared transactions have ended, and
+    /// creates a slot. Returns the snapshot at its start. Returns `None` if the slot is being read,
+    /// or is being created (while an earlier call's guard is alive).
     pub async fn create_slot(self: Arc<Self>) -> Option<(ServerSnapshot, CreationGuard)> {
         let creation = {
             let state = &mut *self.state();
@@ -346,7 +364,9 @@ impl Server {
             self.world.count_fault(FaultKind::LateBranch);
         }
         (state.slot, state.confirmed) = (true, state.lsn);
-        self.world.event(("slot", self.number, state.lsn), || format!("{} has a slot at {}", self.name, state.lsn));
+        self.world.event(("slot", self.number, state.lsn), || {
+            format!("{} has a slot at {}", self.name, state.lsn)
+        });
         Some((state.snapshot(), creation))
     }
 
@@ -366,7 +386,8 @@ impl Server {
         added
     }
 
-    /// Removes a table from the publication, so that its writes are not sent until it is added again. Returns false if it is not published, or a prepared transaction has locked it.
+    /// Removes a table from the publication, so that its writes are not sent until it is added
+    /// again. Returns false if it is not published, or a prepared transaction has locked it.
     pub fn unpublish(&self, table: usize) -> bool {
         let state = &mut *self.state();
         let removed = state.is_unlocked(table) && state.relations[table].is_published();
@@ -374,13 +395,16 @@ impl Server {
         removed
     }
 
-    /// Replaces a table with another that has the same rows. Returns false if a prepared transaction has locked it.
+    /// Replaces a table with another that has the same rows. Returns false if a prepared
+    /// transaction has locked it.
     pub fn replace_table(&self, table: usize) -> bool {
         let state = &mut *self.state();
         let free = state.is_unlocked(table);
         if free {
             state.relations[table].relation += TABLES.len() as u32;
-            self.world.event(("replaced", self.number, table), || format!("{} replaces {}", self.name, TABLES[table]));
+            self.world.event(("replaced", self.number, table), || {
+                format!("{} replaces {}", self.name, TABLES[table])
+            });
         }
         free
     }
@@ -391,22 +415,32 @@ impl Server {
         LATER_TABLES.iter().for_each(|table| state.relations[*table].layout = 0);
     }
 
-    /// Gives a table its next layout. Returns false if there is none, or a prepared transaction has locked the table.
+    /// Gives a table its next layout. Returns false if there is none, or a prepared transaction has
+    /// locked the table.
     pub fn alter_table(&self, table: usize) -> bool {
         let state = &mut *self.state();
-        let can_alter = state.is_unlocked(table) && state.relations[table].layout + 1 < LAYOUTS.len();
+        let can_alter =
+            state.is_unlocked(table) && state.relations[table].layout + 1 < LAYOUTS.len();
         if can_alter {
             state.relations[table].layout += 1;
-            self.world.event(("altered", self.number, table), || format!("{} alters {}", self.name, TABLES[table]));
+            self.world.event(("altered", self.number, table), || {
+                format!("{} alters {}", self.name, TABLES[table])
+            });
         }
         can_alter
     }
 
     async fn wait_for_prepared(&self) {
-        let running: Vec<(String, u64)> =
-            self.state().prepared.iter().map(|(gid, prepared)| (gid.clone(), prepared.end)).collect();
+        let running: Vec<(String, u64)> = self
+            .state()
+            .prepared
+            .iter()
+            .map(|(gid, prepared)| (gid.clone(), prepared.end))
+            .collect();
         let any_running = |state: &State| {
-            running.iter().any(|(gid, end)| state.prepared.get(gid).is_some_and(|current| current.end == *end))
+            running.iter().any(|(gid, end)| {
+                state.prepared.get(gid).is_some_and(|current| current.end == *end)
+            })
         };
         while any_running(&self.state()) {
             self.world.sleep_ms(10, 100).await;
@@ -429,7 +463,8 @@ impl Server {
     }
 }
 
-/// A guard for a slot that is being created. Dropping it frees the name, even if the creation was interrupted.
+/// A guard for a slot that is being created. Dropping it frees the name, even if the creation was
+/// interrupted.
 pub struct CreationGuard(Arc<Server>);
 
 impl Drop for CreationGuard {
@@ -448,7 +483,9 @@ fn count(rows: &mut BTreeMap<RowKey, Value>, key: RowKey, delta: i64) {
 fn apply(rows: &mut BTreeMap<RowKey, Value>, part: &Part) {
     for Change { key, op } in &part.changes {
         match op {
-            Op::Insert(value) | Op::Update { value, .. } => drop(rows.insert(key.clone(), value.clone())),
+            Op::Insert(value) | Op::Update { value, .. } => {
+                drop(rows.insert(key.clone(), value.clone()))
+            }
             Op::Rekey { from, value } => {
                 rows.remove(&(key.0, from.clone()));
                 rows.insert(key.clone(), value.clone());

@@ -1,10 +1,12 @@
-//! The successive column layouts of a simulated table: columns are dropped and added while the rows stay.
+//! The successive column layouts of a simulated table: columns are dropped and added while the rows
+//! stay.
 
 use super::history::{ENTRIES, Value};
 use untorn::coordinator::PublishedColumn;
 use untorn::record::Column;
 
-/// The columns of each layout. `was` is dropped; `empty` is added, NULL in existing rows, and dropped again; `new` has a default.
+/// The columns of each layout. `was` is dropped; `empty` is added, NULL in existing rows, and
+/// dropped again; `new` has a default.
 pub const LAYOUTS: [&[&str]; 5] = [
     &["id", "was", "a", "b"],
     &["id", "a", "b"],
@@ -29,14 +31,19 @@ pub fn cell<'a>(column: &'a str, id: &'a str, [a, b]: &'a Value) -> Option<&'a s
 /// Returns a table's columns in a layout, as its stream and its copies report them.
 pub fn columns(table: u32, layout: usize) -> Vec<Column> {
     let keyed = table as usize != ENTRIES;
-    let column =
-        |name: &&str| Column { name: (*name).to_owned(), type_name: "text".into(), key: keyed && *name == "id" };
+    let column = |name: &&str| Column {
+        name: (*name).to_owned(),
+        type_name: "text".into(),
+        key: keyed && *name == "id",
+    };
     LAYOUTS[layout].iter().map(column).collect()
 }
 
 /// Returns a layout's columns as the server's catalog describes them.
 pub fn published(layout: usize) -> Vec<PublishedColumn> {
-    let number = |name: &str| ["id", "was", "a", "b", "empty", "new"].iter().position(|known| *known == name).unwrap();
+    let number = |name: &str| {
+        ["id", "was", "a", "b", "empty", "new"].iter().position(|known| *known == name).unwrap()
+    };
     let column = |name: &&str| PublishedColumn {
         number: number(name) as i16 + 1,
         name: (*name).to_owned(),

@@ -7,7 +7,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use untorn::source::SourceError;
 
-/// The time until which a connection is stalled. A wait may be canceled, and the next call resumes it.
+/// The time until which a connection is stalled. A wait may be canceled, and the next call resumes
+/// it.
 #[derive(Default)]
 pub struct Stall(Option<Instant>);
 

@@ -1,4 +1,5 @@
-//! A tablet's storage on a simulated disk. When the process dies, unsynced writes are lost or survive in part.
+//! A tablet's storage on a simulated disk. When the process dies, unsynced writes are lost or
+//! survive in part.
 
 use super::faults::FaultKind;
 use super::world::World;
@@ -43,13 +44,16 @@ impl SimStore {
         Self { world: world.clone(), disk: Arc::default(), process: 0 }
     }
 
-    /// Simulates a crash of the process that had the disk open, and hands what survives to the next process.
+    /// Simulates a crash of the process that had the disk open, and hands what survives to the next
+    /// process.
     pub fn crash(&mut self) {
         let disk = &mut *self.disk.lock().unwrap();
         let (failed, killed) = (std::mem::take(&mut disk.failed), std::mem::take(&mut disk.killed));
         let survive = if killed && !failed {
             disk.unsynced.len()
-        } else if !disk.unsynced.is_empty() && (self.world.should_inject(FaultKind::TornTail, 1.0) || failed) {
+        } else if !disk.unsynced.is_empty()
+            && (self.world.should_inject(FaultKind::TornTail, 1.0) || failed)
+        {
             self.world.with_rng(|rng| rng.below(disk.unsynced.len() + 1))
         } else {
             0
@@ -71,7 +75,11 @@ impl SimStore {
     }
 
     fn check_alive(&self, disk: &Disk) -> Result<(), StoreFailed> {
-        if disk.process == self.process { Ok(()) } else { Err(StoreFailed("this process is dead".into())) }
+        if disk.process == self.process {
+            Ok(())
+        } else {
+            Err(StoreFailed("this process is dead".into()))
+        }
     }
 }
 
@@ -82,7 +90,12 @@ impl Read for SimStore {
         Ok(self.disk().entries.get(&(space, key.to_vec())).cloned())
     }
 
-    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
         let mut next = Bound::Included((space, from.to_vec()));
         let end = Bound::Excluded((space, below.to_vec()));
         let mut done = from >= below;
@@ -96,7 +109,11 @@ impl Read for SimStore {
             if let Some((key, _)) = page.last() {
                 next = Bound::Excluded((*key).clone());
             }
-            Some(page.into_iter().map(|((_, key), v)| (Bytes::copy_from_slice(key), v.clone())).collect::<Vec<_>>())
+            Some(
+                page.into_iter()
+                    .map(|((_, key), v)| (Bytes::copy_from_slice(key), v.clone()))
+                    .collect::<Vec<_>>(),
+            )
         });
         pages.flatten().map(Ok)
     }
@@ -114,14 +131,18 @@ impl Store for SimStore {
         let disk = &mut *self.disk();
         self.check_alive(disk)?;
         let has = |kind: Kept| {
-            batch.changes.iter().any(|(_, key, value)| value.is_some() && key.first() == Some(&(kind as u8)))
+            batch
+                .changes
+                .iter()
+                .any(|(_, key, value)| value.is_some() && key.first() == Some(&(kind as u8)))
         };
         // A kill matters most while a transaction is partly applied.
-        let probability = match (has(Kept::PartlyApplied), has(Kept::Version) && !has(Kept::Applied)) {
-            (true, _) => 0.05,
-            (_, true) => 0.01,
-            _ => 0.002,
-        };
+        let probability =
+            match (has(Kept::PartlyApplied), has(Kept::Version) && !has(Kept::Applied)) {
+                (true, _) => 0.05,
+                (_, true) => 0.01,
+                _ => 0.002,
+            };
         let probability = std::mem::replace(&mut disk.kill_probability, probability);
         if self.world.should_inject(FaultKind::KilledInWrite, probability) {
             (disk.killed, disk.process) = (true, disk.process + 1);

@@ -1,7 +1,8 @@
-//! Replica tablets: the product's engine on a simulated disk, either across the network or in the leader's process.
+//! Replica tablets: the product's engine on a simulated disk, either across the network or in the
+//! leader's process.
 
 use super::faults::FaultKind;
-use super::network::{Network, Endpoint};
+use super::network::{Endpoint, Network};
 use super::process::Node;
 use super::properties::aged;
 use super::storage::SimStore;
@@ -16,13 +17,16 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use untorn::coordinator::{Decided, Work};
-use untorn::record::{Epoch, HybridTime, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId};
+use untorn::record::{
+    Epoch, HybridTime, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId,
+};
 use untorn::tablet::engine::{Engine, TabletOptions, start};
 use untorn::tablet::keys::KeyKind as Kept;
 use untorn::tablet::store::Read;
 use untorn::tablet::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, ProvisionalBatch,
-    ReadPage, ReadRequest, RefusedWrite, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats, TrimStep, Trimmed,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead,
+    ProvisionalBatch, ReadPage, ReadRequest, RefusedWrite, Stored, StreamWatermark, TabletError,
+    TabletLeader, TabletStats, TrimStep, Trimmed,
 };
 
 struct Running {
@@ -46,7 +50,8 @@ pub struct TabletProcess {
     stopped: watch::Sender<bool>,
     /// How often the tablet has crashed.
     crashes: watch::Sender<u64>,
-    /// The highest epochs that were announced successfully: the owner's, and each stream's puller's.
+    /// The highest epochs that were announced successfully: the owner's, and each stream's
+    /// puller's.
     admitted: Mutex<(Epoch, BTreeMap<SourceTabletId, Epoch>)>,
 }
 
@@ -117,7 +122,8 @@ impl TabletProcess {
         self.store.lock().unwrap().clone()
     }
 
-    /// Describes anything that is on disk although nothing is undecided and no copy is in progress. It would stay forever.
+    /// Describes anything that is on disk although nothing is undecided and no copy is in progress.
+    /// It would stay forever.
     pub fn leftovers(&self) -> Option<String> {
         let store = self.disk();
         let kinds = [
@@ -132,25 +138,34 @@ impl TabletProcess {
             Kept::PendingReinsert,
             Kept::EarlyCopy,
         ];
-        // A copy's snapshot information is deleted once its rows are gone, except for the most recent copies.
+        // A copy's snapshot information is deleted once its rows are gone, except for the most
+        // recent copies.
         let parts = |kind: Kept| {
             let (from, below) = kind.bounds();
-            let keys = store.scan(kind.space(), &from, &below).filter_map(Result::ok).map(|(key, _)| key);
+            let keys =
+                store.scan(kind.space(), &from, &below).filter_map(Result::ok).map(|(key, _)| key);
             let mut parts: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
             keys.for_each(|key| *parts.entry(key[1..9].to_vec()).or_default() += 1);
             parts
         };
         let switches = parts(Kept::TableSwitch);
         let seen = parts(Kept::CopySnapshot);
-        let too_many =
-            |(part, seen): &(&Vec<u8>, &usize)| **seen > switches.get(*part).copied().unwrap_or_default() + 2;
+        let too_many = |(part, seen): &(&Vec<u8>, &usize)| {
+            **seen > switches.get(*part).copied().unwrap_or_default() + 2
+        };
         if let Some((_, seen)) = seen.iter().find(too_many) {
-            return Some(format!("idle: tablet {} keeps what {seen} snapshots of one part see", self.number));
+            return Some(format!(
+                "idle: tablet {} keeps what {seen} snapshots of one part see",
+                self.number
+            ));
         }
         kinds.into_iter().find_map(|kind| {
             let (from, below) = kind.bounds();
             let (key, _) = store.scan(kind.space(), &from, &below).next()?.ok()?;
-            Some(format!("idle: tablet {} has keys of kind {kind:?}, the first is {key:02x?}", self.number))
+            Some(format!(
+                "idle: tablet {} has keys of kind {kind:?}, the first is {key:02x?}",
+                self.number
+            ))
         })
     }
 
@@ -159,18 +174,24 @@ impl TabletProcess {
         self.stopped.send_replace(stopped);
     }
 
-    /// Returns the write in this batch that the tablet rejects, if any. It rejects the same one until the cause is fixed.
+    /// Returns the write in this batch that the tablet rejects, if any. It rejects the same one
+    /// until the cause is fixed.
     fn refused_write(&self, batch: &ApplyBatch) -> Option<RefusedWrite> {
         let mut refusing = self.refusing.lock().unwrap();
         *refusing = refusing.filter(|(_, fixed_at)| Instant::now() < *fixed_at);
         let committed = |decided: &Decided| match &decided.work {
             Work::Commit { transaction, .. } => Some((decided.position, *transaction)),
-            Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => None,
+            Work::Discard { .. }
+            | Work::TableSwitch { .. }
+            | Work::Left { .. }
+            | Work::Local(_) => None,
         };
         let mut committed = batch.work.iter().filter_map(committed);
         let (position, transaction) = match *refusing {
             Some((refused, _)) => committed.find(|(position, _)| *position == refused)?,
-            None => committed.next().filter(|_| self.world.should_inject(FaultKind::RefusedWrite, 0.02))?,
+            None => committed
+                .next()
+                .filter(|_| self.world.should_inject(FaultKind::RefusedWrite, 0.02))?,
         };
         let millis = self.world.with_rng(|rng| rng.skewed(500, 30_000));
         refusing.get_or_insert((position, Instant::now() + Duration::from_millis(millis)));
@@ -189,10 +210,12 @@ impl TabletProcess {
         }
     }
 
-    /// Whether a higher epoch has been admitted, so that a request with these epochs must be rejected.
+    /// Whether a higher epoch has been admitted, so that a request with these epochs must be
+    /// rejected.
     fn is_stale(&self, epochs: Epochs) -> bool {
         let (owner, pullers) = &*self.admitted.lock().unwrap();
-        let higher = |(stream, puller)| pullers.get(&stream).is_some_and(|admitted| *admitted > puller);
+        let higher =
+            |(stream, puller)| pullers.get(&stream).is_some_and(|admitted| *admitted > puller);
         *owner > epochs.owner || epochs.puller.is_some_and(higher)
     }
 
@@ -206,7 +229,10 @@ impl TabletProcess {
         let result = call.await;
         if is_stale && result.is_ok() {
             let Epochs { owner, puller } = epochs;
-            self.world.report_violation(format!("fenced: tablet {} serves owner {owner}, puller {puller:?}", self.number));
+            self.world.report_violation(format!(
+                "fenced: tablet {} serves owner {owner}, puller {puller:?}",
+                self.number
+            ));
         }
         result
     }
@@ -258,15 +284,21 @@ impl TabletClient {
     async fn call<T: Send + 'static>(
         &self,
         label: &'static str,
-        run: impl Fn(Engine<SimStore>) -> BoxFuture<'static, Result<T, TabletError>> + Send + Sync + 'static,
+        run: impl Fn(Engine<SimStore>) -> BoxFuture<'static, Result<T, TabletError>>
+        + Send
+        + Sync
+        + 'static,
     ) -> Result<T, TabletError> {
         let process = Arc::clone(&self.process);
         self.node.io_point().await;
         let deliver = move || -> BoxFuture<'static, Result<T, TabletError>> {
             let Some(engine) = process.engine() else {
-                return Box::pin(async { Err(TabletError::Indeterminate("nobody listens".into())) });
+                return Box::pin(async {
+                    Err(TabletError::Indeterminate("nobody listens".into()))
+                });
             };
-            let (call, world, mut stopped) = (run(engine), process.world.clone(), process.stopped.subscribe());
+            let (call, world, mut stopped) =
+                (run(engine), process.world.clone(), process.stopped.subscribe());
             Box::pin(async move {
                 stopped.wait_for(|stopped| !stopped).await.ok();
                 if world.should_inject(FaultKind::SlowTablet, 0.5) {
@@ -290,15 +322,24 @@ impl TabletClient {
 
 #[async_trait]
 impl TabletLeader for TabletClient {
-    async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
+    async fn announce(
+        &self,
+        log_id: &str,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced, TabletError> {
         let (log_id, process) = (log_id.to_owned(), Arc::clone(&self.process));
         self.call("announce", move |engine| {
-            let (log_id, process, epochs) = (log_id.clone(), Arc::clone(&process), Epochs { owner, puller: None });
+            let (log_id, process, epochs) =
+                (log_id.clone(), Arc::clone(&process), Epochs { owner, puller: None });
             Box::pin(async move {
-                let result = process.check_fencing(epochs, engine.announce(&log_id, tablet, owner)).await;
+                let result =
+                    process.check_fencing(epochs, engine.announce(&log_id, tablet, owner)).await;
                 // Simulate an operator who starts the applier with another log's directory.
                 if result.is_ok() && engine.announce("another", tablet, owner).await.is_ok() {
-                    process.world.report_violation(format!("tablet {} serves two logs", process.number));
+                    process
+                        .world
+                        .report_violation(format!("tablet {} serves two logs", process.number));
                 }
                 result.inspect(|_| process.admit(epochs))
             })
@@ -314,9 +355,12 @@ impl TabletLeader for TabletClient {
     ) -> Result<StreamWatermark, TabletError> {
         let process = Arc::clone(&self.process);
         self.call("announce a puller", move |engine| {
-            let (process, epochs) = (Arc::clone(&process), Epochs { owner, puller: Some((stream, puller)) });
+            let (process, epochs) =
+                (Arc::clone(&process), Epochs { owner, puller: Some((stream, puller)) });
             Box::pin(async move {
-                let result = process.check_fencing(epochs, engine.announce_puller(stream, owner, puller)).await;
+                let result = process
+                    .check_fencing(epochs, engine.announce_puller(stream, owner, puller))
+                    .await;
                 result.inspect(|_| process.admit(epochs))
             })
         })
@@ -328,7 +372,9 @@ impl TabletLeader for TabletClient {
         self.call("provisional records", move |engine| {
             let (process, batch) = (Arc::clone(&process), batch.clone());
             let epochs = Epochs { owner: batch.owner, puller: Some((batch.stream, batch.puller)) };
-            Box::pin(async move { process.check_fencing(epochs, engine.write_provisional(batch)).await })
+            Box::pin(
+                async move { process.check_fencing(epochs, engine.write_provisional(batch)).await },
+            )
         })
         .await
     }
@@ -344,7 +390,10 @@ impl TabletLeader for TabletClient {
     }
 
     async fn drop_chunks(&self, drop: DropChunks) -> Result<(), TabletError> {
-        self.call("chunks to drop", move |engine| Box::pin(async move { engine.drop_chunks(drop).await })).await
+        self.call("chunks to drop", move |engine| {
+            Box::pin(async move { engine.drop_chunks(drop).await })
+        })
+        .await
     }
 
     async fn fill(&self, request: FillRequest) -> Result<Row, TabletError> {

@@ -1,4 +1,5 @@
-//! The transaction log: the product's in-memory engine, with appends that are delayed, lost, or succeed without a response.
+//! The transaction log: the product's in-memory engine, with appends that are delayed, lost, or
+//! succeed without a response.
 
 use super::faults::FaultKind;
 use super::process::Node;
@@ -27,7 +28,12 @@ pub struct SimLog {
 }
 
 impl SimLog {
-    async fn do_append(&mut self, at: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn do_append(
+        &mut self,
+        at: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         let result = self.engine.append(at, epoch, entry.clone()).await;
         if result.is_ok() {
             self.world.event((at, epoch, &entry[..]), || {
@@ -60,11 +66,21 @@ impl TransactionLog for SimLog {
         self.engine.inspect().await
     }
 
-    async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
+    async fn restore(
+        &mut self,
+        log_id: &str,
+        epoch: Epoch,
+        snapshot: Snapshot,
+    ) -> Result<(), LogError> {
         self.engine.restore(log_id, epoch, snapshot).await
     }
 
-    async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+    async fn append(
+        &mut self,
+        expected: LogPosition,
+        epoch: Epoch,
+        entry: Bytes,
+    ) -> Result<LogPosition, LogError> {
         self.simulate_request().await?;
         if self.world.should_inject(FaultKind::LateAppend, 0.1) {
             let mut late = self.clone();
@@ -88,7 +104,11 @@ impl TransactionLog for SimLog {
         result
     }
 
-    async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
+    async fn read(
+        &mut self,
+        from: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, LogError> {
         self.simulate_request().await?;
         let limit = self.world.with_rng(|rng| rng.skewed(200, 1 << 20)) as usize;
         self.engine.read(from, max_bytes.min(limit)).await

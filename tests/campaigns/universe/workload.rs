@@ -3,7 +3,7 @@
 use super::cdc::{self, CdcTablet, WalEntry};
 use super::draft::{self, Draft, OPENING_BALANCE, WorkloadSpec};
 use super::faults::FaultKind;
-use super::history::{ACCOUNTS, History, MARKERS, TxnNumber, RowKey, Span, Value};
+use super::history::{ACCOUNTS, History, MARKERS, RowKey, Span, TxnNumber, Value};
 use super::properties::monotone::LogWatch;
 use super::server::{Change, Op, Part, Server};
 use super::world::World;
@@ -49,7 +49,8 @@ pub struct Workload {
     pub aborts: bool,
 }
 
-/// The minimum interval between two uses of a gid, which a user must observe when the servers' clocks may differ by half a second.
+/// The minimum interval between two uses of a gid, which a user must observe when the servers'
+/// clocks may differ by half a second.
 const GID_COOLDOWN_MS: u64 = 2_000;
 
 impl Workload {
@@ -68,7 +69,8 @@ impl Workload {
         among.iter().any(has_slot) && !among.iter().all(has_slot)
     }
 
-    /// Returns the history's first transaction: the rows that each server has before replication starts.
+    /// Returns the history's first transaction: the rows that each server has before replication
+    /// starts.
     pub fn opening(&self) -> Draft {
         let mut draft = Draft { number: self.history().begin(), ..Draft::default() };
         for number in 0..self.spec.accounts {
@@ -79,11 +81,13 @@ impl Workload {
             draft.parts.entry(tablet).or_default().push(Change { key: key.clone(), op });
             draft.effects.insert(key, Some(value));
         }
-        self.world.with_rng(|rng| draft::add_markers(&mut draft, &self.spec, &mut self.history(), rng));
+        self.world
+            .with_rng(|rng| draft::add_markers(&mut draft, &self.spec, &mut self.history(), rng));
         draft
     }
 
-    /// Opens the accounts with a transaction, because a source with a common clock has no initial copy.
+    /// Opens the accounts with a transaction, because a source with a common clock has no initial
+    /// copy.
     pub async fn open_accounts(&self) {
         let draft = self.opening();
         if let Database::Tablets(tablets) = &self.database {
@@ -96,7 +100,8 @@ impl Workload {
         while self.history().committed < self.target_commits {
             let pause = self.world.with_rng(|rng| rng.between(1, self.pause_ms));
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let draft = self.world.with_rng(|rng| draft::draw(&self.spec, &mut self.history(), rng));
+            let draft =
+                self.world.with_rng(|rng| draft::draw(&self.spec, &mut self.history(), rng));
             let Some(draft) = draft else { continue };
             match &self.database {
                 Database::Servers(servers) => self.two_phase(servers, draft).await,
@@ -123,7 +128,8 @@ impl Workload {
         let name = self.gid(number);
         let gid = |server: usize| format!("{name}@{server}");
         let mut order: Vec<usize> = draft.parts.keys().copied().collect();
-        if self.world.is_active(FaultKind::GidReuse) && self.world.with_rng(|rng| rng.happens(0.05)) {
+        if self.world.is_active(FaultKind::GidReuse) && self.world.with_rng(|rng| rng.happens(0.05))
+        {
             self.fail_first(&servers[order[0]], &gid(order[0])).await;
         }
         for server in &order {
@@ -145,11 +151,14 @@ impl Workload {
             if self.world.with_rng(|rng| rng.happens(0.5)) {
                 order.reverse();
             }
-            let creating_slots = self.world.is_active(FaultKind::LateBranch) && !self.all_slots_exist()
-                || self.world.is_active(FaultKind::StreamsComeAndGo) && self.some_slots_missing(servers, &order);
+            let creating_slots = self.world.is_active(FaultKind::LateBranch)
+                && !self.all_slots_exist()
+                || self.world.is_active(FaultKind::StreamsComeAndGo)
+                    && self.some_slots_missing(servers, &order);
             let dies = creating_slots && self.world.with_rng(|rng| rng.happens(0.3));
             if dies {
-                // The manager commits on the servers that have no slot yet, and crashes before committing on the others.
+                // The manager commits on the servers that have no slot yet, and crashes before
+                // committing on the others.
                 order.sort_by_key(|server| servers[*server].state().slot);
             }
             for (nth, server) in order.iter().enumerate() {
@@ -169,7 +178,10 @@ impl Workload {
             }
         }
         self.history().unlock(&draft.locks);
-        self.gids.lock().unwrap().insert(name, Instant::now() + Duration::from_millis(GID_COOLDOWN_MS));
+        self.gids
+            .lock()
+            .unwrap()
+            .insert(name, Instant::now() + Duration::from_millis(GID_COOLDOWN_MS));
     }
 
     /// Makes a first attempt with the same gid, which fails and is rolled back.
@@ -188,8 +200,11 @@ impl Workload {
         if self.world.is_active(FaultKind::GidReuse) {
             let now = Instant::now();
             let mut gids = self.gids.lock().unwrap();
-            let reusable: Vec<String> =
-                gids.iter().filter(|(_, reusable_at)| **reusable_at <= now).map(|(gid, _)| gid.clone()).collect();
+            let reusable: Vec<String> = gids
+                .iter()
+                .filter(|(_, reusable_at)| **reusable_at <= now)
+                .map(|(gid, _)| gid.clone())
+                .collect();
             if !reusable.is_empty() && self.world.with_rng(|rng| rng.happens(0.5)) {
                 let gid = self.world.with_rng(|rng| rng.pick(&reusable).clone());
                 gids.remove(&gid);
@@ -206,11 +221,16 @@ impl Workload {
 
     fn end_span(&self, number: TxnNumber, server: usize, position: u64) {
         let spans = &mut self.history().txns[number as usize].spans;
-        spans.iter_mut().filter(|span| span.server == server).for_each(|span| span.to = Some(position));
+        spans
+            .iter_mut()
+            .filter(|span| span.server == server)
+            .for_each(|span| span.to = Some(position));
     }
 
     fn record_commit(&self, draft: &Draft, time: HybridTime) {
-        self.world.event(("committed", draft.number), || format!("transaction {} is committed", draft.number));
+        self.world.event(("committed", draft.number), || {
+            format!("transaction {} is committed", draft.number)
+        });
         self.history().commit(draft.number, time, &draft.effects);
     }
 
@@ -219,7 +239,9 @@ impl Workload {
         let history = &mut *self.history();
         for (server, changes) in &draft.parts {
             for change in changes {
-                if matches!(change.op, Op::Insert(_)) && draft.effects.get(&change.key).is_some_and(Option::is_some) {
+                if matches!(change.op, Op::Insert(_))
+                    && draft.effects.get(&change.key).is_some_and(Option::is_some)
+                {
                     history.home.insert(change.key.clone(), *server);
                 }
             }
@@ -240,7 +262,8 @@ impl Workload {
         // After a split, a child sends the records in the carrier's place.
         let sender = || Arc::clone(&tablets[carrier].successors()[0]);
         self.running.lock().unwrap().insert(id.clone());
-        // The records that the carrier sends for the transaction. Without a Created record, the Commit record may be the first to arrive.
+        // The records that the carrier sends for the transaction. Without a Created record, the
+        // Commit record may be the first to arrive.
         let (first, mut sent) = (sender(), Vec::new());
         if self.world.with_rng(|rng| rng.happens(0.7)) {
             sent.push(Record::Created { transaction: id.clone() });
@@ -252,7 +275,9 @@ impl Workload {
         for (tablet, changes) in &draft.parts {
             self.world.sleep_ms(1, 30).await;
             let mut here = BTreeMap::<usize, usize>::new();
-            for change in changes.iter().flat_map(|change| self.as_written(&tablets[*tablet], change, &draft)) {
+            for change in
+                changes.iter().flat_map(|change| self.as_written(&tablets[*tablet], change, &draft))
+            {
                 let owner = tablets[*tablet].owner_of(&change.key);
                 owner.log(WalEntry::Write(id.clone(), change));
                 *here.entry(owner.number).or_default() += 1;
@@ -275,7 +300,8 @@ impl Workload {
             return;
         }
         let carrier = sender().number;
-        let involved = carried.keys().chain([&carrier]).flat_map(|stream| tablets[*stream].successors());
+        let involved =
+            carried.keys().chain([&carrier]).flat_map(|stream| tablets[*stream].successors());
         let time = self.commit_time(&involved.collect::<Vec<_>>());
         self.record_commit(&draft, time);
         self.history().unlock(&draft.locks);
@@ -285,7 +311,9 @@ impl Workload {
         // The records that remain to be written, in any order.
         let mut pending: Vec<(usize, Record)> = vec![(carrier, commit)];
         if !early {
-            pending.extend(carried.iter().map(|(stream, records)| (*stream, self.applying(&id, *records))));
+            pending.extend(
+                carried.iter().map(|(stream, records)| (*stream, self.applying(&id, *records))),
+            );
         }
         while !pending.is_empty() {
             let next = self.world.with_rng(|rng| rng.below(pending.len()));
@@ -293,9 +321,12 @@ impl Workload {
             self.world.sleep_ms(1, 40).await;
             let successors = tablets[stream].successors();
             match (&successors[..], &record) {
-                // If the tablet was split in the meantime, both children must send an Applying record.
+                // If the tablet was split in the meantime, both children must send an Applying
+                // record.
                 ([_, _], Record::Applying { .. }) => {
-                    successors.iter().for_each(|successor| successor.log(other(self.applying(&id, 0))));
+                    successors
+                        .iter()
+                        .for_each(|successor| successor.log(other(self.applying(&id, 0))));
                 }
                 _ => successors[0].log(other(record.clone())),
             }
@@ -305,12 +336,21 @@ impl Workload {
             if self.world.should_inject(FaultKind::Repeated, 0.3) {
                 self.world.sleep_ms(1, 3_000).await;
                 // A child does not repeat its parent's records.
-                tablets[stream].successors().iter().filter(|successor| successor.number == stream).for_each(|heir| {
-                    heir.log(other(record.clone()));
-                });
+                tablets[stream]
+                    .successors()
+                    .iter()
+                    .filter(|successor| successor.number == stream)
+                    .for_each(|heir| {
+                        heir.log(other(record.clone()));
+                    });
             }
             let has_pending = |successor: &Arc<CdcTablet>| {
-                pending.iter().any(|(other, _)| tablets[*other].successors().iter().any(|other| other.number == successor.number))
+                pending.iter().any(|(other, _)| {
+                    tablets[*other]
+                        .successors()
+                        .iter()
+                        .any(|other| other.number == successor.number)
+                })
             };
             for successor in tablets[stream].successors().iter().filter(|heir| !has_pending(heir)) {
                 successor.state().pending_commits.remove(&time);
@@ -329,14 +369,21 @@ impl Workload {
         }
     }
 
-    /// Returns a change as a tablet writes it. A split tablet does not know which rows are its own, so it writes a truncation as deletes.
+    /// Returns a change as a tablet writes it. A split tablet does not know which rows are its own,
+    /// so it writes a truncation as deletes.
     fn as_written(&self, tablet: &Arc<CdcTablet>, change: &Change, draft: &Draft) -> Vec<Change> {
         if !matches!(change.op, Op::Truncate) || tablet.successors().len() == 1 {
             return vec![change.clone()];
         }
-        let is_here =
-            |key: &&RowKey| key.0 == change.key.0 && (self.spec.home)(key, self.spec.tablets) == tablet.number;
-        let deleted = draft.effects.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key).filter(is_here);
+        let is_here = |key: &&RowKey| {
+            key.0 == change.key.0 && (self.spec.home)(key, self.spec.tablets) == tablet.number
+        };
+        let deleted = draft
+            .effects
+            .iter()
+            .filter(|(_, value)| value.is_none())
+            .map(|(key, _)| key)
+            .filter(is_here);
         deleted.map(|key| Change { key: key.clone(), op: Op::Delete }).collect()
     }
 
@@ -345,7 +392,8 @@ impl Workload {
         Record::Applying { transaction: id.clone(), records, prepared_at: None, label: None }
     }
 
-    /// Returns a commit time that is above the safe time of every involved tablet and above all earlier commit times. Registers it as pending on those tablets.
+    /// Returns a commit time that is above the safe time of every involved tablet and above all
+    /// earlier commit times. Registers it as pending on those tablets.
     fn commit_time(&self, involved: &[Arc<CdcTablet>]) -> HybridTime {
         let ahead = self.world.with_rng(|rng| rng.skewed(1, 200_000));
         let now = HybridTime::from_micros(self.world.now().micros() + ahead);

@@ -1,8 +1,9 @@
-//! The state that all parts of a simulated universe share: time, randomness, faults, and the event trace.
+//! The state that all parts of a simulated universe share: time, randomness, faults, and the event
+//! trace.
 
 use super::RunConfig;
 use super::chance::SimRng;
-use super::faults::{Faults, FaultKind, WINDOW_MS};
+use super::faults::{FaultKind, Faults, WINDOW_MS};
 use rustc_hash::FxHasher;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -84,7 +85,9 @@ impl World {
 
     /// The true time, rounded down to the clock resolution.
     pub fn now(&self) -> HybridTime {
-        HybridTime::from_micros(EPOCH_MICROS + self.elapsed_micros() / self.clock_micros() * self.clock_micros())
+        HybridTime::from_micros(
+            EPOCH_MICROS + self.elapsed_micros() / self.clock_micros() * self.clock_micros(),
+        )
     }
 
     /// The clock resolution.
@@ -102,7 +105,8 @@ impl World {
         draw(&mut self.inner().rng)
     }
 
-    /// Decides whether to inject a fault now, with `probability` if its kind is firing, and counts it if so.
+    /// Decides whether to inject a fault now, with `probability` if its kind is firing, and counts
+    /// it if so.
     pub fn should_inject(&self, kind: FaultKind, probability: f64) -> bool {
         let window = self.elapsed_micros() / 1000 / WINDOW_MS;
         let Inner { rng, faults, .. } = &mut *self.inner();
@@ -140,7 +144,8 @@ impl World {
         tokio::time::sleep(Duration::from_millis(millis)).await;
     }
 
-    /// Records an event: `key` goes into the trace's hash, and the text into the trace if tracing is on.
+    /// Records an event: `key` goes into the trace's hash, and the text into the trace if tracing
+    /// is on.
     pub fn event(&self, key: impl Hash, text: impl FnOnce() -> String) {
         let at = self.elapsed_micros();
         let mut inner = self.inner();
@@ -160,7 +165,9 @@ impl World {
         }
         drop(inner);
         if is_busy_loop {
-            self.report_violation(format!("{BUSY_LOOP_EVENTS} events at one moment: somebody asks again without waiting"));
+            self.report_violation(format!(
+                "{BUSY_LOOP_EVENTS} events at one moment: somebody asks again without waiting"
+            ));
         }
     }
 
@@ -191,7 +198,8 @@ impl World {
         self.visibility_changed.notify_one();
     }
 
-    /// Waits for a visibility change. Right after one is when a part could be visible too early or too late.
+    /// Waits for a visibility change. Right after one is when a part could be visible too early or
+    /// too late.
     pub async fn wait_for_visibility_change(&self) {
         self.visibility_changed.notified().await;
     }

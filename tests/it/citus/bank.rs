@@ -10,13 +10,20 @@ pub fn kills() -> usize {
 }
 
 pub fn replica_at(url: &str) -> String {
-    format!("[replica]\nkind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = 'r'\nurl = '{url}'\n")
+    format!(
+        "[replica]\nkind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = \
+         'r'\nurl = '{url}'\n"
+    )
 }
 
 /// Asserts that there is one balance per account and that they add up to the initial total.
 pub fn assert_balanced<'a>(balances: impl Iterator<Item = &'a str>) {
     let balances: Vec<i64> = balances.map(|balance| balance.parse().unwrap()).collect();
-    assert_eq!((balances.len(), balances.iter().sum()), (IDS, 100 * IDS as i64), "a torn read: {balances:?}");
+    assert_eq!(
+        (balances.len(), balances.iter().sum()),
+        (IDS, 100 * IDS as i64),
+        "a torn read: {balances:?}"
+    );
 }
 
 /// Scans a table and checks its total. Returns `None` while the scan is refused.
@@ -38,14 +45,21 @@ pub async fn watch(daemon: &Daemon, read: impl Fn() -> Option<String>) -> usize 
 }
 
 pub async fn until_verified(daemon: &Daemon) {
-    daemon.until("verify finds all equal", || daemon.admin_command(&["verify"]).status.success().then_some(())).await;
+    daemon
+        .until("verify finds all equal", || {
+            daemon.admin_command(&["verify"]).status.success().then_some(())
+        })
+        .await;
 }
 
 pub async fn until_status_contains(daemon: &Daemon, needle: &str) {
-    daemon.until(needle, || text(&daemon.admin_command(&["status"])).contains(needle).then_some(())).await;
+    daemon
+        .until(needle, || text(&daemon.admin_command(&["status"])).contains(needle).then_some(()))
+        .await;
 }
 
-/// Returns the output of `untorn check --connect` if it finds errors, and an empty string otherwise.
+/// Returns the output of `untorn check --connect` if it finds errors, and an empty string
+/// otherwise.
 pub fn check_errors(daemon: &Daemon) -> String {
     Some(daemon.config_command(&["check", "--connect"]))
         .filter(|output| !output.status.success())

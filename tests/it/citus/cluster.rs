@@ -1,4 +1,5 @@
-//! A real or imitated Citus cluster of three nodes. The first is the coordinator. A node's index is its group ID.
+//! A real or imitated Citus cluster of three nodes. The first is the coordinator. A node's index is
+//! its group ID.
 
 use crate::support::postgres::{Postgres, execute};
 use futures::future::join_all;
@@ -41,9 +42,18 @@ impl Cluster {
             None => Postgres::start().await,
         };
         let nodes = join_all((0..NODES).map(node)).await;
-        let cluster = Self { nodes, is_real: real.is_some(), shards: RwLock::default(), transactions: 0.into() };
+        let cluster = Self {
+            nodes,
+            is_real: real.is_some(),
+            shards: RwLock::default(),
+            transactions: 0.into(),
+        };
         cluster
-            .everywhere(if cluster.is_real { "CREATE EXTENSION citus" } else { include_str!("imitation.sql") })
+            .everywhere(if cluster.is_real {
+                "CREATE EXTENSION citus"
+            } else {
+                include_str!("imitation.sql")
+            })
             .await;
         for (group, node) in cluster.nodes.iter().enumerate() {
             let address = format!("'127.0.0.1', {}", node.port());
@@ -74,14 +84,22 @@ impl Cluster {
 
     /// Runs a statement that Citus propagates to all nodes.
     pub async fn ddl(&self, sql: &str) {
-        if self.is_real { drop(self.nodes[0].execute(sql).await) } else { self.everywhere(sql).await }
+        if self.is_real {
+            drop(self.nodes[0].execute(sql).await)
+        } else {
+            self.everywhere(sql).await
+        }
     }
 
-    /// Creates a distributed or reference table with a row for every ID, each with a `balance` of 100.
+    /// Creates a distributed or reference table with a row for every ID, each with a `balance`
+    /// of 100.
     pub async fn create(&self, table: &str, is_reference: bool) {
         let create = |name: &str| format!("CREATE TABLE {name} (id int PRIMARY KEY, balance int);");
         let filled = |name: &str, first, last| {
-            format!("{} INSERT INTO {name} SELECT generate_series({first}, {last}), 100;", create(name))
+            format!(
+                "{} INSERT INTO {name} SELECT generate_series({first}, {last}), 100;",
+                create(name)
+            )
         };
         let (function, method, count) = match is_reference {
             true => (format!("create_reference_table('{table}')"), 'n', 1),
@@ -91,50 +109,79 @@ impl Cluster {
             return self.ddl(&format!("{} SELECT {function}", filled(table, 0, IDS - 1))).await;
         }
         let mut all = self.shards.write().await;
-        let mut catalog =
-            format!("{} INSERT INTO pg_dist_partition VALUES ('{table}', '{method}', 'id');", create(table));
+        let mut catalog = format!(
+            "{} INSERT INTO pg_dist_partition VALUES ('{table}', '{method}', 'id');",
+            create(table)
+        );
         let (mut parts, first_shard_id) = (Vec::new(), 102_008 + all.len() * SHARDS);
         for nth in 0..count {
-            let (shard_id, first, last) = (first_shard_id + nth, nth * IDS / count, (nth + 1) * IDS / count - 1);
+            let (shard_id, first, last) =
+                (first_shard_id + nth, nth * IDS / count, (nth + 1) * IDS / count - 1);
             let nodes = if is_reference { (0..NODES).collect() } else { vec![1 + nth % 2] };
             catalog += &format!(
                 "INSERT INTO pg_dist_shard VALUES ('{table}', {shard_id}, {first}, {last});
                  INSERT INTO pg_dist_placement SELECT {shard_id}, unnest(ARRAY{nodes:?});"
             );
-            parts.extend(nodes.iter().map(|node| (*node, filled(&format!("{table}_{shard_id}"), first, last))));
+            parts.extend(
+                nodes
+                    .iter()
+                    .map(|node| (*node, filled(&format!("{table}_{shard_id}"), first, last))),
+            );
             all.entry(table.to_owned()).or_default().push(Shard { shard_id, nodes });
         }
         parts.extend((0..NODES).map(|node| (node, catalog.clone())));
         self.commit(&self.sessions().await, 0, &parts).await;
     }
 
-    /// Runs one transaction that starts at node `at`. Each statement affects one ID of a table, or all of them, and has `{}` in place of the table name.
-    pub async fn write(&self, sessions: &[Client], at: usize, statements: &[(&str, Option<usize>, String)]) {
+    /// Runs one transaction that starts at node `at`. Each statement affects one ID of a table, or
+    /// all of them, and has `{}` in place of the table name.
+    pub async fn write(
+        &self,
+        sessions: &[Client],
+        at: usize,
+        statements: &[(&str, Option<usize>, String)],
+    ) {
         if self.is_real {
-            let all: Vec<_> = statements.iter().map(|(table, _, sql)| sql.replace("{}", table)).collect();
-            return drop(execute(&sessions[at], &format!("BEGIN; {}; COMMIT", all.join(";"))).await);
+            let all: Vec<_> =
+                statements.iter().map(|(table, _, sql)| sql.replace("{}", table)).collect();
+            return drop(
+                execute(&sessions[at], &format!("BEGIN; {}; COMMIT", all.join(";"))).await,
+            );
         }
         let (all, mut parts) = (self.shards.read().await, Vec::new());
         for (table, id, sql) in statements {
             let shards = &all[*table];
-            for Shard { shard_id: number, nodes } in id.map_or(&shards[..], |id| &shards[id * shards.len() / IDS..][..1]) {
-                parts.extend(nodes.iter().map(|node| (*node, sql.replace("{}", &format!("{table}_{number}")))));
+            for Shard { shard_id: number, nodes } in
+                id.map_or(&shards[..], |id| &shards[id * shards.len() / IDS..][..1])
+            {
+                parts.extend(
+                    nodes
+                        .iter()
+                        .map(|node| (*node, sql.replace("{}", &format!("{table}_{number}")))),
+                );
             }
         }
         self.commit(sessions, at, &parts).await;
     }
 
-    /// Commits as Citus does: the other nodes prepare, the initiating node commits a record of their gids, and then the others commit.
+    /// Commits as Citus does: the other nodes prepare, the initiating node commits a record of
+    /// their gids, and then the others commit.
     async fn commit(&self, sessions: &[Client], at: usize, parts: &[(usize, String)]) {
         let number = self.transactions.fetch_add(1, Ordering::Relaxed);
         let mut gids = BTreeMap::new();
         execute(&sessions[at], "BEGIN").await;
         for (node, sql) in parts {
-            let begins = *node != at && gids.insert(*node, format!("'citus_{at}_4711_{number}_{node}'")).is_none();
-            execute(&sessions[*node], &format!("{}{sql}", if begins { "BEGIN; " } else { "" })).await;
+            let begins = *node != at
+                && gids.insert(*node, format!("'citus_{at}_4711_{number}_{node}'")).is_none();
+            execute(&sessions[*node], &format!("{}{sql}", if begins { "BEGIN; " } else { "" }))
+                .await;
         }
         for (node, gid) in &gids {
-            execute(&sessions[at], &format!("INSERT INTO pg_dist_transaction VALUES ({node}, {gid})")).await;
+            execute(
+                &sessions[at],
+                &format!("INSERT INTO pg_dist_transaction VALUES ({node}, {gid})"),
+            )
+            .await;
             execute(&sessions[*node], &format!("PREPARE TRANSACTION {gid}")).await;
         }
         execute(&sessions[at], "COMMIT").await;
@@ -152,13 +199,18 @@ impl Cluster {
         self.nodes[0].execute(&first).await.concat()
     }
 
-    /// Moves a table's first shard on node `from` to node `to`. The old rows remain for a while, as they do with Citus.
+    /// Moves a table's first shard on node `from` to node `to`. The old rows remain for a while, as
+    /// they do with Citus.
     pub async fn move_shard(&self, table: &str, from: usize, to: usize) {
         let shard_id = self.shard_at(table, from).await;
         if self.is_real {
-            let [from, to] = [from, to].map(|node| format!("'127.0.0.1', {}", self.nodes[node].port()));
-            self.ddl(&format!("SELECT citus_set_node_property({to}, 'shouldhaveshards', true)")).await;
-            return self.ddl(&format!("SELECT citus_move_shard_placement({shard_id}, {from}, {to})")).await;
+            let [from, to] =
+                [from, to].map(|node| format!("'127.0.0.1', {}", self.nodes[node].port()));
+            self.ddl(&format!("SELECT citus_set_node_property({to}, 'shouldhaveshards', true)"))
+                .await;
+            return self
+                .ddl(&format!("SELECT citus_move_shard_placement({shard_id}, {from}, {to})"))
+                .await;
         }
         let (mut all, name) = (self.shards.write().await, format!("{table}_{shard_id}"));
         let rows = self.nodes[from].execute(&format!("SELECT t FROM {name} t")).await.join(",");
@@ -167,8 +219,17 @@ impl Cluster {
              ALTER TABLE {name} ADD PRIMARY KEY (id)"
         );
         self.nodes[to].execute(&copy).await;
-        let placed = |node| (node, format!("UPDATE pg_dist_placement SET groupid = {to} WHERE shardid = {shard_id}"));
+        let placed = |node| {
+            (
+                node,
+                format!("UPDATE pg_dist_placement SET groupid = {to} WHERE shardid = {shard_id}"),
+            )
+        };
         self.commit(&self.sessions().await, 0, &Vec::from_iter((0..NODES).map(placed))).await;
-        all.values_mut().flatten().find(|shard| shard.shard_id.to_string() == shard_id).unwrap().nodes = vec![to];
+        all.values_mut()
+            .flatten()
+            .find(|shard| shard.shard_id.to_string() == shard_id)
+            .unwrap()
+            .nodes = vec![to];
     }
 }

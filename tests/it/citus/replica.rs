@@ -1,6 +1,10 @@
-//! Citus as the replica. The imitation stores all rows on its coordinator, so it only shows that the statements and locks for Citus work. Only a real cluster shows that Citus accepts them.
+//! Citus as the replica. The imitation stores all rows on its coordinator, so it only shows that
+//! the statements and locks for Citus work. Only a real cluster shows that Citus accepts them.
 
-use super::bank::{assert_balanced, check_errors, kills, replica_at, balanced_rows, until_status_contains, until_verified, watch};
+use super::bank::{
+    assert_balanced, balanced_rows, check_errors, kills, replica_at, until_status_contains,
+    until_verified, watch,
+};
 use super::cluster::{Cluster, IDS};
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -8,11 +12,13 @@ use std::time::Duration;
 
 const TABLES: [&str; 3] = [
     "CREATE TABLE kinds (id int PRIMARY KEY, name text UNIQUE)",
-    "CREATE TABLE accounts (id int PRIMARY KEY, balance int, kind int, opened timestamptz, body text)",
+    "CREATE TABLE accounts (id int PRIMARY KEY, balance int, kind int, opened timestamptz, body \
+     text)",
     "CREATE TABLE events (id int, note text)",
 ];
 
-/// A transfer that also changes an account's key, usually to one of another shard. The account's TOASTed value is not sent.
+/// A transfer that also changes an account's key, usually to one of another shard. The account's
+/// TOASTed value is not sent.
 const TRANSFER: &str = "UPDATE accounts SET balance = balance - 7, opened = now() WHERE id = (SELECT id FROM accounts ORDER BY random() LIMIT 1);
      UPDATE accounts SET balance = balance + 7, id = (SELECT max(id) + 1 FROM accounts) WHERE id = (SELECT min(id) FROM accounts)";
 
@@ -26,7 +32,8 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
     source.execute(&format!("{}; {rows}", TABLES.join(";"))).await;
     let distribute = match cluster.is_real {
         true => {
-            "SELECT create_reference_table('kinds'), create_distributed_table('accounts', 'id'), create_distributed_table('events', 'id')"
+            "SELECT create_reference_table('kinds'), create_distributed_table('accounts', 'id'), \
+             create_distributed_table('events', 'id')"
         }
         false => "INSERT INTO pg_dist_partition VALUES ('kinds'), ('accounts'), ('events')",
     };
@@ -39,7 +46,8 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
         cluster.nodes[0].execute(sql).await;
     }
     cluster.everywhere("GRANT SET ON PARAMETER session_replication_role TO untorn").await;
-    let mut daemon = Daemon::new(&(source_of(std::slice::from_ref(&source)) + &replica_at(&cluster.url(0))));
+    let mut daemon =
+        Daemon::new(&(source_of(std::slice::from_ref(&source)) + &replica_at(&cluster.url(0))));
     assert_eq!(check_errors(&daemon), "");
     daemon.start();
     daemon.until_ready().await;
@@ -56,27 +64,33 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-    let locked =
-        "BEGIN; SELECT pg_advisory_xact_lock_shared(1970173039, 2); SELECT balance FROM accounts ORDER BY id; COMMIT";
+    let locked = "BEGIN; SELECT pg_advisory_xact_lock_shared(1970173039, 2); SELECT balance FROM accounts \
+         ORDER BY id; COMMIT";
     let mut reads = 0;
     for _ in 0..kills() {
         daemon.kill();
         daemon.start();
         let read = || {
-            let balances = tokio::task::block_in_place(|| futures::executor::block_on(execute(&reader, locked)));
+            let balances = tokio::task::block_in_place(|| {
+                futures::executor::block_on(execute(&reader, locked))
+            });
             assert_balanced(balances.iter().map(String::as_str));
             balanced_rows(&daemon, "accounts")
         };
         reads += watch(&daemon, read).await;
     }
     let before = execute(&reader, &locked.replace("COMMIT", "")).await;
-    while execute(&reader, "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted").await.is_empty() {
+    while execute(&reader, "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+        .await
+        .is_empty()
+    {
         assert_eq!(execute(&reader, "SELECT balance FROM accounts ORDER BY id").await, before);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     execute(&reader, "COMMIT").await;
     transfers.abort();
-    // Two rows swap a unique value, so both are deleted first; the foreign key must not act on that.
+    // Two rows swap a unique value, so both are deleted first; the foreign key must not act on
+    // that.
     let more = "UPDATE kinds SET name = NULL; UPDATE kinds SET name = CASE id WHEN 1 THEN 'b' ELSE 'a' END;
          INSERT INTO accounts (id) SELECT generate_series(-200, -1); INSERT INTO events SELECT n % 9 FROM generate_series(1, 99) n";
     source.execute(more).await;

@@ -1,6 +1,9 @@
 //! Citus as the source.
 
-use super::bank::{assert_balanced, check_errors, kills, replica_at, balanced_rows, until_status_contains, until_verified, watch};
+use super::bank::{
+    assert_balanced, balanced_rows, check_errors, kills, replica_at, until_status_contains,
+    until_verified, watch,
+};
 use super::cluster::{Cluster, IDS, NODES};
 use crate::support::daemon::{Daemon, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -19,33 +22,53 @@ async fn bank(publishes: &str) -> Arc<Cluster> {
 }
 
 fn source(cluster: &Cluster, nodes: &[usize], more: &str) -> String {
-    let servers =
-        nodes.iter().enumerate().map(|(nth, node)| source_tablet(&format!("node-{nth}"), &cluster.url(*node)));
+    let servers = nodes
+        .iter()
+        .enumerate()
+        .map(|(nth, node)| source_tablet(&format!("node-{nth}"), &cluster.url(*node)));
     format!("[source]\nkind = 'postgres'\n{more}\n{}", servers.collect::<String>())
 }
 
 /// Runs transfers from one node until `stop` is set, and returns their count.
 async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> usize {
-    let (sessions, mut rng, mut count) = (cluster.sessions().await, SmallRng::seed_from_u64(at as u64), 0);
+    let (sessions, mut rng, mut count) =
+        (cluster.sessions().await, SmallRng::seed_from_u64(at as u64), 0);
     while !stop.load(Ordering::Relaxed) {
         let table = if count % 8 == 0 { "branches" } else { "accounts" };
         let add = |id, amount: i32| {
-            (table, Some(id), format!("UPDATE {{}} SET balance = balance + {amount} WHERE id = {id}"))
+            (
+                table,
+                Some(id),
+                format!("UPDATE {{}} SET balance = balance + {amount} WHERE id = {id}"),
+            )
         };
         // Update the lower ID first, to avoid deadlocks.
         let (from, amount) = (rng.random_range(0..IDS - 1), rng.random_range(1..50));
-        cluster.write(&sessions, at, &[add(from, -amount), add(rng.random_range(from + 1..IDS), amount)]).await;
+        cluster
+            .write(
+                &sessions,
+                at,
+                &[add(from, -amount), add(rng.random_range(from + 1..IDS), amount)],
+            )
+            .await;
         count += 1;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     count
 }
 
-/// Runs transfers from every node while untorn is killed and shards move. `read` checks the total of what it reads.
-async fn assert_stays_atomic(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: impl Fn(&Daemon) -> Option<String>) {
+/// Runs transfers from every node while untorn is killed and shards move. `read` checks the total
+/// of what it reads.
+async fn assert_stays_atomic(
+    cluster: &Arc<Cluster>,
+    daemon: &mut Daemon,
+    read: impl Fn(&Daemon) -> Option<String>,
+) {
     assert_eq!(check_errors(daemon), "");
     let stop = Arc::new(AtomicBool::new(false));
-    let writers = Vec::from_iter((0..NODES).map(|at| tokio::spawn(transfer(cluster.clone(), at, stop.clone()))));
+    let writers = Vec::from_iter(
+        (0..NODES).map(|at| tokio::spawn(transfer(cluster.clone(), at, stop.clone()))),
+    );
     daemon.start();
     daemon.until_ready().await;
     let mut reads = watch(daemon, || read(daemon)).await;
@@ -60,7 +83,8 @@ async fn assert_stays_atomic(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: 
         reads += watch(daemon, || read(daemon)).await;
         if round % 4 == 0 {
             let (cluster, (from, to)) = (cluster.clone(), [(1, 0), (2, 1), (1, 2)][round / 4 % 3]);
-            let moving = tokio::spawn(async move { cluster.move_shard("accounts", from, to).await });
+            let moving =
+                tokio::spawn(async move { cluster.move_shard("accounts", from, to).await });
             while !moving.is_finished() {
                 reads += watch(daemon, || read(daemon)).await;
             }
@@ -78,8 +102,9 @@ async fn assert_stays_atomic(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: 
 #[tokio::test(flavor = "multi_thread")]
 async fn transfers_from_every_node_are_atomic_while_shards_move() {
     let cluster = bank("ALL TABLES").await;
-    let mut daemon =
-        Daemon::new(&(source(&cluster, &[0, 1, 2], "") + "[replica]\nkind = 'embedded'\nrelease = 'atomic'\n"));
+    let mut daemon = Daemon::new(
+        &(source(&cluster, &[0, 1, 2], "") + "[replica]\nkind = 'embedded'\nrelease = 'atomic'\n"),
+    );
     cluster.ddl("ALTER ROLE untorn SET citus.enable_change_data_capture = on").await;
     assert!(check_errors(&daemon).contains("SET ON PARAMETER dynamic_library_path"));
     cluster.everywhere("GRANT SET ON PARAMETER dynamic_library_path TO untorn").await;
@@ -91,9 +116,11 @@ async fn transfers_from_every_node_are_atomic_while_shards_move() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_postgresql_replica_follows_moves_and_truncations() {
     let (cluster, replica) = tokio::join!(bank("ALL TABLES"), Postgres::start());
-    let mut daemon = Daemon::new(&(source(&cluster, &[0, 1, 2], "") + &replica_at(&replica.url("postgres"))));
+    let mut daemon =
+        Daemon::new(&(source(&cluster, &[0, 1, 2], "") + &replica_at(&replica.url("postgres"))));
     let reader = replica.connect().await;
-    let rows = |sql| tokio::task::block_in_place(|| futures::executor::block_on(execute(&reader, sql)));
+    let rows =
+        |sql| tokio::task::block_in_place(|| futures::executor::block_on(execute(&reader, sql)));
     let read = |_: &Daemon| {
         let balances = rows("SELECT balance FROM accounts ORDER BY id");
         assert_balanced(balances.iter().map(String::as_str));
@@ -101,9 +128,14 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
     };
     assert_stays_atomic(&cluster, &mut daemon, read).await;
 
-    let refill = [("accounts", None, "TRUNCATE {}".into()), ("accounts", Some(7), "INSERT INTO {} VALUES (7, 1)".into())];
+    let refill = [
+        ("accounts", None, "TRUNCATE {}".into()),
+        ("accounts", Some(7), "INSERT INTO {} VALUES (7, 1)".into()),
+    ];
     cluster.write(&cluster.sessions().await, 0, &refill).await;
-    let left = daemon.until("the truncation", || Some(rows("TABLE accounts")).filter(|rows| rows.len() != IDS)).await;
+    let left = daemon
+        .until("the truncation", || Some(rows("TABLE accounts")).filter(|rows| rows.len() != IDS))
+        .await;
     assert_eq!(left, ["7|1"]);
     assert_eq!(
         rows("SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1"),
@@ -117,12 +149,19 @@ async fn a_node_that_is_missing_or_named_twice_keeps_its_tables_from_readers() {
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1], ""));
     let errors = check_errors(&daemon);
     assert!(
-        errors.contains(&format!("public.accounts in Citus group 2 (127.0.0.1:{})", cluster.nodes[2].port())),
+        errors.contains(&format!(
+            "public.accounts in Citus group 2 (127.0.0.1:{})",
+            cluster.nodes[2].port()
+        )),
         "{errors}"
     );
     let missing = "no source server has brought the shards of Citus group 2";
-    let stages: [(&[usize], _); 4] =
-        [(&[0, 1], missing), (&[0, 1, 2], ""), (&[0, 1], missing), (&[0, 1, 1], "are both Citus group 1")];
+    let stages: [(&[usize], _); 4] = [
+        (&[0, 1], missing),
+        (&[0, 1, 2], ""),
+        (&[0, 1], missing),
+        (&[0, 1, 1], "are both Citus group 1"),
+    ];
     for (nodes, cause) in stages {
         daemon.reconfigure(&source(&cluster, nodes, ""));
         daemon.start();
@@ -142,23 +181,39 @@ async fn what_would_corrupt_the_replica_is_reported() {
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1, 2], "gid_pattern = 'xa'"));
     let errors = check_errors(&daemon);
     assert!(errors.contains("does not join the gids of Citus"), "{errors}");
-    cluster.everywhere(errors.lines().find(|line| line.contains("ALTER PUBLICATION")).expect(&errors)).await;
+    cluster
+        .everywhere(errors.lines().find(|line| line.contains("ALTER PUBLICATION")).expect(&errors))
+        .await;
     daemon.reconfigure(&source(&cluster, &[0, 1, 2], ""));
     assert_eq!(check_errors(&daemon), "");
 
     let shard = format!("accounts_{}", cluster.shard_at("accounts", 1).await);
     let other = cluster.shard_at("accounts", 2).await;
-    let id = cluster.nodes[2].execute(&format!("SELECT min(id) FROM accounts_{other}")).await.concat();
+    let id =
+        cluster.nodes[2].execute(&format!("SELECT min(id) FROM accounts_{other}")).await.concat();
     let version = |to| format!("UPDATE pg_extension SET extversion = {to} WHERE extname = 'citus'");
     let rename = |from: &str, to: &str| format!("ALTER TABLE {from} RENAME TO {to}");
-    let (twice, once) =
-        (format!("INSERT INTO {shard} VALUES ({id}, 1)"), format!("DELETE FROM {shard} WHERE id = {id}"));
+    let (twice, once) = (
+        format!("INSERT INTO {shard} VALUES ({id}, 1)"),
+        format!("DELETE FROM {shard} WHERE id = {id}"),
+    );
     let by_hand = cluster.nodes[1].connect().await;
-    execute(&by_hand, "SET citus.enable_manual_changes_to_shards = on; SET citus.enable_version_checks = off").await;
-    // Real Citus refuses to run if the extension's version differs from its library's, so only the imitation gets this case.
-    let unknown = (version("'9' || extversion"), version("substr(extversion, 2)"), "this untorn knows 12 to 14");
-    let others =
-        [(rename(&shard, "lost"), rename("lost", &shard), "is missing"), (twice, once, "two shards may hold one row")];
+    execute(
+        &by_hand,
+        "SET citus.enable_manual_changes_to_shards = on; SET citus.enable_version_checks = off",
+    )
+    .await;
+    // Real Citus refuses to run if the extension's version differs from its library's, so only the
+    // imitation gets this case.
+    let unknown = (
+        version("'9' || extversion"),
+        version("substr(extversion, 2)"),
+        "this untorn knows 12 to 14",
+    );
+    let others = [
+        (rename(&shard, "lost"), rename("lost", &shard), "is missing"),
+        (twice, once, "two shards may hold one row"),
+    ];
     for (damage, repair, cause) in (!cluster.is_real).then_some(unknown).into_iter().chain(others) {
         execute(&by_hand, &damage).await;
         daemon.start();

@@ -8,12 +8,15 @@ use postgres_protocol::password::scram_sha_256;
 use serde_json::json;
 use std::path::Path;
 
-const ACCESS: &str = "access = [{ identity = 'vera', role = 'viewer' }, { identity = 'otto', role = 'operator' },
+const ACCESS: &str =
+    "access = [{ identity = 'vera', role = 'viewer' }, { identity = 'otto', role = 'operator' },
                                 { identity = 'ada', role = 'admin' }]\n";
 
-/// Writes a users file in which each password is the user's name repeated twice, and returns its configuration line.
+/// Writes a users file in which each password is the user's name repeated twice, and returns its
+/// configuration line.
 fn users(dir: &Path, names: &[&str]) -> String {
-    let line = |name: &&str| format!("\"{name}\" \"{}\"\n", scram_sha_256(name.repeat(2).as_bytes()));
+    let line =
+        |name: &&str| format!("\"{name}\" \"{}\"\n", scram_sha_256(name.repeat(2).as_bytes()));
     write_atomically(&dir.join("users"), &names.iter().map(line).collect::<String>());
     format!("users_file = {:?}\n", dir.join("users"))
 }
@@ -21,10 +24,13 @@ fn users(dir: &Path, names: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_gives_its_users_role() {
     let dir = tempfile::tempdir().unwrap();
-    let console = Console::start_with(&(users(dir.path(), &["vera", "otto", "nora"]) + ACCESS)).await;
-    for (keys, expected) in
-        [("vera password=x", "28P01"), ("ada password=adaada", "28P01"), ("nora password=noranora", "28000")]
-    {
+    let console =
+        Console::start_with(&(users(dir.path(), &["vera", "otto", "nora"]) + ACCESS)).await;
+    for (keys, expected) in [
+        ("vera password=x", "28P01"),
+        ("ada password=adaada", "28P01"),
+        ("nora password=noranora", "28000"),
+    ] {
         assert_eq!(code(console.connect(&format!("user={keys}")).await), expected, "{keys}");
     }
     let viewer = console.connect("user=vera password=veravera").await.unwrap();
@@ -35,14 +41,20 @@ async fn a_password_gives_its_users_role() {
     let operator = console.connect("user=otto password=ottootto").await.unwrap();
     operator.batch_execute("RETRY").await.unwrap();
     assert_eq!(code(operator.batch_execute("SKIP 'x1'").await), "42501");
-    assert!(console.audited(&["otto at 127.0.0.1", "retry", "done"]) && console.audited(&["vera", "RETRY", "failed"]));
+    assert!(
+        console.audited(&["otto at 127.0.0.1", "retry", "done"])
+            && console.audited(&["vera", "RETRY", "failed"])
+    );
     assert!(console.audited(&["login", "vera", "failed"]));
 
     users(dir.path(), &["ada"]);
     assert_eq!(console.psql("password=adaada", &["SHOW is_superuser"]), "on\n");
-    let status_of = |headers: &str| post(console.http, headers, &json!({ "query": "SELECT 1" }).to_string()).0;
+    let status_of =
+        |headers: &str| post(console.http, headers, &json!({ "query": "SELECT 1" }).to_string()).0;
     // ada:adaada and ada:x.
-    let statuses = ["Authorization: Basic YWRhOmFkYWFkYQ==\r\n", "Authorization: Basic YWRhOng=\r\n", ""].map(status_of);
+    let statuses =
+        ["Authorization: Basic YWRhOmFkYWFkYQ==\r\n", "Authorization: Basic YWRhOng=\r\n", ""]
+            .map(status_of);
     assert_eq!(statuses, [200, 401, 401]);
     assert!(console.daemon.metrics().contains("untorn_console_refused_logins_total 4"));
 }
@@ -57,10 +69,14 @@ async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_ref
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(dir.path().join(format!("{name}.key")), private).unwrap();
     }
-    let tls = |more: &str| format!("tls = {{ cert = '{home}/server.crt', key = '{home}/server.key'{more} }}\n{ACCESS}");
-    let (client_ca, users) = (format!(", client_ca = '{home}/ca.crt'"), users(dir.path(), &["ada"]));
+    let tls = |more: &str| {
+        format!("tls = {{ cert = '{home}/server.crt', key = '{home}/server.key'{more} }}\n{ACCESS}")
+    };
+    let (client_ca, users) =
+        (format!(", client_ca = '{home}/ca.crt'"), users(dir.path(), &["ada"]));
     let verified = format!("sslmode=verify-ca sslrootcert={home}/ca.crt");
-    let certified = |name: &str| format!("{verified} sslcert={home}/{name}.crt sslkey={home}/{name}.key");
+    let certified =
+        |name: &str| format!("{verified} sslcert={home}/{name}.crt sslkey={home}/{name}.key");
     let callers = [certified("otto"), certified("nora"), format!("{verified} password=adaada")];
     let cases = [
         (tls(&client_ca), ["off\n", "has no role here", "certificate required"]),
@@ -91,11 +107,16 @@ async fn check_names_what_is_wrong_with_the_section() {
         assert_eq!(output.status.code(), Some(64));
         String::from_utf8(output.stderr).unwrap()
     };
-    let errors =
-        errors_for(&format!("http = '0.0.0.0:1'\nusers_file = {:?}\nquery_memory = '1MiB'", dir.path().join("users")));
-    for key in
-        ["http: is reached beyond loopback", "users_file: line 1 of", "access: is missing", "query_memory: is below"]
-    {
+    let errors = errors_for(&format!(
+        "http = '0.0.0.0:1'\nusers_file = {:?}\nquery_memory = '1MiB'",
+        dir.path().join("users")
+    ));
+    for key in [
+        "http: is reached beyond loopback",
+        "users_file: line 1 of",
+        "access: is missing",
+        "query_memory: is below",
+    ] {
         assert!(errors.contains(&format!("console.{key}")), "{errors}");
     }
     assert!(!errors.contains("hunter2"), "{errors}");

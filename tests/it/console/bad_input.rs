@@ -1,4 +1,5 @@
-//! Any client input results either in a proper SQLSTATE and a session that stays usable, or in a clean close.
+//! Any client input results either in a proper SQLSTATE and a session that stays usable, or in a
+//! clean close.
 
 use super::Console;
 use super::raw::{Raw, bind, execute, message, packet, parse, query, run, startup, sync};
@@ -21,9 +22,14 @@ async fn a_bad_startup_packet_gets_an_error_and_is_closed() {
     for (bytes, expected) in cases {
         assert_eq!(Raw::connect(console.port).exchange(&bytes), expected, "{bytes:?}");
     }
-    let newer = packet(b"\0\x03\0\x02user\0a\0_pq_.x\0y\0options\0-c application_name=a\\ b --work-mem=1\0\0");
+    let newer = packet(
+        b"\0\x03\0\x02user\0a\0_pq_.x\0y\0options\0-c application_name=a\\ b --work-mem=1\0\0",
+    );
     let greeting = Raw::connect(console.port).exchange(&newer);
-    assert!(greeting.starts_with("v R ?42704 application_name=a b ") && greeting.ends_with("<I>"), "{greeting}");
+    assert!(
+        greeting.starts_with("v R ?42704 application_name=a b ") && greeting.ends_with("<I>"),
+        "{greeting}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,7 +44,10 @@ async fn a_bad_message_is_refused_and_one_that_cannot_be_framed_ends_the_connect
         ([message(b'P', &[b"\0SELECT 1\0\xff\xff"]), sync()].concat(), "!08P01 <I>"),
         ([message(b'D', &[b"X\0"]), sync()].concat(), "!08P01 <I>"),
         ([typed.clone(), bind("", ""), sync()].concat(), "1 !08P01 <I>"),
-        ([typed, message(b'B', &[b"\0\0\0\x01\0\x01\0\x01\0\0\0\x01x\0\0"]), sync()].concat(), "1 !22P03 <I>"),
+        (
+            [typed, message(b'B', &[b"\0\0\0\x01\0\x01\0\x01\0\0\0\x01x\0\0"]), sync()].concat(),
+            "1 !22P03 <I>",
+        ),
         ([message(b'd', &[b"stray"]), sync()].concat(), "<I>"),
         (query(&format!("SELECT '{}'", "x".repeat(10_000_000))), "!54000 <I>"),
         (query(&" ".repeat(CONSOLE_MESSAGE_BYTES_MAX)), "!54000 <I>"),
@@ -63,11 +72,14 @@ async fn a_bad_message_is_refused_and_one_that_cannot_be_framed_ends_the_connect
 async fn a_session_limits_its_statements_and_portals() {
     let console = Console::start().await;
     let mut session = console.raw();
-    let statements: Vec<_> = (0..10_000).map(|number| parse(&format!("s{number}"), "SHOW ALL")).collect();
-    session.assert_pipeline(&statements, &format!("{}!54000 <I>", "1 ".repeat(CONSOLE_PREPARED_MAX)));
+    let statements: Vec<_> =
+        (0..10_000).map(|number| parse(&format!("s{number}"), "SHOW ALL")).collect();
+    session
+        .assert_pipeline(&statements, &format!("{}!54000 <I>", "1 ".repeat(CONSOLE_PREPARED_MAX)));
     let portals: Vec<_> = (0..1_000).map(|number| bind(&format!("p{number}"), "s0")).collect();
     session.assert_pipeline(&portals, &format!("{}!54000 <I>", "2 ".repeat(CONSOLE_PORTALS_MAX)));
-    session.assert_queries(&[("DEALLOCATE ALL; PREPARE s AS SELECT 1", "DEALLOCATE ALL PREPARE <I>")]);
+    session
+        .assert_queries(&[("DEALLOCATE ALL; PREPARE s AS SELECT 1", "DEALLOCATE ALL PREPARE <I>")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +101,10 @@ async fn slow_clients_do_not_block_others_and_a_cancel_between_statements_does_n
         other.send(&steps[..step].concat());
         other.cancel(true);
         let response = other.exchange(&steps[step..].concat());
-        assert!(response.ends_with("SELECT 1 <I>") || response.ends_with("!57014 <I>"), "{response}");
+        assert!(
+            response.ends_with("SELECT 1 <I>") || response.ends_with("!57014 <I>"),
+            "{response}"
+        );
         other.assert_queries(STILL_USABLE);
     }
 }

@@ -11,13 +11,17 @@ pub fn post(port: u16, headers: &str, body: &str) -> (u16, Value) {
     let mut tcp = Raw::connect(port).tcp;
     let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
     let request = format!(
-        "POST /sql HTTP/1.1\r\n{host}{headers}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        "POST /sql HTTP/1.1\r\n{host}{headers}Connection: close\r\nContent-Length: {}\r\n\r\n\
+         {body}",
         body.len()
     );
     tcp.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
     tcp.read_to_string(&mut response).unwrap();
-    (response[9..12].parse().unwrap(), serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap())
+    (
+        response[9..12].parse().unwrap(),
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap(),
+    )
 }
 
 pub struct Socket(BufReader<TcpStream>);
@@ -26,9 +30,19 @@ impl Socket {
     /// Opens a WebSocket. The error is the response's status line.
     pub fn open(port: u16, headers: &str) -> Result<Self, String> {
         let mut socket = BufReader::new(Raw::connect(port).tcp);
-        let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
-        write!(socket.get_mut(), "GET /ws HTTP/1.1\r\nHost: localhost\r\n{headers}{upgrade}\r\n\r\n").unwrap();
-        let head: Vec<_> = socket.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+        let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+             Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
+        write!(
+            socket.get_mut(),
+            "GET /ws HTTP/1.1\r\nHost: localhost\r\n{headers}{upgrade}\r\n\r\n"
+        )
+        .unwrap();
+        let head: Vec<_> = socket
+            .by_ref()
+            .lines()
+            .map(Result::unwrap)
+            .take_while(|line| !line.is_empty())
+            .collect();
         if head[0].contains("101") { Ok(Self(socket)) } else { Err(head[0].clone()) }
     }
 
@@ -36,7 +50,10 @@ impl Socket {
         let text = message.to_string();
         // One short text frame, with an all-zero mask.
         assert!(text.len() < 126);
-        self.0.get_mut().write_all(&[&[0x81, 0x80 | text.len() as u8, 0, 0, 0, 0], text.as_bytes()].concat()).unwrap();
+        self.0
+            .get_mut()
+            .write_all(&[&[0x81, 0x80 | text.len() as u8, 0, 0, 0, 0], text.as_bytes()].concat())
+            .unwrap();
     }
 
     /// The next message's type and payload.
@@ -54,15 +71,20 @@ impl Socket {
         (message["type"].as_str().unwrap().into(), message["payload"].take())
     }
 
-    /// Sends a message and collects the responses up to ReadyForQuery: rows, tags, error codes, and the transaction status.
+    /// Sends a message and collects the responses up to ReadyForQuery: rows, tags, error codes, and
+    /// the transaction status.
     pub fn request(&mut self, message: &Value) -> Value {
         self.send(message);
         let mut responses = Vec::new();
         loop {
             match self.next() {
-                (kind, status) if kind == "ReadyForQuery" => return responses.into_iter().chain([status]).collect(),
+                (kind, status) if kind == "ReadyForQuery" => {
+                    return responses.into_iter().chain([status]).collect();
+                }
                 (kind, error) if kind == "Error" => responses.push(error["code"].clone()),
-                (kind, payload) if kind == "Row" || kind == "CommandComplete" => responses.push(payload),
+                (kind, payload) if kind == "Row" || kind == "CommandComplete" => {
+                    responses.push(payload)
+                }
                 _ => {}
             }
         }
@@ -73,18 +95,36 @@ impl Socket {
 async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
     let console = Console::start().await;
     let send = |request: Value| post(console.http, "", &request.to_string());
-    let (status, response) = send(json!({ "query": "SELECT 1 AS one, 'a' AS b; COMMIT; SHOW nothing; SELECT 2" }));
-    let [rows, commit, error] = &response["results"].as_array().unwrap()[..] else { panic!("{response}") };
-    assert_eq!((status, &rows["tag"], &rows["rows"]), (200, &json!("SELECT 1"), &json!([[1, "a"]])));
+    let (status, response) =
+        send(json!({ "query": "SELECT 1 AS one, 'a' AS b; COMMIT; SHOW nothing; SELECT 2" }));
+    let [rows, commit, error] = &response["results"].as_array().unwrap()[..] else {
+        panic!("{response}")
+    };
+    assert_eq!(
+        (status, &rows["tag"], &rows["rows"]),
+        (200, &json!("SELECT 1"), &json!([[1, "a"]]))
+    );
     assert_eq!(rows["desc"]["columns"][0]["name"], "one");
     assert_eq!((&commit["ok"], &commit["notices"][0]["code"]), (&json!("COMMIT"), &json!("25P01")));
     assert_eq!(error["error"]["code"], "42704");
 
     let queries = json!([{ "query": "SHOW a.b" }, { "query": "BEGIN" }, { "query": "RETRY" }]);
     let (_, response) = send(json!({ "queries": queries, "options": { "a.b": 5 } }));
-    assert_eq!((&response["results"][0]["rows"], &response["results"][2]["ok"]), (&json!([["5"]]), &json!("RETRY")));
-    assert_eq!(send(json!({ "query": "SHOW COMMANDS" })).1["results"][0]["rows"], json!([]), "it was rolled back");
-    for bad in [json!({}), json!({ "sql": "SELECT 1" }), json!("SELECT 1"), json!({ "query": "SELECT '\0'" })] {
+    assert_eq!(
+        (&response["results"][0]["rows"], &response["results"][2]["ok"]),
+        (&json!([["5"]]), &json!("RETRY"))
+    );
+    assert_eq!(
+        send(json!({ "query": "SHOW COMMANDS" })).1["results"][0]["rows"],
+        json!([]),
+        "it was rolled back"
+    );
+    for bad in [
+        json!({}),
+        json!({ "sql": "SELECT 1" }),
+        json!("SELECT 1"),
+        json!({ "query": "SELECT '\0'" }),
+    ] {
         assert_eq!(send(bad).0, 400);
     }
 }

@@ -1,4 +1,5 @@
-//! Checks totals through the console during transfers at the sources and in a local table, while the daemon is killed.
+//! Checks totals through the console during transfers at the sources and in a local table, while
+//! the daemon is killed.
 
 use super::Console;
 use crate::support::daemon::source_of;
@@ -22,8 +23,10 @@ impl Load {
     async fn run_reconnecting(&self, client: impl AsyncFn(&Client) -> Result<(), Error>) {
         let address = format!("host=127.0.0.1 port={} user=ada", self.port);
         while !self.stops.load(Relaxed) {
-            let (session, connection) =
-                eventually("a session", async || tokio_postgres::connect(&address, NoTls).await.ok()).await;
+            let (session, connection) = eventually("a session", async || {
+                tokio_postgres::connect(&address, NoTls).await.ok()
+            })
+            .await;
             tokio::spawn(connection);
             let error = client(&session).await.err();
             let code = error.as_ref().and_then(Error::code).map_or("", |code| code.code());
@@ -41,8 +44,10 @@ impl Load {
         let sessions = [servers[0].connect().await, servers[1].connect().await];
         for turn in (0..).take_while(|_| !self.stops.load(Relaxed)) {
             for (session, change) in sessions.iter().zip(["+", "-"]) {
-                let update =
-                    format!("UPDATE accounts SET balance = balance {change} 1.01 WHERE id / 2 = {}", turn % 10);
+                let update = format!(
+                    "UPDATE accounts SET balance = balance {change} 1.01 WHERE id / 2 = {}",
+                    turn % 10
+                );
                 execute(session, &format!("BEGIN; {update}; PREPARE TRANSACTION 't{turn}'")).await;
             }
             for session in &sessions {
@@ -54,7 +59,9 @@ impl Load {
     async fn transfer_locally(&self, session: &Client) -> Result<(), Error> {
         loop {
             let turn = self.iterations[0].load(Relaxed);
-            let update = |change, id| format!("UPDATE purses SET balance = balance {change} 0.07 WHERE id = {id}");
+            let update = |change, id| {
+                format!("UPDATE purses SET balance = balance {change} 0.07 WHERE id = {id}")
+            };
             let (plus, minus) = (update("+", turn % ACCOUNTS), update("-", turn * 7 % ACCOUNTS));
             session.batch_execute(&format!("BEGIN; {plus}; {minus}; COMMIT")).await?;
             if self.finish_iteration(0) {
@@ -64,7 +71,8 @@ impl Load {
     }
 
     async fn sum(&self, session: &Client) -> Result<(), Error> {
-        let query = "SELECT count(*), sum(a.balance) = 0, sum(p.balance) = 0 FROM accounts a JOIN purses p USING (id)";
+        let query = "SELECT count(*), sum(a.balance) = 0, sum(p.balance) = 0 FROM accounts a JOIN purses \
+             p USING (id)";
         loop {
             let row = session.query_one(query, &[]).await?;
             assert_eq!((row.get(0), row.get(1), row.get(2)), (ACCOUNTS as i64, true, true));
@@ -75,7 +83,11 @@ impl Load {
     }
 
     async fn follow(&self, client: usize, table: &str, session: &Client) -> Result<(), Error> {
-        session.batch_execute(&format!("BEGIN; DECLARE c CURSOR FOR SUBSCRIBE {table} WITH (PROGRESS)")).await?;
+        session
+            .batch_execute(&format!(
+                "BEGIN; DECLARE c CURSOR FOR SUBSCRIBE {table} WITH (PROGRESS)"
+            ))
+            .await?;
         let (mut cents, mut newest) = (HashMap::new(), 0);
         loop {
             let mut has_changed = false;
@@ -84,10 +96,17 @@ impl Load {
                 let time: u64 = row.get(0).unwrap().parse().unwrap();
                 assert!(time >= std::mem::replace(&mut newest, time));
                 let Some(id) = row.get(3) else { continue };
-                cents.insert(id.to_owned(), row.get(4).unwrap().replace('.', "").parse::<i64>().unwrap());
+                cents.insert(
+                    id.to_owned(),
+                    row.get(4).unwrap().replace('.', "").parse::<i64>().unwrap(),
+                );
                 has_changed = true;
             }
-            assert_eq!((cents.len() as u64, cents.values().sum::<i64>()), (ACCOUNTS, 0), "{table}: {cents:?}");
+            assert_eq!(
+                (cents.len() as u64, cents.values().sum::<i64>()),
+                (ACCOUNTS, 0),
+                "{table}: {cents:?}"
+            );
             if has_changed && self.finish_iteration(client) || self.stops.load(Relaxed) {
                 return Ok(());
             }
@@ -99,7 +118,8 @@ impl Load {
 async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
     let servers = [Postgres::start().await, Postgres::start().await];
     let filled = |table: &str, first: u64, step: u64| {
-        let rows: Vec<_> = (first..ACCOUNTS).step_by(step as usize).map(|id| format!("({id}, 0)")).collect();
+        let rows: Vec<_> =
+            (first..ACCOUNTS).step_by(step as usize).map(|id| format!("({id}, 0)")).collect();
         let create = format!("CREATE TABLE {table} (id int PRIMARY KEY, balance numeric(12, 2))");
         [create, format!("INSERT INTO {table} VALUES {}", rows.join(", "))]
     };
@@ -118,7 +138,10 @@ async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
         for kill in 0..=4 {
             for counter in &load.iterations {
                 let target = counter.load(Relaxed) + 5;
-                eventually("each client goes on", async || (counter.load(Relaxed) >= target).then_some(())).await;
+                eventually("each client goes on", async || {
+                    (counter.load(Relaxed) >= target).then_some(())
+                })
+                .await;
             }
             if kill < 4 {
                 console.daemon.kill();
@@ -140,12 +163,18 @@ async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_read_while_it_is_copied_again() {
     let servers = [Postgres::start().await];
-    servers[0].execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 100)").await;
+    servers[0]
+        .execute(
+            "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 100)",
+        )
+        .await;
     servers[0].execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let console = Console::start_with(&source_of(&servers)).await;
-    let (session, open) = (console.connect("user=ada").await.unwrap(), console.connect("user=ada").await.unwrap());
-    let count =
-        async |session: &Client| session.query_one("SELECT count(*) FROM t", &[]).await.unwrap().get::<_, i64>(0);
+    let (session, open) =
+        (console.connect("user=ada").await.unwrap(), console.connect("user=ada").await.unwrap());
+    let count = async |session: &Client| {
+        session.query_one("SELECT count(*) FROM t", &[]).await.unwrap().get::<_, i64>(0)
+    };
     execute(&open, "BEGIN").await;
     assert_eq!(count(&open).await, 100);
     for copies in 2..=4 {
@@ -155,7 +184,8 @@ async fn a_table_is_read_while_it_is_copied_again() {
             assert_eq!(count(&session).await, 100);
             let scan = console.daemon.admin_command(&["scan", "--table", "public.t"]);
             assert!(scan.status.success(), "{scan:?}");
-            after_the_copy += usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
+            after_the_copy +=
+                usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }

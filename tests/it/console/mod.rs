@@ -40,8 +40,9 @@ impl Console {
     /// Starts a daemon without waiting for it. `more` is appended to the `[console]` section.
     fn spawn(more: &str) -> Self {
         let (port, http) = (free_port(), free_port());
-        let mut daemon =
-            Daemon::new(&format!("[console]\nlisten = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{http}'\n{more}"));
+        let mut daemon = Daemon::new(&format!(
+            "[console]\nlisten = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{http}'\n{more}"
+        ));
         daemon.start();
         Self { daemon, port, http }
     }
@@ -52,7 +53,8 @@ impl Console {
 
     async fn connect(&self, keys: &str) -> Result<Client, tokio_postgres::Error> {
         let (client, connection) =
-            tokio_postgres::connect(&format!("host=127.0.0.1 port={} {keys}", self.port), NoTls).await?;
+            tokio_postgres::connect(&format!("host=127.0.0.1 port={} {keys}", self.port), NoTls)
+                .await?;
         tokio::spawn(connection);
         Ok(client)
     }
@@ -60,16 +62,18 @@ impl Console {
     /// Returns psql's output for these commands, followed by its errors.
     fn psql(&self, keys: &str, commands: &[&str]) -> String {
         let mut psql = Command::new(program("psql"));
-        psql.env_clear().arg("-XAtw").arg(format!("host=127.0.0.1 port={} user=ada {keys}", self.port));
-        let output = psql.args(commands.iter().flat_map(|command| ["-c", command])).output().unwrap();
+        psql.env_clear()
+            .arg("-XAtw")
+            .arg(format!("host=127.0.0.1 port={} user=ada {keys}", self.port));
+        let output =
+            psql.args(commands.iter().flat_map(|command| ["-c", command])).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     }
 
     fn audited(&self, words: &[&str]) -> bool {
-        self.daemon
-            .log()
-            .lines()
-            .any(|line| line.contains("untorn::audit") && words.iter().all(|word| line.contains(word)))
+        self.daemon.log().lines().any(|line| {
+            line.contains("untorn::audit") && words.iter().all(|word| line.contains(word))
+        })
     }
 }
 

@@ -10,7 +10,11 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     let servers = [Postgres::start().await, Postgres::start().await];
     let mut sections = "[source]\nkind = 'postgres'\n".to_owned();
     for (server, name) in servers.iter().zip(["a", "b"]) {
-        server.execute("CREATE TABLE t (id text PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+        server
+            .execute(
+                "CREATE TABLE t (id text PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES",
+            )
+            .await;
         sections += &source_tablet(name, &server.url("postgres").replacen('@', ":hunter2@", 1));
     }
     let console = Console::start_with(&sections).await;
@@ -34,7 +38,11 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     let streams = console.psql("", &["SHOW STREAMS"]);
     assert!(streams.starts_with("a|running|") && streams.contains("\nb|running|"), "{streams}");
     let config = console.psql("", &["SHOW CONFIG"]);
-    assert!(config.contains("source.tablets[1].slot|b|f\n") && config.contains("memory_budget|512MiB|t\n"), "{config}");
+    assert!(
+        config.contains("source.tablets[1].slot|b|f\n")
+            && config.contains("memory_budget|512MiB|t\n"),
+        "{config}"
+    );
     assert!(!config.contains("hunter2"), "{config}");
 
     servers[0].execute("BEGIN; INSERT INTO t VALUES ('a'); PREPARE TRANSACTION 'order-1'").await;
@@ -43,8 +51,13 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     servers[1].execute("INSERT INTO t VALUES ('b')").await;
     servers[0].execute("COMMIT PREPARED 'order-1'").await;
     for statement in ["SHOW TRANSACTIONS", "EXPLAIN TRANSACTION 'order-1'"] {
-        let waits = |output: &String| output.contains("|order-1|WAITING_TO_COMMIT|") && output.contains("|b|");
-        console.daemon.until(statement, || Some(console.psql("", &[statement])).filter(waits)).await;
+        let waits = |output: &String| {
+            output.contains("|order-1|WAITING_TO_COMMIT|") && output.contains("|b|")
+        };
+        console
+            .daemon
+            .until(statement, || Some(console.psql("", &[statement])).filter(waits))
+            .await;
     }
     servers[1].signal_walsender("b", "CONT").await;
     assert_eq!(code(client.batch_execute("EXPLAIN TRANSACTION 'none'").await), "42704");
@@ -54,7 +67,8 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     assert_eq!(code(client.batch_execute("RECOPY SERVER c").await), "22023");
     let commands = execute(&client, "SHOW COMMANDS").await;
     assert!(
-        commands[0].contains("|RECOPY|b public.t|done|") && commands[1].contains("|RECOPY|c|failed|"),
+        commands[0].contains("|RECOPY|b public.t|done|")
+            && commands[1].contains("|RECOPY|c|failed|"),
         "{commands:?}"
     );
     assert!(console.audited(&["recopy", "public.t of b", "done"]));
@@ -63,24 +77,42 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_several_hosts_finds_the_leader() {
-    let (log, (_tablets, port)) = (LogServer::start(LogKind::Directory).await, Daemon::tablets(&["r0"]));
-    let replica =
-        format!("[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = 'http://127.0.0.1:{port}'\n");
+    let (log, (_tablets, port)) =
+        (LogServer::start(LogKind::Directory).await, Daemon::tablets(&["r0"]));
+    let replica = format!(
+        "[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = \
+         'http://127.0.0.1:{port}'\n"
+    );
     let sections = replica + &log.section("log");
     let leader = Console::start_with(&sections).await;
     let standby = Console::spawn(&sections);
-    let refuses = || standby.psql("", &["SHOW STREAMS"]).contains("this is a standby").then_some(());
+    let refuses =
+        || standby.psql("", &["SHOW STREAMS"]).contains("this is a standby").then_some(());
     standby.daemon.until("it refuses what only the leader knows", refuses).await;
     let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{}", standby.port, leader.port);
-    let in_hot_standby = |attrs| standby.psql(&format!("{hosts} target_session_attrs={attrs}"), &["SHOW in_hot_standby"]);
-    assert_eq!([in_hot_standby("any"), in_hot_standby("primary"), in_hot_standby("read-write")], ["on\n", "off\n", "off\n"]);
+    let in_hot_standby = |attrs| {
+        standby.psql(&format!("{hosts} target_session_attrs={attrs}"), &["SHOW in_hot_standby"])
+    };
+    assert_eq!(
+        [in_hot_standby("any"), in_hot_standby("primary"), in_hot_standby("read-write")],
+        ["on\n", "off\n", "off\n"]
+    );
     let conninfo = format!("host=127.0.0.1 port={} user=u", leader.port);
-    let (session, connection) = tokio_postgres::connect(&conninfo, tokio_postgres::NoTls).await.unwrap();
+    let (session, connection) =
+        tokio_postgres::connect(&conninfo, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     leader.daemon.signal("STOP");
-    standby.daemon.until("it leads", || (standby.psql("", &["SHOW in_hot_standby"]) == "off\n").then_some(())).await;
+    standby
+        .daemon
+        .until("it leads", || (standby.psql("", &["SHOW in_hot_standby"]) == "off\n").then_some(()))
+        .await;
     leader.daemon.signal("CONT");
-    leader.daemon.until("it stands by", || (leader.psql("", &["SHOW in_hot_standby"]) == "on\n").then_some(())).await;
+    leader
+        .daemon
+        .until("it stands by", || {
+            (leader.psql("", &["SHOW in_hot_standby"]) == "on\n").then_some(())
+        })
+        .await;
     assert_eq!(code(session.batch_execute("SELECT 1").await), "57P01");
     assert_eq!(in_hot_standby("primary"), "off\n");
 }

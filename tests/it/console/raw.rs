@@ -1,4 +1,5 @@
-//! A wire-level client that sends arbitrary bytes and renders each received message as a short token.
+//! A wire-level client that sends arbitrary bytes and renders each received message as a short
+//! token.
 
 use crate::support::daemon::WAIT_TIMEOUT;
 use std::io::{Read, Write};
@@ -67,7 +68,8 @@ impl Raw {
         self.tcp.write_all(bytes).unwrap();
     }
 
-    /// Sends `bytes` and returns the tokens of all messages up to the next ReadyForQuery or the end of the connection.
+    /// Sends `bytes` and returns the tokens of all messages up to the next ReadyForQuery or the end
+    /// of the connection.
     pub fn exchange(&mut self, bytes: &[u8]) -> String {
         self.send(bytes);
         let mut tokens = vec![self.next_token()];
@@ -91,14 +93,20 @@ impl Raw {
         assert_eq!(self.exchange(&[messages.concat(), sync()].concat()), expected);
     }
 
-    /// Sends a CancelRequest, with the right or a wrong key, on another connection, and waits until the server closes that connection.
+    /// Sends a CancelRequest, with the right or a wrong key, on another connection, and waits until
+    /// the server closes that connection.
     pub fn cancel(&self, has_right_key: bool) {
         let mut request = packet(&[&80_877_102_u32.to_be_bytes(), &*self.key].concat());
         request[15] ^= u8::from(!has_right_key);
-        assert_eq!(Self::connect(self.tcp.peer_addr().unwrap().port()).exchange(&request), "<closed>");
+        assert_eq!(
+            Self::connect(self.tcp.peer_addr().unwrap().port()).exchange(&request),
+            "<closed>"
+        );
     }
 
-    /// Reads one message and renders it: a command tag verbatim, `!CODE` for an error, `?CODE` for a notice, `(a|b)` for a row, `name=value` for a parameter, `<I>` for ReadyForQuery, quoted text for CopyData, and otherwise the message's type byte.
+    /// Reads one message and renders it: a command tag verbatim, `!CODE` for an error, `?CODE` for
+    /// a notice, `(a|b)` for a row, `name=value` for a parameter, `<I>` for ReadyForQuery, quoted
+    /// text for CopyData, and otherwise the message's type byte.
     pub fn next_token(&mut self) -> String {
         let mut head = [0; 5];
         if let Err(error) = self.tcp.read_exact(&mut head) {
@@ -130,7 +138,9 @@ impl Raw {
 fn cells(mut rest: &[u8]) -> Vec<String> {
     let cell = || {
         let length = usize::try_from(i32::from_be_bytes(rest.split_off(..4)?.try_into().unwrap()));
-        Some(length.map_or("NULL".into(), |length| String::from_utf8_lossy(rest.split_off(..length).unwrap()).into()))
+        Some(length.map_or("NULL".into(), |length| {
+            String::from_utf8_lossy(rest.split_off(..length).unwrap()).into()
+        }))
     };
     std::iter::from_fn(cell).collect()
 }

@@ -34,12 +34,18 @@ const SIMPLE: &[(&str, &str)] = &[
     ("BEGIN READ ONLY; BEGIN; SHOW transaction_read_only", "BEGIN ?25001 BEGIN T (on) SHOW <T>"),
     ("SELECT 1; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "T (1) SELECT 1 !25001 <E>"),
     ("ROLLBACK; SHOW transaction_read_only", "ROLLBACK T (off) SHOW <I>"),
-    ("SET statement_timeout = 90000; SHOW statement_timeout; RESET ALL", "SET T (90s) SHOW RESET <I>"),
+    (
+        "SET statement_timeout = 90000; SHOW statement_timeout; RESET ALL",
+        "SET T (90s) SHOW RESET <I>",
+    ),
     ("SET TIME ZONE -3.5", "SET TimeZone=<-03:30>+03:30 <I>"),
     ("PREPARE p AS SELECT 7; EXECUTE p; DEALLOCATE p", "PREPARE T (7) SELECT 1 DEALLOCATE <I>"),
     ("EXECUTE p", "!26000 <I>"),
     ("DECLARE c CURSOR FOR SELECT 1", "!25P01 <I>"),
-    ("BEGIN; DECLARE c CURSOR FOR SELECT 1; FETCH 5 c; FETCH c", "BEGIN DECLARE CURSOR T (1) FETCH 1 T FETCH 0 <T>"),
+    (
+        "BEGIN; DECLARE c CURSOR FOR SELECT 1; FETCH 5 c; FETCH c",
+        "BEGIN DECLARE CURSOR T (1) FETCH 1 T FETCH 0 <T>",
+    ),
     ("DECLARE c CURSOR FOR SELECT 1", "!42P03 <E>"),
     ("ROLLBACK; CLOSE c", "ROLLBACK !34000 <I>"),
     ("BEGIN; DECLARE c CURSOR FOR SELECT 1; FETCH 0 c", "BEGIN DECLARE CURSOR T FETCH 0 <T>"),
@@ -55,7 +61,10 @@ const SIMPLE: &[(&str, &str)] = &[
     ("ROLLBACK TO a; RELEASE a; COMMIT", "ROLLBACK RELEASE COMMIT <I>"),
     ("SAVEPOINT a", "!25P01 <I>"),
     ("COMMIT AND CHAIN", "!25P01 <I>"),
-    ("BEGIN READ ONLY; COMMIT AND CHAIN; SHOW transaction_read_only", "BEGIN COMMIT T (on) SHOW <T>"),
+    (
+        "BEGIN READ ONLY; COMMIT AND CHAIN; SHOW transaction_read_only",
+        "BEGIN COMMIT T (on) SHOW <T>",
+    ),
     ("SHOW nothing", "!42704 <E>"),
     ("ROLLBACK AND CHAIN", "ROLLBACK <T>"),
     ("ROLLBACK", "ROLLBACK <I>"),
@@ -80,17 +89,28 @@ fn extended() -> Vec<(Vec<Vec<u8>>, &'static str)> {
     vec![
         (vec![run("SET a.c = 1")], "1 2 SET <I>"),
         (
-            vec![run("SET a.c = 2"), run("SET DateStyle = never"), run("ROLLBACK"), query("SELECT 1")],
+            vec![
+                run("SET a.c = 2"),
+                run("SET DateStyle = never"),
+                run("ROLLBACK"),
+                query("SELECT 1"),
+            ],
             "1 2 SET 1 2 !22023 <I>",
         ),
         (vec![run("SHOW a.c"), run("")], "1 2 (1) SHOW 1 2 I <I>"),
         (vec![parse("", "SELECT 1; SELECT 2")], "!42601 <I>"),
         (vec![parse("s", "SELECT 1"), describe("Ss"), parse("s", "SELECT 2")], "1 t T !42P05 <I>"),
-        (vec![bind("p", "s"), execute("p", 1), execute("p", 1), execute("p", 0)], "2 (1) s SELECT 0 SELECT 0 <I>"),
+        (
+            vec![bind("p", "s"), execute("p", 1), execute("p", 1), execute("p", 0)],
+            "2 (1) s SELECT 0 SELECT 0 <I>",
+        ),
         (vec![execute("p", 0)], "!34000 <I>"),
         (vec![bind("", "none")], "!26000 <I>"),
         (vec![bind("p", "s"), run("BEGIN")], "2 1 2 BEGIN <T>"),
-        (vec![parse("", "FETCH p"), bind("", ""), describe("P"), execute("", 0)], "1 2 T (1) FETCH 1 <T>"),
+        (
+            vec![parse("", "FETCH p"), bind("", ""), describe("P"), execute("", 0)],
+            "1 2 T (1) FETCH 1 <T>",
+        ),
         (
             vec![
                 run("DECLARE c CURSOR FOR SELECT 1"),
@@ -148,7 +168,8 @@ async fn a_command_in_an_explicit_transaction_runs_at_commit() {
         ("COMMIT", "!55000 application_name= <I>"),
     ]);
     session.assert_pipeline(&[run("BEGIN"), run("RETRY")], "1 2 BEGIN 1 2 RETRY <T>");
-    session.assert_pipeline(&[run("COMMIT"), run("RETRY")], "1 2 ?00000 COMMIT 1 2 ?00000 RETRY <I>");
+    session
+        .assert_pipeline(&[run("COMMIT"), run("RETRY")], "1 2 ?00000 COMMIT 1 2 ?00000 RETRY <I>");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,7 +177,10 @@ async fn a_terminated_session_receives_the_reason() {
     let mut console = Console::start().await;
     for (text, expected) in [("BEGIN", "BEGIN <T>"), ("BEGIN; SHOW nothing", "BEGIN !42704 <E>")] {
         let mut session = console.raw();
-        session.assert_queries(&[("SET idle_in_transaction_session_timeout = '20ms'", "SET <I>"), (text, expected)]);
+        session.assert_queries(&[
+            ("SET idle_in_transaction_session_timeout = '20ms'", "SET <I>"),
+            (text, expected),
+        ]);
         assert_eq!(session.exchange(&[]), "!25P03 <closed>");
     }
     let mut session = console.raw();

@@ -9,7 +9,8 @@ const CREATE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 #[tokio::test(flavor = "multi_thread")]
 async fn create_table_waits_for_commit_and_fails_there() {
     let console = Console::start().await;
-    let (mut session, mut other, begin_create) = (console.raw(), console.raw(), format!("BEGIN; {CREATE}"));
+    let (mut session, mut other, begin_create) =
+        (console.raw(), console.raw(), format!("BEGIN; {CREATE}"));
     session.assert_queries(&[
         ("BEGIN; SELECT 1; COMMIT; SELCT", "!42601 <I>"),
         (&format!("{CREATE}; SELECT 1"), "!25001 <I>"),
@@ -19,11 +20,24 @@ async fn create_table_waits_for_commit_and_fails_there() {
         (&begin_create, "BEGIN CREATE TABLE <T>"),
     ]);
     other.assert_queries(&[("SELECT * FROM t", "!42P01 <I>")]);
-    session.assert_queries(&[("COMMIT", "COMMIT <I>"), (&begin_create, "BEGIN CREATE TABLE <T>"), ("COMMIT", "!42P07 <I>")]);
+    session.assert_queries(&[
+        ("COMMIT", "COMMIT <I>"),
+        (&begin_create, "BEGIN CREATE TABLE <T>"),
+        ("COMMIT", "!42P07 <I>"),
+    ]);
     other.assert_queries(&[("SELECT * FROM t", "T SELECT 0 <I>")]);
-    other.assert_pipeline(&[run("INSERT INTO t VALUES (1)"), run("DROP TABLE t")], "1 2 INSERT 0 1 1 2 !25001 <I>");
-    assert_eq!(console.psql("", &["BEGIN", "DROP TABLE t", "COMMIT", "SHOW TABLES"]), "BEGIN\nDROP TABLE\nCOMMIT\n");
-    assert!(console.audited(&["CREATE TABLE t", "failed"]) && console.audited(&["DROP TABLE t", "done"]));
+    other.assert_pipeline(
+        &[run("INSERT INTO t VALUES (1)"), run("DROP TABLE t")],
+        "1 2 INSERT 0 1 1 2 !25001 <I>",
+    );
+    assert_eq!(
+        console.psql("", &["BEGIN", "DROP TABLE t", "COMMIT", "SHOW TABLES"]),
+        "BEGIN\nDROP TABLE\nCOMMIT\n"
+    );
+    assert!(
+        console.audited(&["CREATE TABLE t", "failed"])
+            && console.audited(&["DROP TABLE t", "done"])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,15 +53,24 @@ async fn writes_share_the_outcome_of_their_transaction() {
         ("INSERT INTO t VALUES (1); ROLLBACK TO b", "INSERT 0 1 ROLLBACK <T>"),
         ("COMMIT", "COMMIT <I>"),
     ]);
-    session.assert_pipeline(&[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")], "1 2 INSERT 0 1 !42704 <I>");
-    session.assert_pipeline(&[run("INSERT INTO t VALUES (1)"), execute("", 0)], "1 2 INSERT 0 1 !55000 <I>");
+    session.assert_pipeline(
+        &[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")],
+        "1 2 INSERT 0 1 !42704 <I>",
+    );
+    session.assert_pipeline(
+        &[run("INSERT INTO t VALUES (1)"), execute("", 0)],
+        "1 2 INSERT 0 1 !55000 <I>",
+    );
     session.assert_queries(&[(&format!("BEGIN; {count}"), "BEGIN T (0) SELECT 1 <T>")]);
     other.assert_pipeline(
         &[run("INSERT INTO t VALUES (1)"), run("INSERT INTO t VALUES (2)")],
         "1 2 INSERT 0 1 1 2 INSERT 0 1 <I>",
     );
     session.assert_queries(&[
-        (&format!("INSERT INTO t VALUES (3); {count}; COMMIT"), "INSERT 0 1 T (1) SELECT 1 COMMIT <I>"),
+        (
+            &format!("INSERT INTO t VALUES (3); {count}; COMMIT"),
+            "INSERT 0 1 T (1) SELECT 1 COMMIT <I>",
+        ),
         (&format!("{count}; SET read_point = latest"), "T (3) SELECT 1 !25001 <I>"),
         ("BEGIN READ ONLY; SELECT 1; DELETE FROM t", "BEGIN T (1) SELECT 1 !25006 <E>"),
         ("ROLLBACK; SET transaction_rule = strict", "ROLLBACK SET <I>"),
@@ -56,7 +79,10 @@ async fn writes_share_the_outcome_of_their_transaction() {
     ]);
 
     let client = console.connect("user=ada").await.unwrap();
-    assert_eq!(client.execute("UPDATE t SET v = $1 WHERE id = $2", &[&"é", &2_i32]).await.unwrap(), 1);
+    assert_eq!(
+        client.execute("UPDATE t SET v = $1 WHERE id = $2", &[&"é", &2_i32]).await.unwrap(),
+        1
+    );
     let row = client.query_one("SELECT id, v FROM t WHERE v = $1", &[&"é"]).await.unwrap();
     assert_eq!((row.get(0), row.get(1)), (2_i32, "é"));
     assert_eq!(code(client.execute("INSERT INTO t VALUES ($1)", &[&2_i32]).await), "23505");
@@ -78,16 +104,31 @@ async fn savepoints_roll_back_writes_as_in_postgresql() {
     const ALL: &str = "SELECT string_agg(id || v, ' ' ORDER BY id) FROM t";
     at_both(|session| {
         session.assert_queries(&[
-            ("BEGIN; INSERT INTO t VALUES (1, 'a'), (2, 'a'); SAVEPOINT a", "BEGIN INSERT 0 2 SAVEPOINT <T>"),
-            ("UPDATE t SET v = 'b'; UPDATE t SET v = 'c' WHERE id = 1; SAVEPOINT b", "UPDATE 2 UPDATE 1 SAVEPOINT <T>"),
+            (
+                "BEGIN; INSERT INTO t VALUES (1, 'a'), (2, 'a'); SAVEPOINT a",
+                "BEGIN INSERT 0 2 SAVEPOINT <T>",
+            ),
+            (
+                "UPDATE t SET v = 'b'; UPDATE t SET v = 'c' WHERE id = 1; SAVEPOINT b",
+                "UPDATE 2 UPDATE 1 SAVEPOINT <T>",
+            ),
             (
                 "DELETE FROM t; INSERT INTO t VALUES (3, 'd'); INSERT INTO t VALUES (3)",
                 "DELETE 2 INSERT 0 1 !23505 <E>",
             ),
             (&format!("ROLLBACK TO b; {ALL}"), "ROLLBACK T (1c 2b) SELECT 1 <T>"),
-            ("UPDATE t SET v = 'e'; SAVEPOINT c; DELETE FROM t; RELEASE b", "UPDATE 2 SAVEPOINT DELETE 2 RELEASE <T>"),
-            ("ROLLBACK TO a; INSERT INTO t VALUES (4, 'f'); ROLLBACK TO a", "ROLLBACK INSERT 0 1 ROLLBACK <T>"),
-            (&format!("INSERT INTO t VALUES (5, 'g'); COMMIT; {ALL}"), "INSERT 0 1 COMMIT T (1a 2a 5g) SELECT 1 <I>"),
+            (
+                "UPDATE t SET v = 'e'; SAVEPOINT c; DELETE FROM t; RELEASE b",
+                "UPDATE 2 SAVEPOINT DELETE 2 RELEASE <T>",
+            ),
+            (
+                "ROLLBACK TO a; INSERT INTO t VALUES (4, 'f'); ROLLBACK TO a",
+                "ROLLBACK INSERT 0 1 ROLLBACK <T>",
+            ),
+            (
+                &format!("INSERT INTO t VALUES (5, 'g'); COMMIT; {ALL}"),
+                "INSERT 0 1 COMMIT T (1a 2a 5g) SELECT 1 <I>",
+            ),
             (
                 "BEGIN; SAVEPOINT a; DROP TABLE t; ROLLBACK TO a; COMMIT",
                 "BEGIN SAVEPOINT DROP TABLE ROLLBACK COMMIT <I>",
@@ -131,7 +172,8 @@ async fn copy_from_reads_as_postgresql_does() {
         let failed =
             [run("COPY t FROM STDIN"), message(b'S', &[]), message(b'd', &[b"9\ta\n"]), message(b'f', &[b"no\0"])];
         session.assert_pipeline(&failed, "1 2 G !57014 <I>");
-        let rows = "SELECT string_agg(id || '=' || coalesce(v, '-'), ' ' ORDER BY id) FROM t WHERE id < 11";
+        let rows = "SELECT string_agg(id || '=' || coalesce(v, '-'), ' ' ORDER BY id) FROM t WHERE id < \
+             11";
         session.assert_queries(&[(rows, "T (0=#,!!x\"\n! 1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);
     })
     .await;

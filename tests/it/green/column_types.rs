@@ -6,7 +6,8 @@ use super::status::is_green;
 
 const DOMAINS: &str = "CREATE DOMAIN coarse AS numeric(8, 2); CREATE DOMAIN fine AS numeric(12, 4)";
 
-/// Each case is a table, its column's narrow type, the wide type, and a value that only the wide type preserves.
+/// Each case is a table, its column's narrow type, the wide type, and a value that only the wide
+/// type preserves.
 const CASES: [(&str, &str, &str, &str); 7] = [
     ("scales", "numeric(8, 2)", "numeric(12, 4)", "0.0037"),
     ("integers", "int", "numeric", "2.5"),
@@ -19,15 +20,21 @@ const CASES: [(&str, &str, &str, &str); 7] = [
 
 async fn narrow_site() -> Site {
     let site = Site::new(Setup::new(Replica::Postgres)).await;
-    let tables = CASES.map(|(table, narrow, ..)| format!("CREATE TABLE {table} (id int PRIMARY KEY, value {narrow})"));
+    let tables = CASES.map(|(table, narrow, ..)| {
+        format!("CREATE TABLE {table} (id int PRIMARY KEY, value {narrow})")
+    });
     site.everywhere(&format!("{DOMAINS}; {}", tables.join(";"))).await;
-    site.at_source("INSERT INTO scales VALUES (1, 4.25); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.at_source("INSERT INTO scales VALUES (1, 4.25); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     site
 }
 
 fn widen_and_write() -> String {
     let statements = CASES.map(|(table, _, wide, value)| {
-        format!("ALTER TABLE {table} ALTER value TYPE {wide}; INSERT INTO {table} VALUES (2, '{value}')")
+        format!(
+            "ALTER TABLE {table} ALTER value TYPE {wide}; INSERT INTO {table} VALUES (2, \
+             '{value}')"
+        )
     });
     statements.join(";")
 }
@@ -47,7 +54,10 @@ async fn the_status_is_not_green_once_a_rounded_value_is_visible() {
     site.start();
     // This returns just after a check, so the next check is two seconds away.
     site.green("equal types").await;
-    site.at_source("ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)").await;
+    site.at_source(
+        "ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)",
+    )
+    .await;
     until_true(site.replica(), "SELECT count(*) = 2 FROM scales").await;
     assert!(!is_green(&site.daemon.status().expect("a status")));
 }
@@ -65,7 +75,10 @@ async fn the_replica_is_widened_while_untorn_is_stopped() {
     let mut site = narrow_site().await;
     site.start();
     site.green("equal types").await;
-    site.at_source("ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)").await;
+    site.at_source(
+        "ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)",
+    )
+    .await;
     site.until_problem("column-type", Some("public.scales")).await;
     site.assert_wait_fails();
     site.restart();
@@ -82,8 +95,11 @@ async fn the_remedy_converts_floats_and_money() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;
     site.at_replica("CREATE TABLE sums (id int PRIMARY KEY, count float8, amount money)").await;
     site.at_source("CREATE TABLE sums (id int PRIMARY KEY, count bigint, amount numeric)").await;
-    site.at_source("INSERT INTO sums VALUES (1, 9007199254740993, 1.2345); CREATE PUBLICATION untorn FOR ALL TABLES")
-        .await;
+    site.at_source(
+        "INSERT INTO sums VALUES (1, 9007199254740993, 1.2345); CREATE PUBLICATION untorn FOR \
+         ALL TABLES",
+    )
+    .await;
     site.start();
     until_true(site.replica(), "SELECT count(*) = 1 FROM sums").await;
     site.fix("column-type", "public.sums").await;

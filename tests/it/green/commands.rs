@@ -9,7 +9,9 @@ use std::os::unix::fs::PermissionsExt;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_wait_waits_for_a_recopy() {
-    let mut site = Site::new(Setup { source_keys: "copy_rate = '16KiB'", ..Setup::new(Replica::Postgres) }).await;
+    let mut site =
+        Site::new(Setup { source_keys: "copy_rate = '16KiB'", ..Setup::new(Replica::Postgres) })
+            .await;
     site.everywhere("CREATE TABLE hashes (id int PRIMARY KEY, hash text)").await;
     site.at_source(
         "INSERT INTO hashes SELECT id, md5(id::text) FROM generate_series(1, 1200) id;
@@ -28,9 +30,12 @@ async fn status_wait_waits_for_a_recopy() {
 #[test]
 fn check_only_warns_if_its_own_user_cannot_create_the_data_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let (read_only, config) = (directory.path().join("closed"), directory.path().join("untorn.toml"));
-    let listeners = ["admin", "metrics"].map(|section| format!("{section}.listen = '127.0.0.1:{}'\n", free_port()));
-    fs::write(&config, format!("data_dir = {:?}\n{}", read_only.join("data"), listeners.concat())).unwrap();
+    let (read_only, config) =
+        (directory.path().join("closed"), directory.path().join("untorn.toml"));
+    let listeners = ["admin", "metrics"]
+        .map(|section| format!("{section}.listen = '127.0.0.1:{}'\n", free_port()));
+    fs::write(&config, format!("data_dir = {:?}\n{}", read_only.join("data"), listeners.concat()))
+        .unwrap();
     fs::create_dir(&read_only).unwrap();
     for (path, mode) in [(directory.path(), 0o755), (&config, 0o644), (&read_only, 0o555)] {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();

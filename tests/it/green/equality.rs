@@ -40,7 +40,11 @@ async fn of_one_source(
 }
 
 /// Compares complete tables: these sources have neither row filters nor column lists.
-async fn of_several_sources(sources: &[Postgres], daemon: &Daemon, replica: Option<&Postgres>) -> Vec<String> {
+async fn of_several_sources(
+    sources: &[Postgres],
+    daemon: &Daemon,
+    replica: Option<&Postgres>,
+) -> Vec<String> {
     let mut expected: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for source in sources {
         for table in compare::published(&source.connect().await).await {
@@ -52,7 +56,12 @@ async fn of_several_sources(sources: &[Postgres], daemon: &Daemon, replica: Opti
     for (table, mut rows) in expected {
         let mut actual = match replica {
             Some(server) => source_rows(slice::from_ref(server), &table).await,
-            None => daemon.scan(&table, "safe", "csv").expect("a scan").lines().map(str::to_owned).collect(),
+            None => daemon
+                .scan(&table, "safe", "csv")
+                .expect("a scan")
+                .lines()
+                .map(str::to_owned)
+                .collect(),
         };
         rows.sort_unstable();
         actual.sort_unstable();

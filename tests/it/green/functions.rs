@@ -15,10 +15,14 @@ async fn an_index_function_names_things_without_a_schema(replica: Replica) {
     )
     .await;
     for table in ["plain", "filtered", "parted"] {
-        site.at_source(&format!("CREATE INDEX ON {table} (fourfold(id)); INSERT INTO {table} VALUES (1), (2)")).await;
+        site.at_source(&format!(
+            "CREATE INDEX ON {table} (fourfold(id)); INSERT INTO {table} VALUES (1), (2)"
+        ))
+        .await;
     }
     site.at_source(
-        "CREATE PUBLICATION untorn FOR TABLE plain, parted, filtered WHERE (id > 1) WITH (publish_via_partition_root)",
+        "CREATE PUBLICATION untorn FOR TABLE plain, parted, filtered WHERE (id > 1) WITH \
+         (publish_via_partition_root)",
     )
     .await;
     site.start();
@@ -39,7 +43,9 @@ async fn a_check_reads_another_table() {
     )
     .await;
     let add = |id: u32, size: &str| {
-        format!("INSERT INTO boots VALUES ({id}, '{size}'); INSERT INTO vests VALUES ({id}, '{size}')")
+        format!(
+            "INSERT INTO boots VALUES ({id}, '{size}'); INSERT INTO vests VALUES ({id}, '{size}')"
+        )
     };
     site.at_source(&format!(
         "INSERT INTO sizes VALUES ('s'); {}; CREATE PUBLICATION untorn FOR ALL TABLES",
@@ -57,7 +63,8 @@ async fn a_check_reads_another_table() {
         site.green(&transaction).await;
     }
 
-    // A table with the check is written last, so a value that the same transaction deletes afterwards is already missing by then.
+    // A table with the check is written last, so a value that the same transaction deletes
+    // afterwards is already missing by then.
     site.at_source("INSERT INTO boots VALUES (5, 's'); DELETE FROM sizes WHERE name = 's'").await;
     site.fix("row-refused", "public.boots").await;
 }

@@ -2,12 +2,13 @@
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
-use super::status::{states_of, problems};
+use super::status::{problems, states_of};
 
 /// Publishes a table with two rows, and changes one of them after the copy.
 async fn publish_and_update(site: &mut Site, table: &str) {
     site.at_source(&format!(
-        "INSERT INTO {table} (name, size) VALUES ('x', 1), ('yy', 2); ALTER PUBLICATION untorn ADD TABLE {table}"
+        "INSERT INTO {table} (name, size) VALUES ('x', 1), ('yy', 2); ALTER PUBLICATION untorn \
+         ADD TABLE {table}"
     ))
     .await;
     let name = format!("public.{table}");
@@ -20,7 +21,8 @@ async fn publish_and_update(site: &mut Site, table: &str) {
     site.at_source(&format!("UPDATE {table} SET size = 3 WHERE name = 'x'")).await;
     site.fix("replica-identity", &name).await;
 
-    site.at_source(&format!("UPDATE {table} SET size = 4; DELETE FROM {table} WHERE name = 'x'")).await;
+    site.at_source(&format!("UPDATE {table} SET size = 4; DELETE FROM {table} WHERE name = 'x'"))
+        .await;
     site.green("changes after the remedy").await;
 }
 
@@ -35,7 +37,8 @@ async fn the_key_is_not_sent(replica: Replica) {
          CREATE TABLE files_all PARTITION OF files (PRIMARY KEY (name)) DEFAULT",
     )
     .await;
-    site.at_source("CREATE PUBLICATION untorn FOR TABLE first WITH (publish_via_partition_root)").await;
+    site.at_source("CREATE PUBLICATION untorn FOR TABLE first WITH (publish_via_partition_root)")
+        .await;
     site.start();
     site.green("the first copy").await;
     publish_and_update(&mut site, "paths").await;

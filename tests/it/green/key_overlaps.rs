@@ -16,7 +16,8 @@ async fn site(at_replica: &str) -> Site {
     site
 }
 
-/// Writes on the second server, deletes the rows matching `deleted` on the first, and fixes the resulting key overlap.
+/// Writes on the second server, deletes the rows matching `deleted` on the first, and fixes the
+/// resulting key overlap.
 async fn overlap(site: &mut Site, at_second: &str, deleted: &str) {
     site.sources[1].execute(at_second).await;
     site.assert_wait_fails();
@@ -29,15 +30,22 @@ async fn rows_move_by_insert_and_then_delete() {
     let mut site = site("SELECT").await;
     overlap(&mut site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
     // Enough inserts to be applied with COPY, mixed with updates, and only one key conflicts.
-    let many = "UPDATE customers SET name = 'c'; INSERT INTO customers SELECT generate_series(1000, 1500)";
+    let many =
+        "UPDATE customers SET name = 'c'; INSERT INTO customers SELECT generate_series(1000, 1500)";
     overlap(&mut site, many, "id = 1000").await;
     // A move that is abandoned.
-    overlap(&mut site, "INSERT INTO customers VALUES (2, 'b'); DELETE FROM customers WHERE id = 2", "false").await;
+    overlap(
+        &mut site,
+        "INSERT INTO customers VALUES (2, 'b'); DELETE FROM customers WHERE id = 2",
+        "false",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_moves_in_a_table_with_a_trigger() {
-    let trigger = "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+    let trigger =
+        "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
         CREATE TRIGGER nothing AFTER INSERT ON customers FOR EACH ROW EXECUTE FUNCTION nothing();
         ALTER TABLE customers ENABLE ALWAYS TRIGGER nothing";
     overlap(&mut site(trigger).await, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
@@ -74,8 +82,11 @@ async fn moves_that_lose_nothing_are_no_alarm() {
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
     site.green("the row has arrived").await;
 
-    site.at_source("BEGIN; INSERT INTO customers VALUES (1, 'a'); PREPARE TRANSACTION 'back'").await;
-    site.sources[1].execute("BEGIN; DELETE FROM customers WHERE id = 1; PREPARE TRANSACTION 'back'").await;
+    site.at_source("BEGIN; INSERT INTO customers VALUES (1, 'a'); PREPARE TRANSACTION 'back'")
+        .await;
+    site.sources[1]
+        .execute("BEGIN; DELETE FROM customers WHERE id = 1; PREPARE TRANSACTION 'back'")
+        .await;
     site.at_sources("COMMIT PREPARED 'back'").await;
     site.green("a move in one transaction").await;
 }

@@ -5,14 +5,23 @@ use super::site::{Site, until_true};
 
 on_both_replicas!(one_of_two_slots_is_dropped);
 async fn one_of_two_slots_is_dropped(replica: Replica) {
-    let mut site = Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(replica) }).await;
+    let mut site =
+        Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(replica) }).await;
     site.everywhere(
-        "CREATE TABLE owners (id int PRIMARY KEY); CREATE TABLE pets (id int PRIMARY KEY, owner int REFERENCES owners)",
+        "CREATE TABLE owners (id int PRIMARY KEY); CREATE TABLE pets (id int PRIMARY KEY, owner \
+         int REFERENCES owners)",
     )
     .await;
-    site.at_replica(&format!("{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON owners, pets TO writer")).await;
+    site.at_replica(&format!(
+        "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON owners, pets TO writer"
+    ))
+    .await;
     for (source, id) in site.sources.iter().zip([1, 11]) {
-        source.execute(&format!("INSERT INTO owners VALUES ({id}); INSERT INTO pets VALUES ({id}, {id})")).await;
+        source
+            .execute(&format!(
+                "INSERT INTO owners VALUES ({id}); INSERT INTO pets VALUES ({id}, {id})"
+            ))
+            .await;
     }
     site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();

@@ -27,7 +27,8 @@ async fn nothing_is_written_to_a_new_table_or_column(replica: Replica) {
 
     site.at_source("ALTER TABLE pages ADD heading text").await;
     site.green("a column without a default").await;
-    // The comparison treats a column that an embedded replica lacks as NULL, so check it explicitly.
+    // The comparison treats a column that an embedded replica lacks as NULL, so check it
+    // explicitly.
     let row: serde_json::Value =
         serde_json::from_str(&site.daemon.scan("public.pages", "safe", "json").unwrap()).unwrap();
     assert_eq!(row, serde_json::json!({"id": 1, "heading": null}));
@@ -41,7 +42,8 @@ async fn nothing_is_written_to_a_new_table_or_column(replica: Replica) {
 async fn a_new_column_is_the_key_or_replaces_one_that_is_not_null() {
     let site = running_site(
         Replica::Postgres,
-        "CREATE TABLE votes (choice text); CREATE TABLE posts (id int PRIMARY KEY, body text NOT NULL)",
+        "CREATE TABLE votes (choice text); CREATE TABLE posts (id int PRIMARY KEY, body text NOT \
+         NULL)",
         "INSERT INTO votes VALUES ('yes'), ('yes'); INSERT INTO posts VALUES (1, 'old')",
     )
     .await;
@@ -57,8 +59,11 @@ async fn a_new_column_is_the_key_or_replaces_one_that_is_not_null() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_created_again_with_another_key() {
-    let create =
-        |table: &str| format!("CREATE TABLE {table} (a int PRIMARY KEY, b int); INSERT INTO {table} VALUES (1, 1)");
+    let create = |table: &str| {
+        format!(
+            "CREATE TABLE {table} (a int PRIMARY KEY, b int); INSERT INTO {table} VALUES (1, 1)"
+        )
+    };
     // The second row does not fit the old key.
     let recreate = |table: &str| {
         format!(
@@ -66,7 +71,12 @@ async fn a_table_is_created_again_with_another_key() {
              CREATE TABLE {table} (a int, b int, PRIMARY KEY (a, b)); INSERT INTO {table} VALUES (5, 1), (5, 2)"
         )
     };
-    let site = running_site(Replica::Postgres, "CREATE TABLE queue (id int PRIMARY KEY)", &create("early")).await;
+    let site = running_site(
+        Replica::Postgres,
+        "CREATE TABLE queue (id int PRIMARY KEY)",
+        &create("early"),
+    )
+    .await;
     site.at_source(&recreate("early")).await;
     site.green("the replica had the first table").await;
 
@@ -75,18 +85,21 @@ async fn a_table_is_created_again_with_another_key() {
     site.at_source("INSERT INTO queue VALUES (1)").await;
     until_true(site.replica(), "SELECT bool_or(NOT granted) FROM pg_locks").await;
     site.at_source(&create("late")).await;
-    site.until("the table is known", |status| states_of(status, "public.late").pop().map(drop)).await;
+    site.until("the table is known", |status| states_of(status, "public.late").pop().map(drop))
+        .await;
     site.at_source(&recreate("late")).await;
     execute(&reader, "COMMIT").await;
     site.green("the replica was busy with older changes").await;
 }
 
-/// Each migration runs on the replica after untorn has already replicated its effect, so it corrupts rows that were correct.
+/// Each migration runs on the replica after untorn has already replicated its effect, so it
+/// corrupts rows that were correct.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_is_run_at_the_replica_afterwards() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;
     site.everywhere(
-        "CREATE TABLE blue (id int PRIMARY KEY, a int, b int); CREATE TABLE green (LIKE blue INCLUDING ALL)",
+        "CREATE TABLE blue (id int PRIMARY KEY, a int, b int); CREATE TABLE green (LIKE blue \
+         INCLUDING ALL)",
     )
     .await;
     site.at_source("INSERT INTO blue VALUES (1, 2, 3); INSERT INTO green VALUES (4, 5, 6)").await;
@@ -94,8 +107,10 @@ async fn a_migration_is_run_at_the_replica_afterwards() {
     site.start();
     site.green("the first copy").await;
     for migration in [
-        "ALTER TABLE blue RENAME TO t; ALTER TABLE green RENAME TO blue; ALTER TABLE t RENAME TO green",
-        "ALTER TABLE blue RENAME a TO t; ALTER TABLE blue RENAME b TO a; ALTER TABLE blue RENAME t TO b",
+        "ALTER TABLE blue RENAME TO t; ALTER TABLE green RENAME TO blue; ALTER TABLE t RENAME TO \
+         green",
+        "ALTER TABLE blue RENAME a TO t; ALTER TABLE blue RENAME b TO a; ALTER TABLE blue RENAME \
+         t TO b",
         "ALTER TABLE green ALTER a TYPE int USING a * 100",
         "ALTER TABLE green DROP b, ADD b int; UPDATE green SET b = pg_backend_pid()",
     ] {

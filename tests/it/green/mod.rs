@@ -1,4 +1,5 @@
-//! A green status means that both sides are equal, and every other status has a remedy that leads back to green.
+//! A green status means that both sides are equal, and every other status has a remedy that leads
+//! back to green.
 
 /// Generates two tests from `async fn NAME(replica: Replica)`, one for each kind of replica.
 macro_rules! on_both_replicas {

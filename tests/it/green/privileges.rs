@@ -5,7 +5,9 @@ use super::site::Site;
 
 on_both_replicas!(the_source_role_may_not_read);
 async fn the_source_role_may_not_read(replica: Replica) {
-    let mut site = Site::new(Setup { source_role: "reader", follows_schema: true, ..Setup::new(replica) }).await;
+    let mut site =
+        Site::new(Setup { source_role: "reader", follows_schema: true, ..Setup::new(replica) })
+            .await;
     site.everywhere("CREATE SCHEMA billing; CREATE TABLE teams (id int PRIMARY KEY)").await;
     site.at_source(
         "CREATE ROLE reader LOGIN REPLICATION; INSERT INTO teams VALUES (1), (2);
@@ -23,7 +25,8 @@ async fn the_source_role_may_not_read(replica: Replica) {
     site.fix("source-privilege", "billing.bills").await;
 
     // A column with a default needs a new copy, which is refused.
-    site.at_source("REVOKE SELECT ON teams FROM reader; ALTER TABLE teams ADD seats int DEFAULT 5").await;
+    site.at_source("REVOKE SELECT ON teams FROM reader; ALTER TABLE teams ADD seats int DEFAULT 5")
+        .await;
     site.until_problem("source-privilege", Some("public.teams")).await;
     site.assert_wait_fails();
     site.fix("source-privilege", "public.teams").await;
@@ -38,10 +41,15 @@ async fn the_source_role_may_not_read(replica: Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_replica_role_may_not_write() {
-    let mut site = Site::new(Setup { replica_role: "writer", ..Setup::new(Replica::Postgres) }).await;
-    site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.items (id int PRIMARY KEY, n int)").await;
+    let mut site =
+        Site::new(Setup { replica_role: "writer", ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.items (id int PRIMARY KEY, n int)")
+        .await;
     site.at_replica(&format!("{WRITER_ROLE}; GRANT USAGE ON SCHEMA shop TO writer")).await;
-    site.at_source("INSERT INTO shop.items VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.at_source(
+        "INSERT INTO shop.items VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
     site.start();
     site.fix("replica-privilege", "shop.items").await;
 
@@ -56,7 +64,8 @@ async fn the_replica_role_may_not_write() {
 
     // A column's type is in another schema than its table.
     site.everywhere(
-        "CREATE SCHEMA kinds; CREATE TYPE kinds.size AS ENUM ('small'); ALTER TABLE shop.items ADD size kinds.size",
+        "CREATE SCHEMA kinds; CREATE TYPE kinds.size AS ENUM ('small'); ALTER TABLE shop.items \
+         ADD size kinds.size",
     )
     .await;
     site.at_source("UPDATE shop.items SET size = 'small'").await;
@@ -65,7 +74,8 @@ async fn the_replica_role_may_not_write() {
     // The table is still missing, in a schema that the role may not use.
     site.at_replica("CREATE SCHEMA depot").await;
     site.at_source(
-        "CREATE SCHEMA depot; CREATE TABLE depot.bins (id int PRIMARY KEY); INSERT INTO depot.bins VALUES (1)",
+        "CREATE SCHEMA depot; CREATE TABLE depot.bins (id int PRIMARY KEY); INSERT INTO \
+         depot.bins VALUES (1)",
     )
     .await;
     let problem = site.until_problem("replica-privilege", Some("depot.bins")).await;

@@ -44,7 +44,10 @@ async fn a_table_leaves_the_publication(replica: Replica) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_leaves_the_publication_after_a_backlog() {
     let mut site = Site::new(Setup::new(Replica::Embedded)).await;
-    site.at_source("CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE bulk (id int PRIMARY KEY)").await;
+    site.at_source(
+        "CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE bulk (id int PRIMARY KEY)",
+    )
+    .await;
     site.at_source("CREATE PUBLICATION untorn FOR TABLE bills, bulk").await;
     site.start();
     site.green("the first copy").await;
@@ -64,12 +67,18 @@ on_both_replicas!(the_publication_is_restricted_to_inserts);
 async fn the_publication_is_restricted_to_inserts(replica: Replica) {
     let mut site = Site::new(Setup::new(replica)).await;
     site.everywhere("CREATE TABLE stock (id int PRIMARY KEY, n int)").await;
-    site.at_source("INSERT INTO stock VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.at_source(
+        "INSERT INTO stock VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
     site.start();
     site.green("the first copy").await;
 
     site.at_source("ALTER PUBLICATION untorn SET (publish = 'insert')").await;
-    site.at_source("UPDATE stock SET n = 1; DELETE FROM stock WHERE id = 2; INSERT INTO stock VALUES (3, 0)").await;
+    site.at_source(
+        "UPDATE stock SET n = 1; DELETE FROM stock WHERE id = 2; INSERT INTO stock VALUES (3, 0)",
+    )
+    .await;
     site.until_problem("publication-restricted", None).await;
     site.restart();
     site.fix_all("publication-restricted").await;
@@ -77,7 +86,10 @@ async fn the_publication_is_restricted_to_inserts(replica: Replica) {
 
 async fn two_sources(replica: Replica) -> Site {
     let mut site = Site::new(Setup { sources: 2, ..Setup::new(replica) }).await;
-    site.everywhere("CREATE TABLE totals (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)").await;
+    site.everywhere(
+        "CREATE TABLE totals (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)",
+    )
+    .await;
     site.at_sources("CREATE PUBLICATION untorn FOR TABLE totals, kept").await;
     site.at_source("INSERT INTO totals VALUES (1), (2); INSERT INTO kept VALUES (1)").await;
     site.sources[1].execute("INSERT INTO totals VALUES (11)").await;

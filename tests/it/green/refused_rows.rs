@@ -7,9 +7,12 @@ use crate::support::postgres::execute;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Asserts that the remedy is not the failed statement: an operator who ran that would change rows without untorn's knowledge.
+/// Asserts that the remedy is not the failed statement: an operator who ran that would change rows
+/// without untorn's knowledge.
 fn assert_writes_no_rows(problem: &Value) {
-    let writes = regex::Regex::new(r"(?im)(^|;)\s*(INSERT|UPDATE|DELETE|TRUNCATE|COPY|MERGE|WITH)\b").unwrap();
+    let writes =
+        regex::Regex::new(r"(?im)(^|;)\s*(INSERT|UPDATE|DELETE|TRUNCATE|COPY|MERGE|WITH)\b")
+            .unwrap();
     assert!(!writes.is_match(problem["sql"].as_str().unwrap_or_default()), "{problem:#}");
 }
 
@@ -42,11 +45,17 @@ async fn a_value_does_not_fit() {
     site.at_source("INSERT INTO shirts VALUES (1, 'large')").await;
     fix_refused(&mut site, "public.shirts").await;
 
-    site.at_source("ALTER TABLE codes ALTER code TYPE varchar(9); INSERT INTO codes VALUES (1, 'abcdef')").await;
+    site.at_source(
+        "ALTER TABLE codes ALTER code TYPE varchar(9); INSERT INTO codes VALUES (1, 'abcdef')",
+    )
+    .await;
     fix_refused(&mut site, "public.codes").await;
 
     // PostgreSQL truncates trailing spaces without an error.
-    site.at_source("ALTER TABLE padded ALTER code TYPE varchar(9); INSERT INTO padded VALUES (1, 'abc   ')").await;
+    site.at_source(
+        "ALTER TABLE padded ALTER code TYPE varchar(9); INSERT INTO padded VALUES (1, 'abc   ')",
+    )
+    .await;
     fix_refused(&mut site, "public.padded").await;
 }
 
@@ -67,7 +76,8 @@ async fn a_constraint_of_the_replica_is_in_the_way() {
     site.at_source("ALTER TABLE people DROP fax; INSERT INTO people VALUES (1)").await;
     fix_refused(&mut site, "public.people").await;
 
-    site.at_source("ALTER TABLE carts DROP CONSTRAINT carts_pkey, ADD PRIMARY KEY (shop, id)").await;
+    site.at_source("ALTER TABLE carts DROP CONSTRAINT carts_pkey, ADD PRIMARY KEY (shop, id)")
+        .await;
     site.at_source("INSERT INTO carts VALUES (1, 2)").await;
     let problem = site.until_problem("key-missing", Some("public.carts")).await;
     site.apply_remedy(&problem).await;
@@ -90,7 +100,10 @@ async fn a_constraint_of_the_replica_is_in_the_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_sources_truncates() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
-    site.everywhere("CREATE TABLE hits (id int PRIMARY KEY); CREATE TABLE purges (id int PRIMARY KEY)").await;
+    site.everywhere(
+        "CREATE TABLE hits (id int PRIMARY KEY); CREATE TABLE purges (id int PRIMARY KEY)",
+    )
+    .await;
     site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.at_source("INSERT INTO hits VALUES (1), (2)").await;
     site.sources[1].execute("INSERT INTO hits VALUES (11), (12)").await;
@@ -98,7 +111,8 @@ async fn one_of_two_sources_truncates() {
     site.green("the first copy").await;
 
     // The skipped transaction also writes another table, which must not be left incomplete.
-    site.at_source("TRUNCATE hits; INSERT INTO hits VALUES (3); INSERT INTO purges VALUES (1)").await;
+    site.at_source("TRUNCATE hits; INSERT INTO hits VALUES (3); INSERT INTO purges VALUES (1)")
+        .await;
     let problem = site.until_problem("shared-truncate", Some("public.hits")).await;
     assert_writes_no_rows(&problem);
     site.apply_remedy(&problem).await;
@@ -121,15 +135,24 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
 
     site.at_source("INSERT INTO orders VALUES (1); INSERT INTO lines VALUES (10)").await;
     let problem = refused(&site, "public.lines").await;
-    let transaction = regex::Regex::new(r"\bx\d+\b").unwrap().find(problem["text"].as_str().unwrap());
+    let transaction =
+        regex::Regex::new(r"\bx\d+\b").unwrap().find(problem["text"].as_str().unwrap());
     site.run(&["skip", transaction.expect("the transaction's name").as_str()]);
     site.until_problem("transaction-skipped", None).await;
     site.at_replica("ALTER TABLE lines DROP CONSTRAINT few").await;
 
     site.restart();
-    let expected = [("public.orders", "incomplete"), ("public.lines", "incomplete"), ("public.others", "running")];
-    let has_states = |status: &Value| expected.iter().all(|(table, state)| states_of(status, table) == [*state]);
-    site.until("only the transaction's tables are incomplete", |status| has_states(status).then_some(())).await;
+    let expected = [
+        ("public.orders", "incomplete"),
+        ("public.lines", "incomplete"),
+        ("public.others", "running"),
+    ];
+    let has_states =
+        |status: &Value| expected.iter().all(|(table, state)| states_of(status, table) == [*state]);
+    site.until("only the transaction's tables are incomplete", |status| {
+        has_states(status).then_some(())
+    })
+    .await;
     site.assert_wait_fails();
     site.fix_all("transaction-skipped").await;
     site.restart();
@@ -139,7 +162,8 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_copy_is_refused_while_commits_keep_coming() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;
-    site.everywhere("CREATE TABLE stock (id int PRIMARY KEY); CREATE TABLE ticks (at timestamptz)").await;
+    site.everywhere("CREATE TABLE stock (id int PRIMARY KEY); CREATE TABLE ticks (at timestamptz)")
+        .await;
     // More commits arrive during every attempt.
     site.at_replica("ALTER TABLE stock ADD CHECK (pg_sleep(0.5) IS NULL)").await;
     site.at_source("INSERT INTO stock VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES").await;
@@ -157,7 +181,10 @@ async fn the_first_copy_is_refused_while_commits_keep_coming() {
     load.await.unwrap_err();
     site.apply_remedy(&problem).await;
     // The last INSERT may still be running.
-    until_true(&site.sources[0], "SELECT count(*) = 0 FROM pg_stat_activity WHERE query LIKE 'INSERT INTO ticks%'")
-        .await;
+    until_true(
+        &site.sources[0],
+        "SELECT count(*) = 0 FROM pg_stat_activity WHERE query LIKE 'INSERT INTO ticks%'",
+    )
+    .await;
     site.green("without the constraint").await;
 }

@@ -1,4 +1,5 @@
-//! A PostgreSQL replica lacks something that the source has, or has something that conflicts with it.
+//! A PostgreSQL replica lacks something that the source has, or has something that conflicts with
+//! it.
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
@@ -62,12 +63,22 @@ async fn a_key_is_missing_or_a_column_cannot_be_written() {
     site.start();
     site.fix("key-missing", "public.seats").await;
 
-    site.everywhere("CREATE TABLE tickets (code text PRIMARY KEY, number int GENERATED ALWAYS AS IDENTITY)").await;
-    site.at_source("INSERT INTO tickets VALUES ('a'), ('b'); UPDATE tickets SET number = DEFAULT").await;
+    site.everywhere(
+        "CREATE TABLE tickets (code text PRIMARY KEY, number int GENERATED ALWAYS AS IDENTITY)",
+    )
+    .await;
+    site.at_source("INSERT INTO tickets VALUES ('a'), ('b'); UPDATE tickets SET number = DEFAULT")
+        .await;
     site.fix("table-definition", "public.tickets").await;
 
-    site.at_replica("CREATE TABLE sums (id int PRIMARY KEY, total int GENERATED ALWAYS AS (id * 2) STORED)").await;
-    site.at_source("CREATE TABLE sums (id int PRIMARY KEY, total int); INSERT INTO sums VALUES (1, 7)").await;
+    site.at_replica(
+        "CREATE TABLE sums (id int PRIMARY KEY, total int GENERATED ALWAYS AS (id * 2) STORED)",
+    )
+    .await;
+    site.at_source(
+        "CREATE TABLE sums (id int PRIMARY KEY, total int); INSERT INTO sums VALUES (1, 7)",
+    )
+    .await;
     site.fix("table-definition", "public.sums").await;
 }
 
@@ -89,11 +100,15 @@ async fn a_partition_is_an_ordinary_table_at_the_replica() {
     site.fix("partition-detached", "public.visits_rest").await;
 
     site.at_source(
-        "CREATE TABLE visits_2 PARTITION OF visits FOR VALUES FROM (8) TO (15); INSERT INTO visits VALUES (8)",
+        "CREATE TABLE visits_2 PARTITION OF visits FOR VALUES FROM (8) TO (15); INSERT INTO \
+         visits VALUES (8)",
     )
     .await;
     site.fix("partition-detached", "public.visits_2").await;
-    assert_eq!(site.replica().execute("SELECT day FROM visits ORDER BY day").await, ["1", "8", "99"]);
+    assert_eq!(
+        site.replica().execute("SELECT day FROM visits ORDER BY day").await,
+        ["1", "8", "99"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,8 +119,11 @@ async fn tables_have_rows_before_the_first_copy() {
          CREATE TABLE books (id int PRIMARY KEY, author int REFERENCES authors)",
     )
     .await;
-    site.at_replica("INSERT INTO notes VALUES (9); INSERT INTO authors VALUES (9); INSERT INTO books VALUES (9, 9)")
-        .await;
+    site.at_replica(
+        "INSERT INTO notes VALUES (9); INSERT INTO authors VALUES (9); INSERT INTO books VALUES \
+         (9, 9)",
+    )
+    .await;
     site.at_source(
         "INSERT INTO notes VALUES (1); INSERT INTO authors VALUES (1); INSERT INTO books VALUES (1, 1);
          CREATE PUBLICATION untorn FOR ALL TABLES",
@@ -123,7 +141,8 @@ const VISITS: &str = "CREATE TABLE visits (day int PRIMARY KEY) PARTITION BY RAN
 async fn a_partition_is_detached_at_the_source() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;
     site.everywhere(VISITS).await;
-    site.at_source("INSERT INTO visits VALUES (1), (11); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.at_source("INSERT INTO visits VALUES (1), (11); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     site.start();
     site.green("the first copy").await;
 
@@ -131,7 +150,10 @@ async fn a_partition_is_detached_at_the_source() {
     site.fix("partition-attached", "public.visits_1").await;
     assert_eq!(site.replica().execute("SELECT day FROM visits").await, ["11"]);
 
-    site.at_source("ALTER TABLE visits DETACH PARTITION visits_2; INSERT INTO visits_2 VALUES (99)").await;
+    site.at_source(
+        "ALTER TABLE visits DETACH PARTITION visits_2; INSERT INTO visits_2 VALUES (99)",
+    )
+    .await;
     site.fix("row-refused", "public.visits_2").await;
 }
 
@@ -139,7 +161,8 @@ async fn a_partition_is_detached_at_the_source() {
 async fn a_partition_of_a_published_root_is_unlogged() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;
     site.everywhere(VISITS).await;
-    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root)").await;
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root)")
+        .await;
     site.start();
     site.green("the first copy").await;
 
@@ -152,8 +175,12 @@ async fn a_partition_of_a_published_root_is_unlogged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_label_is_renamed_at_the_source() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;
-    site.everywhere("CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE days (id int PRIMARY KEY, mood mood)").await;
-    site.at_source("INSERT INTO days VALUES (1, 'sad'); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.everywhere(
+        "CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE days (id int PRIMARY KEY, mood mood)",
+    )
+    .await;
+    site.at_source("INSERT INTO days VALUES (1, 'sad'); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     site.start();
     site.green("the first copy").await;
     site.at_source("ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'").await;

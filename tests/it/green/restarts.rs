@@ -1,16 +1,20 @@
-//! A source that restarts or crashes must not be reported as rewound, although its slot may have moved back.
+//! A source that restarts or crashes must not be reported as rewound, although its slot may have
+//! moved back.
 
 use super::setup::{Replica, Setup};
 use super::site::{Site, until_true};
 
 /// Large enough to be streamed before it commits.
-const LARGE: &str = "INSERT INTO entries (note) SELECT md5(n::text) FROM generate_series(1, 1000) n";
+const LARGE: &str =
+    "INSERT INTO entries (note) SELECT md5(n::text) FROM generate_series(1, 1000) n";
 const SMALL: &str = "INSERT INTO entries (note) VALUES ('small')";
 
-/// Returns the kinds of last transaction that a source may have run. Each string is sent separately.
+/// Returns the kinds of last transaction that a source may have run. Each string is sent
+/// separately.
 fn last_transactions() -> Vec<Vec<String>> {
     let prepared = |sql: &str| format!("BEGIN; {sql}; PREPARE TRANSACTION 'last'");
-    let (commit, roll_back) = ("COMMIT PREPARED 'last'".to_owned(), "ROLLBACK PREPARED 'last'".to_owned());
+    let (commit, roll_back) =
+        ("COMMIT PREPARED 'last'".to_owned(), "ROLLBACK PREPARED 'last'".to_owned());
     vec![
         vec![prepared(SMALL)],
         vec![commit.clone()],
@@ -24,7 +28,8 @@ fn last_transactions() -> Vec<Vec<String>> {
 }
 
 async fn running_site(replica: Replica) -> Site {
-    let mut site = Site::new(Setup { excluded: Some("public.scratch"), ..Setup::new(replica) }).await;
+    let mut site =
+        Site::new(Setup { excluded: Some("public.scratch"), ..Setup::new(replica) }).await;
     site.everywhere("CREATE TABLE entries (id serial PRIMARY KEY, note text)").await;
     site.at_source(
         "ALTER DATABASE postgres SET logical_decoding_work_mem = '64kB'; CREATE TABLE scratch (n int);
@@ -43,7 +48,8 @@ async fn run_and_replicate(site: &Site, statements: &[String]) {
     site.green(&format!("{statements:?}")).await;
 }
 
-/// Asserts that the stream still runs: one that had stopped with an alarm would never deliver this row.
+/// Asserts that the stream still runs: one that had stopped with an alarm would never deliver this
+/// row.
 async fn assert_still_replicates(site: &Site, case: &str) {
     site.at_source(SMALL).await;
     site.green(case).await;
@@ -78,12 +84,25 @@ on_both_replicas!(a_crash_under_load_is_no_alarm);
 async fn a_crash_under_load_is_no_alarm(replica: Replica) {
     let mut site = running_site(replica).await;
     let script = site.sources[0].socket_dir().join("load.sql");
-    std::fs::write(&script, format!("{SMALL};\nINSERT INTO scratch VALUES (1);\nBEGIN;\n{SMALL};\nROLLBACK;\n"))
-        .unwrap();
+    std::fs::write(
+        &script,
+        format!("{SMALL};\nINSERT INTO scratch VALUES (1);\nBEGIN;\n{SMALL};\nROLLBACK;\n"),
+    )
+    .unwrap();
     for round in 0..4 {
         let source = &mut site.sources[0];
         let target = source.execute("SELECT count(*) + 50 FROM entries").await.remove(0);
-        let _load = source.pgbench(&["-n", "-c", "2", "-R", "100", "-T", "600", "-f", script.to_str().unwrap()]);
+        let _load = source.pgbench(&[
+            "-n",
+            "-c",
+            "2",
+            "-R",
+            "100",
+            "-T",
+            "600",
+            "-f",
+            script.to_str().unwrap(),
+        ]);
         until_true(source, &format!("SELECT count(*) >= {target} FROM entries")).await;
         if round % 2 == 0 {
             source.kill();

@@ -9,7 +9,10 @@ use std::process::Command;
 async fn new_site(replica: Replica) -> Site {
     let site = Site::new(Setup { replica_role: "writer", ..Setup::new(replica) }).await;
     site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
-    site.at_replica(&format!("{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON entries TO writer")).await;
+    site.at_replica(&format!(
+        "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON entries TO writer"
+    ))
+    .await;
     site.at_source(
         "CREATE TABLE unpublished (filler text); INSERT INTO entries VALUES (1);
          CREATE PUBLICATION untorn FOR TABLE entries",
@@ -29,7 +32,13 @@ async fn running_site(replica: Replica) -> Site {
 async fn take_image(server: &mut Postgres) {
     server.stop();
     let mut copy = Command::new("cp");
-    assert!(copy.args(["-a", "data", "image"]).current_dir(server.socket_dir()).status().unwrap().success());
+    assert!(
+        copy.args(["-a", "data", "image"])
+            .current_dir(server.socket_dir())
+            .status()
+            .unwrap()
+            .success()
+    );
     server.start_server().await;
 }
 
@@ -47,11 +56,15 @@ async fn flushed(server: &Postgres) -> String {
 
 /// Writes WAL that contains no published changes.
 async fn write_filler(server: &Postgres) {
-    server.execute("INSERT INTO unpublished SELECT md5(n::text) FROM generate_series(1, 3000) n").await;
+    server
+        .execute("INSERT INTO unpublished SELECT md5(n::text) FROM generate_series(1, 3000) n")
+        .await;
 }
 
 async fn write_past(server: &Postgres, position: &str) {
-    while server.execute(&format!("SELECT pg_current_wal_flush_lsn() > '{position}'")).await != ["t"] {
+    while server.execute(&format!("SELECT pg_current_wal_flush_lsn() > '{position}'")).await
+        != ["t"]
+    {
         write_filler(server).await;
     }
 }
@@ -113,7 +126,9 @@ async fn nothing_was_lost_but_new_commits_precede_the_position() {
     take_image(&mut site.sources[0]).await;
     write_filler(&site.sources[0]).await;
     let filled = flushed(&site.sources[0]).await;
-    let has_moved = format!("SELECT confirmed_flush_lsn >= '{filled}' FROM pg_replication_slots WHERE NOT temporary");
+    let has_moved = format!(
+        "SELECT confirmed_flush_lsn >= '{filled}' FROM pg_replication_slots WHERE NOT temporary"
+    );
     until_true(&site.sources[0], &has_moved).await;
     site.stop();
     let position = flushed(&site.sources[0]).await;

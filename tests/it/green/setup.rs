@@ -6,7 +6,8 @@ use crate::support::postgres::Postgres;
 pub const SOURCE_NAMES: [&str; 2] = ["shard-a", "shard-b"];
 pub const REPLICA_NAME: &str = "reports";
 
-/// Creates the role that the manual describes, which owns only its schema on the replica. Table privileges are granted separately.
+/// Creates the role that the manual describes, which owns only its schema on the replica. Table
+/// privileges are granted separately.
 pub const WRITER_ROLE: &str = "CREATE ROLE writer LOGIN; CREATE SCHEMA untorn AUTHORIZATION writer;
     GRANT SET ON PARAMETER session_replication_role TO writer";
 
@@ -59,8 +60,10 @@ impl Setup {
             if self.follows_schema {
                 text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
             }
-            text +=
-                &format!("[[replica.servers]]\nname = '{REPLICA_NAME}'\nurl = '{}'\n", url(server, self.replica_role));
+            text += &format!(
+                "[[replica.servers]]\nname = '{REPLICA_NAME}'\nurl = '{}'\n",
+                url(server, self.replica_role)
+            );
         }
         text
     }

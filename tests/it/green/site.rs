@@ -77,14 +77,23 @@ impl Site {
         assert!(output.status.success(), "{arguments:?}: {output:?}");
     }
 
-    /// Waits with `status --wait` and then compares both sides once: they must be equal as soon as it returns.
+    /// Waits with `status --wait` and then compares both sides once: they must be equal as soon as
+    /// it returns.
     pub async fn green(&self, case: &str) {
         self.daemon.until("the daemon answers", || self.daemon.status()).await;
-        let waited = self.daemon.admin_command(&["status", "--wait", "--timeout", &format!("{}s", TIMEOUT.as_secs())]);
+        let waited = self.daemon.admin_command(&[
+            "status",
+            "--wait",
+            "--timeout",
+            &format!("{}s", TIMEOUT.as_secs()),
+        ]);
         assert!(waited.status.success(), "{case}: never green\n{}", self.status_text());
-        let found = differences(&self.sources, &self.daemon, self.replica.as_ref(), self.setup.excluded).await;
+        let found =
+            differences(&self.sources, &self.daemon, self.replica.as_ref(), self.setup.excluded)
+                .await;
         assert!(found.is_empty(), "{case}: green, but {found:#?}\n{}", self.status_text());
-        self.until(&format!("{case}: no trouble is left"), |status| is_green(status).then_some(())).await;
+        self.until(&format!("{case}: no trouble is left"), |status| is_green(status).then_some(()))
+            .await;
     }
 
     /// Asserts that `status --wait` times out. A slow machine can only make this pass, never fail.
@@ -95,9 +104,13 @@ impl Site {
 
     /// Waits for a problem of this kind, and checks that the status that reports it is not green.
     pub async fn until_problem(&self, kind: &str, table: Option<&str>) -> Value {
-        let is_match = |problem: &&Value| problem["kind"] == kind && table.is_none_or(|table| problem["table"] == table);
+        let is_match = |problem: &&Value| {
+            problem["kind"] == kind && table.is_none_or(|table| problem["table"] == table)
+        };
         // A type's definition is added once the source's catalog has been read.
-        let is_match = |problem: &&Value| is_match(problem) && (kind != "type-missing" || remedy::is_actionable(problem));
+        let is_match = |problem: &&Value| {
+            is_match(problem) && (kind != "type-missing" || remedy::is_actionable(problem))
+        };
         self.until(&format!("a trouble {kind} of {table:?}"), |status| {
             let problem = problems(status).iter().find(is_match)?;
             assert_not_green(status, problem);
@@ -116,26 +129,32 @@ impl Site {
         }
     }
 
-    /// Waits for a problem with this table, applies its remedy, and asserts that this alone leads to green.
+    /// Waits for a problem with this table, applies its remedy, and asserts that this alone leads
+    /// to green.
     pub async fn fix(&mut self, kind: &str, table: &str) {
         let problem = self.until_problem(kind, Some(table)).await;
         self.apply_remedy(&problem).await;
         self.green(&format!("after {problem:#}")).await;
     }
 
-    /// Like [`Self::fix`], for several tables whose problems may be reported together or one after the other.
+    /// Like [`Self::fix`], for several tables whose problems may be reported together or one after
+    /// the other.
     pub async fn fix_all(&mut self, kind: &str) {
         let mut followed: Vec<Value> = Vec::new();
         let mut next = Some(self.until_problem(kind, None).await);
         while let Some(problem) = next {
             self.apply_remedy(&problem).await;
             followed.push(problem);
-            let is_new = |problem: &&Value| followed.iter().all(|old| old["table"] != problem["table"]);
+            let is_new =
+                |problem: &&Value| followed.iter().all(|old| old["table"] != problem["table"]);
             let next_or_green = |status: &Value| {
-                let found = problems(status).iter().filter(is_new).find(|problem| problem["kind"] == kind);
+                let found =
+                    problems(status).iter().filter(is_new).find(|problem| problem["kind"] == kind);
                 (found.is_some() || is_green(status)).then(|| found.cloned())
             };
-            next = self.until(&format!("another {kind} or green, after {followed:#?}"), next_or_green).await;
+            next = self
+                .until(&format!("another {kind} or green, after {followed:#?}"), next_or_green)
+                .await;
         }
         self.green(&format!("after {followed:#?}")).await;
     }

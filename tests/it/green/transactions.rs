@@ -1,4 +1,5 @@
-//! Only part of a transaction is visible on the replica, and the status reports that until an operator dismisses it.
+//! Only part of a transaction is visible on the replica, and the status reports that until an
+//! operator dismisses it.
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
@@ -20,7 +21,8 @@ async fn a_marked_transaction_is_given_up(replica: Replica) {
     let replica_keys = "release = 'atomic'\nparts_within = '1s'";
     let mut site = Site::new(Setup { replica_keys, ..Setup::new(replica) }).await;
     site.everywhere("CREATE TABLE accounts (id int PRIMARY KEY, balance int)").await;
-    site.at_source("INSERT INTO accounts VALUES (1, 50); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.at_source("INSERT INTO accounts VALUES (1, 50); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
     site.start();
     site.green("the first copy").await;
 
@@ -41,7 +43,11 @@ async fn a_removed_server_had_a_part(replica: Replica) {
     site.green("the first copy").await;
 
     for (source, id) in site.sources.iter().zip([1, 11]) {
-        source.execute(&format!("BEGIN; INSERT INTO accounts VALUES ({id}, 5); PREPARE TRANSACTION 'pay-7'")).await;
+        source
+            .execute(&format!(
+                "BEGIN; INSERT INTO accounts VALUES ({id}, 5); PREPARE TRANSACTION 'pay-7'"
+            ))
+            .await;
         // Once this later row is visible, untorn has received the prepared branch.
         source.execute(&format!("INSERT INTO accounts VALUES ({id} + 1, 0)")).await;
     }

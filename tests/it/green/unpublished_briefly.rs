@@ -3,22 +3,32 @@
 use super::setup::{Replica, Setup};
 use super::site::Site;
 
-/// Each case is the statement that unpublishes `shop.stock`, the table's name in the meantime, and the statement that undoes it.
+/// Each case is the statement that unpublishes `shop.stock`, the table's name in the meantime, and
+/// the statement that undoes it.
 const ABSENCES: [(&str, &str, &str); 5] = [
-    ("ALTER TABLE shop.stock SET SCHEMA staging", "staging.stock", "ALTER TABLE staging.stock SET SCHEMA shop"),
+    (
+        "ALTER TABLE shop.stock SET SCHEMA staging",
+        "staging.stock",
+        "ALTER TABLE staging.stock SET SCHEMA shop",
+    ),
     ("ALTER TABLE shop.stock SET UNLOGGED", "shop.stock", "ALTER TABLE shop.stock SET LOGGED"),
     (
         "ALTER PUBLICATION untorn SET (publish = 'insert')",
         "shop.stock",
         "ALTER PUBLICATION untorn SET (publish = 'insert, update, delete, truncate')",
     ),
-    ("ALTER TABLE shop.stock RENAME TO loading", "shop.loading", "ALTER TABLE shop.loading RENAME TO stock"),
+    (
+        "ALTER TABLE shop.stock RENAME TO loading",
+        "shop.loading",
+        "ALTER TABLE shop.loading RENAME TO stock",
+    ),
     ("ALTER SCHEMA shop RENAME TO closed", "closed.stock", "ALTER SCHEMA closed RENAME TO shop"),
 ];
 
 async fn running_site(replica: Replica) -> Site {
     let mut site = Site::new(Setup::new(replica)).await;
-    site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.stock (id int PRIMARY KEY, n int)").await;
+    site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.stock (id int PRIMARY KEY, n int)")
+        .await;
     site.at_source(
         "CREATE SCHEMA staging; INSERT INTO shop.stock SELECT id, 0 FROM generate_series(1, 9) id;
          CREATE PUBLICATION untorn FOR TABLES IN SCHEMA shop",
@@ -41,7 +51,8 @@ async fn within_one_transaction(replica: Replica) {
     let site = running_site(replica).await;
     for (unpublish, name, republish) in ABSENCES {
         // No catalog check can observe the table while it is unpublished.
-        site.at_source(&format!("BEGIN; {unpublish}; {}; {republish}; COMMIT", changes(name))).await;
+        site.at_source(&format!("BEGIN; {unpublish}; {}; {republish}; COMMIT", changes(name)))
+            .await;
         site.green(unpublish).await;
     }
 }
@@ -74,13 +85,18 @@ async fn partitions_come_and_go_under_a_published_root(replica: Replica) {
     site.start();
     site.green("the first copy").await;
 
-    for sql in ["ALTER TABLE events ATTACH PARTITION events_3 FOR VALUES IN (3)", "DROP TABLE events_1"] {
+    for sql in
+        ["ALTER TABLE events ATTACH PARTITION events_3 FOR VALUES IN (3)", "DROP TABLE events_1"]
+    {
         site.at_source(sql).await;
         site.green(sql).await;
     }
     site.stop();
     site.at_source("ALTER TABLE events DETACH PARTITION events_2").await;
-    site.at_source("DELETE FROM events_2; ALTER TABLE events ATTACH PARTITION events_2 FOR VALUES IN (2)").await;
+    site.at_source(
+        "DELETE FROM events_2; ALTER TABLE events ATTACH PARTITION events_2 FOR VALUES IN (2)",
+    )
+    .await;
     site.start();
     site.green("a partition was emptied while it was detached").await;
 }

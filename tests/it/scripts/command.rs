@@ -30,21 +30,30 @@
 //! reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t at 500 | explain T
 //! ```
 //!
-//! Records with a common clock: `created T`, `pending T`, `wrote T 2 r0,r1` (`fills T 2 r0`: with unchanged columns), `applying T [of 2]`, `commit T at 100 [of a:2,b:1]`, `aborted T`, `safe 99`, `not-running T U`, `not-running many` (fills an entry), `split a1 a2`.
+//! Records with a common clock: `created T`, `pending T`, `wrote T 2 r0,r1` (`fills T 2 r0`: with
+//! unchanged columns), `applying T [of 2]`, `commit T at 100 [of a:2,b:1]`, `aborted T`, `safe 99`,
+//! `not-running T U`, `not-running many` (fills an entry), `split a1 a2`.
 //!
-//! PostgreSQL's records: `prepare T 2 r0 [@50]`, `commit-prepared T at 120`, `rollback-prepared T`, `commit-one T 2 r0 at 130` (`commit-part`: that ordinary COMMIT is a branch of a two-phase transaction), `late T 2 r0 @50 at 140` (a PREPARE from before the slot, sent with its commit). Writes may end with `after T,U` (the branches of this stream that wrote one of the keys earlier). `marked M 1/2 T 2 r0 at 130` is a `commit-one` that is part 1 of 2 of M.
+//! PostgreSQL's records: `prepare T 2 r0 [@50]`, `commit-prepared T at 120`, `rollback-prepared T`,
+//! `commit-one T 2 r0 at 130` (`commit-part`: that ordinary COMMIT is a branch of a two-phase
+//! transaction), `late T 2 r0 @50 at 140` (a PREPARE from before the slot, sent with its commit).
+//! Writes may end with `after T,U` (the branches of this stream that wrote one of the keys
+//! earlier). `marked M 1/2 T 2 r0 at 130` is a `commit-one` that is part 1 of 2 of M.
 //!
-//! Both kinds: `to 50` advances to position 50, `head 50` is a keepalive, and `acknowledge 9` sets the position that was acknowledged to the source. `prepared T 1 r0 @50` is the PREPARE of a branch that was opened by `wrote`.
+//! Both kinds: `to 50` advances to position 50, `head 50` is a keepalive, and `acknowledge 9` sets
+//! the position that was acknowledged to the source. `prepared T 1 r0 @50` is the PREPARE of a
+//! branch that was opened by `wrote`.
 
 use super::world::{Stream, World};
 use std::time::Duration;
 use untorn::coordinator::{
-    Applied, ApplyingFact, CommitOrder, Fact, Fence, InvolvedStream, Involvement, NewTablets, Notice, PublishedColumn,
-    PublishedTable, Report, Scope, Settings, RelationInfo, Subscription,
+    Applied, ApplyingFact, CommitOrder, Fact, Fence, InvolvedStream, Involvement, NewTablets,
+    Notice, PublishedColumn, PublishedTable, RelationInfo, Report, Scope, Settings, Subscription,
 };
 use untorn::limits::ENTRY_BYTES;
 use untorn::record::{
-    BranchId, Column, Epoch, HybridTime, LogPosition, Marker, OpId, SourceTabletId, SourceTransactionId,
+    BranchId, Column, Epoch, HybridTime, LogPosition, Marker, OpId, SourceTabletId,
+    SourceTransactionId,
 };
 
 pub fn run(world: &mut World, line: &str) -> Result<Vec<String>, String> {
@@ -80,18 +89,20 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         }
         "skip" => {
             let skipped = world.machine().handle_skip(now, rest).value;
-            world.lines.push(
-                skipped
-                    .map_or("nothing is given up".into(), |skip| format!("left out: {}", skip.omitted.join("; "))),
-            );
+            world.lines.push(skipped.map_or("nothing is given up".into(), |skip| {
+                format!("left out: {}", skip.omitted.join("; "))
+            }));
         }
         "look" => {
             let (name, rest) = rest.split_once(" at ").ok_or("look STREAM at POSITION: TABLES")?;
-            let (flushed, tables) = rest.split_once(':').ok_or("look STREAM at POSITION: TABLES")?;
+            let (flushed, tables) =
+                rest.split_once(':').ok_or("look STREAM at POSITION: TABLES")?;
             let Stream { number, puller, .. } = world.stream(name)?.clone();
             let (flushed, tables) = (position(flushed)?, published(tables)?);
             match world.machine().handle_published(now, number, puller, flushed, &tables) {
-                Ok(promise) => world.lines.push(format!("may be copied now: {}", promise.value.join(" "))),
+                Ok(promise) => {
+                    world.lines.push(format!("may be copied now: {}", promise.value.join(" ")))
+                }
                 Err(e) => world.refused(&e),
             }
         }
@@ -111,23 +122,37 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             };
             let Stream { number: stream, puller, base, .. } = world.stream(name)?.clone();
             let done = (base, position(snapshot)?, number(rows)?);
-            world.machine().handle_copied(now, stream, puller, table, done).map_err(|e| e.to_string())?;
+            world
+                .machine()
+                .handle_copied(now, stream, puller, table, done)
+                .map_err(|e| e.to_string())?;
         }
         "speaks" => {
             let (name, rest) = rest.split_once(' ').ok_or("speaks STREAM TABLE@RELATION")?;
             let (table, key) = match rest.strip_suffix(" without a key") {
                 Some(table) => (table, None),
-                None => rest.split_once(" by ").map_or((rest, Some("id")), |(table, key)| (table, Some(key))),
+                None => rest
+                    .split_once(" by ")
+                    .map_or((rest, Some("id")), |(table, key)| (table, Some(key))),
             };
             let PublishedTable { name: table, relation, columns, .. } =
                 published(table)?.pop().ok_or("speaks STREAM TABLE@RELATION")?;
             let stream = world.stream(name)?.number;
-            let column = |name: &str| Column { name: name.to_owned(), type_name: "int8".into(), key: key.is_some() };
+            let column = |name: &str| Column {
+                name: name.to_owned(),
+                type_name: "int8".into(),
+                key: key.is_some(),
+            };
             let (key_columns, content) = match key {
                 Some(key) => (vec![column(key)], Vec::new()),
                 None => (columns.iter().map(|known| column(&known.name)).collect(), columns),
             };
-            world.machine().handle_table(now, &table, key_columns, Some((stream, RelationInfo { relation, content })));
+            world.machine().handle_table(
+                now,
+                &table,
+                key_columns,
+                Some((stream, RelationInfo { relation, content })),
+            );
         }
         "recopy" => {
             let words: Vec<&str> = rest.split_whitespace().collect();
@@ -153,7 +178,9 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         }
         "gone" => {
             let words: Vec<&str> = rest.split(' ').collect();
-            let [stream, transaction, "at", at] = words[..] else { return Err("gone STREAM T at POSITION".into()) };
+            let [stream, transaction, "at", at] = words[..] else {
+                return Err("gone STREAM T at POSITION".into());
+            };
             let stream = world.stream(stream)?.number;
             let at = position(at)?;
             world.machine().handle_fence_resolved(now, stream, vec![source(transaction)], at);
@@ -167,7 +194,9 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             for tablet in tablets {
                 let tablet = world.tablet(&tablet)?;
                 let through = world.machine().delivered_through(tablet);
-                world.machine().handle_applied(tablet, Applied { received: through, applied: through });
+                world
+                    .machine()
+                    .handle_applied(tablet, Applied { received: through, applied: through });
             }
             world.machine().handle_tick(now);
         }
@@ -186,16 +215,23 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         "handed" => {
             let tablet = world.tablet(rest)?;
             let machine = world.machine();
-            let (through, safe) = (machine.delivered_through(tablet), machine.delivered_safe(tablet));
-            let safe = safe.map_or_else(|| "no safe time".into(), |safe| format!("safe {}", safe.time.micros()));
+            let (through, safe) =
+                (machine.delivered_through(tablet), machine.delivered_safe(tablet));
+            let safe = safe.map_or_else(
+                || "no safe time".into(),
+                |safe| format!("safe {}", safe.time.micros()),
+            );
             world.lines.push(format!("{rest} was handed the log through p{}, {safe}", through.0));
         }
         "wanted" => {
             let stream = world.stream(rest)?.number;
             let machine = world.machine();
             let pause = machine.must_pause(stream).map(|behind| format!("to pause for {behind}"));
-            let instruction = machine.must_stop(stream).map(|cause| format!("to stop: {cause}")).or(pause);
-            world.lines.push(format!("{rest} is {}", instruction.unwrap_or_else(|| "to go on".into())));
+            let instruction =
+                machine.must_stop(stream).map(|cause| format!("to stop: {cause}")).or(pause);
+            world
+                .lines
+                .push(format!("{rest} is {}", instruction.unwrap_or_else(|| "to go on".into())));
         }
         "ack" => {
             let stream = world.stream(rest)?;
@@ -252,10 +288,21 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             world.lines.push(line);
         }
         "explain" => {
-            let explanations: Vec<_> = world.machine().explain(rest).into_iter().map(|e| (e.blocked_count, e.text)).collect();
-            world.lines.extend(explanations.into_iter().map(|(behind, text)| format!("{text} ({behind} behind it)")));
+            let explanations: Vec<_> = world
+                .machine()
+                .explain(rest)
+                .into_iter()
+                .map(|e| (e.blocked_count, e.text))
+                .collect();
+            world.lines.extend(
+                explanations
+                    .into_iter()
+                    .map(|(behind, text)| format!("{text} ({behind} behind it)")),
+            );
         }
-        name if rest == "again" || rest == "gap" => out_of_order_report(world, name, rest == "again")?,
+        name if rest == "again" || rest == "gap" => {
+            out_of_order_report(world, name, rest == "again")?
+        }
         _ => return Err("no such command".into()),
     }
     Ok(())
@@ -267,10 +314,17 @@ fn notice(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
     let names: Vec<_> = rest.split_whitespace().map(str::to_owned).collect();
     let (notice, opened) = match (word, rest.split_once(" since ")) {
         ("subscribe", Some((start, since))) => {
-            let subscription = Subscription { start: position(start)?, since: micros(since)?, identity: name.into() };
+            let subscription = Subscription {
+                start: position(start)?,
+                since: micros(since)?,
+                identity: name.into(),
+            };
             (Notice::Subscribed(Some(subscription), NewTablets::default()), vec![name.to_owned()])
         }
-        ("adopt", _) => (Notice::Children(name.into(), NewTablets { names: names.clone(), root: name.into() }), names),
+        ("adopt", _) => (
+            Notice::Children(name.into(), NewTablets { names: names.clone(), root: name.into() }),
+            names,
+        ),
         _ => {
             let time = world.machine().terms(number).to_copy.ok_or("it has nothing to copy")?;
             world.stream(name)?.base = time;
@@ -290,7 +344,8 @@ fn crash(world: &mut World) -> Result<(), String> {
 }
 
 fn open(world: &mut World, rest: &str) -> Result<(), String> {
-    let (commit_order, rest) = rest.split_once(':').ok_or("open RELEASE: streams ..., tablets ...")?;
+    let (commit_order, rest) =
+        rest.split_once(':').ok_or("open RELEASE: streams ..., tablets ...")?;
     let commit_order = match commit_order {
         "common-clock" => CommitOrder::CommonClock,
         "ordered" => CommitOrder::Ordered,
@@ -302,10 +357,16 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
     for part in rest.split(',') {
         let words: Vec<&str> = part.split_whitespace().collect();
         match words[..] {
-            ["streams", ref names @ ..] => streams = names.iter().map(|name| name.to_string()).collect(),
-            ["tablets", ref names @ ..] => world.tablet_names = names.iter().map(|name| name.to_string()).collect(),
+            ["streams", ref names @ ..] => {
+                streams = names.iter().map(|name| name.to_string()).collect()
+            }
+            ["tablets", ref names @ ..] => {
+                world.tablet_names = names.iter().map(|name| name.to_string()).collect()
+            }
             ["clock-skew", micros] => settings.clock_skew_micros = number(micros)?,
-            ["parts-within", seconds] => settings.parts_within = Some(Duration::from_secs(number(seconds)?)),
+            ["parts-within", seconds] => {
+                settings.parts_within = Some(Duration::from_secs(number(seconds)?))
+            }
             ["without-gate"] => settings.gate = false,
             ["read-directly"] => settings.read_directly = true,
             ["window", count] => settings.apply_window = number(count)? as usize,
@@ -330,14 +391,26 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Parses a list of published tables. `t@7` is table `t` with relation 7, and plain `t` has relation 1. `t@7+c` has a second column, in which existing rows have values. `t@7/half` is only half published. `t@7/shards:5.1.1.2` is distributed: placement 5, reported by group 1, stored by groups 1 and 2.
+/// Parses a list of published tables. `t@7` is table `t` with relation 7, and plain `t` has
+/// relation 1. `t@7+c` has a second column, in which existing rows have values. `t@7/half` is only
+/// half published. `t@7/shards:5.1.1.2` is distributed: placement 5, reported by group 1, stored by
+/// groups 1 and 2.
 fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
-    let column = |number, name: &str, filled| PublishedColumn { number, name: name.into(), type_id: 20, filled };
+    let column = |number, name: &str, filled| PublishedColumn {
+        number,
+        name: name.into(),
+        type_id: 20,
+        filled,
+    };
     let one = |table: &str| {
         let (table, scope) = table.split_once('/').unwrap_or((table, ""));
-        let (table, more) = table.split_once('+').map_or((table, None), |(table, more)| (table, Some(more)));
+        let (table, more) =
+            table.split_once('+').map_or((table, None), |(table, more)| (table, Some(more)));
         let (name, relation) = table.split_once('@').unwrap_or((table, "1"));
-        let columns = [column(1, "id", false)].into_iter().chain(more.map(|more| column(2, more, true))).collect();
+        let columns = [column(1, "id", false)]
+            .into_iter()
+            .chain(more.map(|more| column(2, more, true)))
+            .collect();
         let (name, relation) = (name.to_owned(), number(relation)? as u32);
         let scope = if scope.starts_with("shards:") {
             Scope { types: scope, ..Scope::default() }.to_string()
@@ -349,7 +422,12 @@ fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
     tables.split_whitespace().map(one).collect()
 }
 
-fn slot(world: &mut World, name: &str, start: u64, tables: &[PublishedTable]) -> Result<(), String> {
+fn slot(
+    world: &mut World,
+    name: &str,
+    start: u64,
+    tables: &[PublishedTable],
+) -> Result<(), String> {
     let now = world.now;
     let start = OpId::new(start, 0);
     let stream = world.stream(name)?;
@@ -409,7 +487,11 @@ fn out_of_order_report(world: &mut World, name: &str, again: bool) -> Result<(),
     let now = world.now;
     let stream = world.stream(name)?.clone();
     let checkpoint = stream.checkpoint.term;
-    let (follows, upto) = if again { (checkpoint.saturating_sub(1), checkpoint) } else { (checkpoint + 1, checkpoint + 2) };
+    let (follows, upto) = if again {
+        (checkpoint.saturating_sub(1), checkpoint)
+    } else {
+        (checkpoint + 1, checkpoint + 2)
+    };
     let report = Report {
         stream: stream.number,
         puller: stream.puller,
@@ -440,7 +522,9 @@ fn report(world: &mut World, name: &str, records: &str) -> Result<(), String> {
     let mut stored: Vec<_> = facts
         .iter()
         .filter_map(|fact| match fact {
-            Fact::Branch { tablets, .. } => Some(tablets.iter().map(|tablet| (*tablet, stream.checkpoint))),
+            Fact::Branch { tablets, .. } => {
+                Some(tablets.iter().map(|tablet| (*tablet, stream.checkpoint)))
+            }
             _ => None,
         })
         .flatten()
@@ -478,20 +562,27 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
     }
     let words: Vec<&str> = record.split_whitespace().collect();
     let at = OpId::new(stream.checkpoint.term + 1, 0);
-    let tablets = |names: &str| names.split(',').map(|name| world.tablet(name)).collect::<Result<Vec<_>, _>>();
+    let tablets = |names: &str| {
+        names.split(',').map(|name| world.tablet(name)).collect::<Result<Vec<_>, _>>()
+    };
     let after = |stream: &Stream, words: &[&str]| -> Result<Vec<BranchId>, String> {
         let ["after", names] = words else {
             return if words.is_empty() { Ok(vec![]) } else { Err("after T,U".into()) };
         };
-        let opened =
-            names.split(',').map(|name| stream.opened.get(name).copied().ok_or(format!("no branch of {name}")));
+        let opened = names
+            .split(',')
+            .map(|name| stream.opened.get(name).copied().ok_or(format!("no branch of {name}")));
         opened.map(|opened| Ok(BranchId { stream: stream.number, opened: opened? })).collect()
     };
     let known = |stream: &Stream, name: &str| stream.opened.get(name).copied();
     let fact = match words[..] {
         ["marked", id, part, name, ref rest @ ..] => {
             let (part, of) = part.split_once('/').ok_or("marked M 1/2")?;
-            let marker = Marker::Part { id: id.into(), number: number(part)? as u32, of: number(of)? as u32 };
+            let marker = Marker::Part {
+                id: id.into(),
+                number: number(part)? as u32,
+                of: number(of)? as u32,
+            };
             let mut facts = fact(world, stream, &format!("commit-one {name} {}", rest.join(" ")))?;
             facts.insert(1, Fact::Marked { transaction: source(name), at, marker });
             return Ok(facts);
@@ -500,9 +591,11 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             stream.checkpoint = position(upto)?;
             return Ok(vec![]);
         }
-        // So many unknown transactions that the entry has space for only one or two more short items.
+        // So many unknown transactions that the entry has space for only one or two more short
+        // items.
         ["not-running", "many"] => {
-            let transactions = (0..(ENTRY_BYTES - 120) / 24).map(|n| source(&format!("?{n}"))).collect();
+            let transactions =
+                (0..(ENTRY_BYTES - 120) / 24).map(|n| source(&format!("?{n}"))).collect();
             return Ok(vec![Fact::NotRunning { transactions }]);
         }
         ["acknowledge", upto] => {
@@ -517,8 +610,16 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
         ["pending", name] => Fact::Pending { transaction: source(name) },
         ["wrote", name, records, into, ref rest @ ..] => {
             let opened = *stream.opened.entry(name.to_owned()).or_insert(at);
-            let (records, tablets, after) = (number(records)?, tablets(into)?, after(stream, rest)?);
-            Fact::Branch { transaction: source(name), opened, records, tablets, after, applying: None }
+            let (records, tablets, after) =
+                (number(records)?, tablets(into)?, after(stream, rest)?);
+            Fact::Branch {
+                transaction: source(name),
+                opened,
+                records,
+                tablets,
+                after,
+                applying: None,
+            }
         }
         ["applying", name, ref of @ ..] => {
             let opened = *stream.opened.entry(name.to_owned()).or_insert(at);
@@ -529,17 +630,33 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             };
             let applying = Some(ApplyingFact { at, records, ..ApplyingFact::default() });
             let transaction = source(name);
-            Fact::Branch { transaction, opened, records: 0, tablets: vec![], after: vec![], applying }
+            Fact::Branch {
+                transaction,
+                opened,
+                records: 0,
+                tablets: vec![],
+                after: vec![],
+                applying,
+            }
         }
         ["commit", name, "at", time, ref of @ ..] => {
             let involved = match of {
                 [] => Involvement::OnlyThisStream,
                 ["of", involved] => Involvement::Listed(
-                    involved.split(',').map(|one| involved_stream(world, one)).collect::<Result<_, _>>()?,
+                    involved
+                        .split(',')
+                        .map(|one| involved_stream(world, one))
+                        .collect::<Result<_, _>>()?,
                 ),
                 _ => return Err("commit T at 100 of a:2,b".into()),
             };
-            Fact::Commit { transaction: source(name), branch: None, at, time: micros(time)?, involved }
+            Fact::Commit {
+                transaction: source(name),
+                branch: None,
+                at,
+                time: micros(time)?,
+                involved,
+            }
         }
         ["aborted", name] => Fact::Aborted { transaction: source(name), branch: None, at },
         ["safe", time] => Fact::SafeTime { time: micros(time)? },
@@ -547,8 +664,9 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             Fact::NotRunning { transactions: names.iter().map(|name| source(name)).collect() }
         }
         ["split", ref children @ ..] => {
-            let children =
-                children.iter().map(|name| world.streams.get(*name).map_or(SourceTabletId(99), |s| s.number));
+            let children = children
+                .iter()
+                .map(|name| world.streams.get(*name).map_or(SourceTabletId(99), |s| s.number));
             Fact::Split { children: children.collect(), at }
         }
         [verb @ ("prepare" | "prepared"), name, records, into, ref rest @ ..] => {
@@ -557,7 +675,11 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
                 rest => (HybridTime::MIN, rest),
             };
             let after = after(stream, rest)?;
-            let opened = if verb == "prepare" { at } else { *stream.opened.get(name).ok_or("it wrote nothing")? };
+            let opened = if verb == "prepare" {
+                at
+            } else {
+                *stream.opened.get(name).ok_or("it wrote nothing")?
+            };
             stream.opened.insert(name.to_owned(), opened);
             let applying = Some(ApplyingFact { at, prepared_at, ..ApplyingFact::default() });
             let (records, tablets) = (number(records)?, tablets(into)?);
@@ -581,7 +703,14 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             let (branch, involved, time) = (Some(at), Involvement::Discovered, micros(time)?);
             stream.checkpoint = at;
             return Ok(vec![
-                Fact::Branch { transaction: transaction.clone(), opened: at, records, tablets, after, applying },
+                Fact::Branch {
+                    transaction: transaction.clone(),
+                    opened: at,
+                    records,
+                    tablets,
+                    after,
+                    applying,
+                },
                 Fact::Commit { transaction, branch, at, time, involved },
             ]);
         }
@@ -590,11 +719,22 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             stream.opened.insert(name.to_owned(), at);
             let applying = Some(ApplyingFact { at, ..ApplyingFact::default() });
             let (records, tablets, transaction) = (number(records)?, tablets(into)?, source(name));
-            let involved = if verb == "commit-one" { Involvement::OnlyThisStream } else { Involvement::Discovered };
+            let involved = if verb == "commit-one" {
+                Involvement::OnlyThisStream
+            } else {
+                Involvement::Discovered
+            };
             let (branch, time) = (Some(at), micros(time)?);
             stream.checkpoint = at;
             return Ok(vec![
-                Fact::Branch { transaction: transaction.clone(), opened: at, records, tablets, after, applying },
+                Fact::Branch {
+                    transaction: transaction.clone(),
+                    opened: at,
+                    records,
+                    tablets,
+                    after,
+                    applying,
+                },
                 Fact::Commit { transaction, branch, at, time, involved },
             ]);
         }

@@ -1,6 +1,10 @@
 //! The coordinator's scenario scripts: `tests/scripts/*.txt`.
 //!
-//! A script is a list of commands, one per line, each followed by its trace in indented lines; `#` begins a comment. The trace lists what was appended to the transaction log, what the tablets and sources are asked to do, what was refused, the transactions' states, and the available read points. `UPDATE_SCRIPTS=1` regenerates the traces: check every changed line against the contracts before you accept it. The commands are listed in `command.rs`.
+//! A script is a list of commands, one per line, each followed by its trace in indented lines; `#`
+//! begins a comment. The trace lists what was appended to the transaction log, what the tablets and
+//! sources are asked to do, what was refused, the transactions' states, and the available read
+//! points. `UPDATE_SCRIPTS=1` regenerates the traces: check every changed line against the
+//! contracts before you accept it. The commands are listed in `command.rs`.
 
 mod command;
 mod trace;
@@ -65,8 +69,15 @@ fn first_difference(expected: &str, found: &str) -> String {
     let mut pairs = expected.lines().zip(found.lines()).enumerate();
     match pairs.find(|(_, (expected, found))| expected != found) {
         Some((number, (expected, found))) => {
-            format!("line {}:\n  expected {}\n  found    {}", number + 1, expected.trim(), found.trim())
+            format!(
+                "line {}:\n  expected {}\n  found    {}",
+                number + 1,
+                expected.trim(),
+                found.trim()
+            )
         }
-        None => format!("{} lines expected, {} found", expected.lines().count(), found.lines().count()),
+        None => {
+            format!("{} lines expected, {} found", expected.lines().count(), found.lines().count())
+        }
     }
 }

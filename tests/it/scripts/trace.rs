@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use untorn::coordinator::{
-    CdcItem, Coordinator, CopyState, Entry, Item, Missing, Outcome, Output, ReadPoint, State, TableSwitch, Transaction,
-    TransactionStatus, Work,
+    CdcItem, Coordinator, CopyState, Entry, Item, Missing, Outcome, Output, ReadPoint, State,
+    TableSwitch, Transaction, TransactionStatus, Work,
 };
-use untorn::record::{BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId};
+use untorn::record::{
+    BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId,
+};
 
 /// The state that the trace printed last, so that only changes are printed.
 #[derive(Default)]
@@ -19,7 +21,8 @@ pub fn source_name(source: &SourceTransactionId) -> String {
     source.to_string()
 }
 
-/// Formats a hybrid time as scripts write it: microseconds, plus the logical counter if it is not zero.
+/// Formats a hybrid time as scripts write it: microseconds, plus the logical counter if it is not
+/// zero.
 pub fn time(time: HybridTime) -> String {
     match (time == HybridTime::MAX, time.logical()) {
         (true, _) => "the end of time".into(),
@@ -35,12 +38,16 @@ pub fn at(at: OpId) -> String {
 }
 
 fn branches(state: &State, branches: &[BranchId]) -> String {
-    let named = branches.iter().map(|branch| format!("{}@{}", state.stream_name(branch.stream), at(branch.opened)));
+    let named = branches
+        .iter()
+        .map(|branch| format!("{}@{}", state.stream_name(branch.stream), at(branch.opened)));
     named.collect::<Vec<_>>().join(" ")
 }
 
 fn positions(state: &State, positions: &[(SourceTabletId, OpId)]) -> String {
-    let named = positions.iter().map(|(stream, position)| format!("{}={}", state.stream_name(*stream), at(*position)));
+    let named = positions
+        .iter()
+        .map(|(stream, position)| format!("{}={}", state.stream_name(*stream), at(*position)));
     named.collect::<Vec<_>>().join(" ")
 }
 
@@ -50,7 +57,12 @@ fn list<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
 
 /// Lists the servers by name, or returns "every server" if `of` contains all of them.
 fn servers(state: &State, of: &[SourceTabletId]) -> String {
-    match state.streams.iter().filter(|stream| !stream.left).all(|stream| of.contains(&stream.stream)) {
+    match state
+        .streams
+        .iter()
+        .filter(|stream| !stream.left)
+        .all(|stream| of.contains(&stream.stream))
+    {
         true => "every server".into(),
         false => list(of.iter().map(|stream| state.stream_name(*stream))),
     }
@@ -64,26 +76,47 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
             let position = decided.position;
             match &decided.work {
                 Work::Commit { transaction, time: at, branches: parts, tablets: all } => {
-                    let name = state.transactions.get(*transaction).map(|t| t.source.to_string()).unwrap_or_default();
+                    let name = state
+                        .transactions
+                        .get(*transaction)
+                        .map(|t| t.source.to_string())
+                        .unwrap_or_default();
                     let (parts, at) = (branches(state, parts), time(*at));
-                    format!("{tablet}: commit {name} at {at}, {position}, of {parts} ({} tablets)", all.len())
+                    format!(
+                        "{tablet}: commit {name} at {at}, {position}, of {parts} ({} tablets)",
+                        all.len()
+                    )
                 }
                 Work::Discard { branches: parts } => {
                     format!("{tablet}: discard {}, {position}", branches(state, parts))
                 }
                 Work::Local(item) => format!("{tablet}: {item:?}, {position}"),
                 Work::Left { stream, retained: kept } => {
-                    let exceptions = if kept.is_empty() { String::new() } else { format!(" but {}", branches(state, kept)) };
-                    format!("{tablet}: throw away all of {}{exceptions}, {position}", state.stream_name(*stream))
+                    let exceptions = if kept.is_empty() {
+                        String::new()
+                    } else {
+                        format!(" but {}", branches(state, kept))
+                    };
+                    format!(
+                        "{tablet}: throw away all of {}{exceptions}, {position}",
+                        state.stream_name(*stream)
+                    )
                 }
                 Work::TableSwitch { stream, table, switch } => {
                     let part = format!("{table} of {}", state.stream_name(*stream));
                     match switch {
                         TableSwitch::Started { base } => {
-                            format!("{tablet}: a copy of {part} begins at {}, {position}", time(*base))
+                            format!(
+                                "{tablet}: a copy of {part} begins at {}, {position}",
+                                time(*base)
+                            )
                         }
                         TableSwitch::Visible { base, time: from } => {
-                            format!("{tablet}: show {part} as of {} from {}, {position}", time(*base), time(*from))
+                            format!(
+                                "{tablet}: show {part} as of {} from {}, {position}",
+                                time(*base),
+                                time(*from)
+                            )
                         }
                         TableSwitch::Hidden { time: from } => {
                             format!("{tablet}: hide {part} from {}, {position}", time(*from))
@@ -95,12 +128,22 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
         Output::TakeRound { begun_after, streams: of } => {
             format!("ask {} how far it is (begun after {begun_after})", servers(state, of))
         }
-        Output::TakeFence { streams: of } => format!("ask {} for the start fence", servers(state, of)),
+        Output::TakeFence { streams: of } => {
+            format!("ask {} for the start fence", servers(state, of))
+        }
         Output::CheckPrepared { stream, transactions } => {
-            format!("ask {} whether it still has prepared: {}", state.stream_name(*stream), list(transactions))
+            format!(
+                "ask {} whether it still has prepared: {}",
+                state.stream_name(*stream),
+                list(transactions)
+            )
         }
         Output::CheckRunning { stream, transactions } => {
-            format!("ask {} whether it still runs: {}", state.stream_name(*stream), list(transactions))
+            format!(
+                "ask {} whether it still runs: {}",
+                state.stream_name(*stream),
+                list(transactions)
+            )
         }
         Output::Nudge { stream } => format!("nudge {}", state.stream_name(*stream)),
     }
@@ -108,13 +151,21 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
 
 fn cdc(state: &State, item: &CdcItem) -> String {
     match item {
-        CdcItem::Doubted { streams } => format!("{} streams are to confirm their history", streams.len()),
-        CdcItem::Confirmed { stream } => format!("{} confirms its history", state.stream_name(*stream)),
+        CdcItem::Doubted { streams } => {
+            format!("{} streams are to confirm their history", streams.len())
+        }
+        CdcItem::Confirmed { stream } => {
+            format!("{} confirms its history", state.stream_name(*stream))
+        }
         CdcItem::GenerationBegun { .. } => "a generation begins".into(),
         CdcItem::Subscribed { since } => format!("whole above {}", time(*since)),
         CdcItem::CopyNamed { time: at, .. } => format!("the copy is of {}", time(*at)),
-        CdcItem::Columns { table, version, .. } => format!("{table} has the columns of version {version}"),
-        CdcItem::CopyListed { stream } => format!("{} has listed its tables", state.stream_name(*stream)),
+        CdcItem::Columns { table, version, .. } => {
+            format!("{table} has the columns of version {version}")
+        }
+        CdcItem::CopyListed { stream } => {
+            format!("{} has listed its tables", state.stream_name(*stream))
+        }
         CdcItem::CopyShown { time: from } => format!("SHOW the copy from {}", time(*from)),
         CdcItem::WriteLost => "a write is lost".into(),
         CdcItem::Adopted { name, adoption } => format!("{name} is adopted by {}", adoption.root),
@@ -126,7 +177,8 @@ fn cdc(state: &State, item: &CdcItem) -> String {
 
 /// Formats the read points that are available to readers.
 pub fn read(machine: &Coordinator) -> String {
-    let latest = machine.latest().map_or_else(|| "not ready".into(), |point| point.position.to_string());
+    let latest =
+        machine.latest().map_or_else(|| "not ready".into(), |point| point.position.to_string());
     format!("read: latest {latest}, {}", safe(machine))
 }
 
@@ -134,7 +186,14 @@ pub fn read(machine: &Coordinator) -> String {
 pub fn missed(machine: &Coordinator, table: &str, at: HybridTime) -> String {
     let missed = machine.state().absent(table, at).map_or_else(
         || "misses nothing".into(),
-        |(record, absence)| format!("misses {} from {} until {}", record.name, time(absence.from), time(absence.until)),
+        |(record, absence)| {
+            format!(
+                "misses {} from {} until {}",
+                record.name,
+                time(absence.from),
+                time(absence.until)
+            )
+        },
     );
     format!("{table} at {} {missed}", time(at))
 }
@@ -152,7 +211,9 @@ pub fn missing(state: &State, missing: Missing) -> String {
     let stream = |stream: Option<SourceTabletId>| {
         stream.map_or_else(String::new, |stream| format!(" of {}", state.stream_name(stream)))
     };
-    let named = |id: TransactionId| state.transactions.get(id).map(|t| t.source.to_string()).unwrap_or_default();
+    let named = |id: TransactionId| {
+        state.transactions.get(id).map(|t| t.source.to_string()).unwrap_or_default()
+    };
     match missing {
         Missing::Commit(from) => format!("the Commit record{}", stream(from)),
         Missing::Applying(from) => format!("the Applying record{}", stream(Some(from))),
@@ -160,7 +221,9 @@ pub fn missing(state: &State, missing: Missing) -> String {
         Missing::Discovery(from) => format!("discovery{}", stream(from)),
         Missing::GidInUse(from) => format!("the end of an earlier use{}", stream(Some(from))),
         Missing::Cut(from, None) => format!("the cut{}", stream(Some(from))),
-        Missing::Cut(from, Some(first)) => format!("the cut{}, behind {}", stream(Some(from)), named(first)),
+        Missing::Cut(from, Some(first)) => {
+            format!("the cut{}, behind {}", stream(Some(from)), named(first))
+        }
         Missing::EarlierWrite(earlier) => format!("the earlier write of {}", named(earlier)),
         Missing::Part => "a part".into(),
         Missing::OtherPart(part) => format!("the decision on {}", named(part)),
@@ -172,7 +235,10 @@ fn status(state: &State, transaction: &Transaction) -> String {
     match transaction.decision {
         None if transaction.status() == TransactionStatus::WaitingToCommit => {
             let lacks = state.missing(transaction);
-            format!("{name}, lacks {}", lacks.map_or_else(|| "nothing".into(), |lacks| missing(state, lacks)))
+            format!(
+                "{name}, lacks {}",
+                lacks.map_or_else(|| "nothing".into(), |lacks| missing(state, lacks))
+            )
         }
         _ => name.to_string(),
     }
@@ -201,17 +267,25 @@ impl Printer {
         match item {
             Item::Opened { epoch, .. } => format!("opened {epoch}"),
             Item::Created { release: commit_order } => format!("created {commit_order:?}"),
-            Item::Map(map) => format!("map {}", list(map.tablets.iter().map(|tablet| &tablet.name))),
+            Item::Map(map) => {
+                format!("map {}", list(map.tablets.iter().map(|tablet| &tablet.name)))
+            }
             Item::StreamJoined { name, at, .. } => format!("joined {name} at {}", time(*at)),
             Item::StreamLeft { stream } => format!("left {}", state.stream_name(*stream)),
-            Item::PullerOpened { stream, epoch } => format!("puller {} {epoch}", state.stream_name(*stream)),
+            Item::PullerOpened { stream, epoch } => {
+                format!("puller {} {epoch}", state.stream_name(*stream))
+            }
             Item::Table { name, version, .. } => format!("table {name} version {version}"),
-            Item::Slot { stream, start, .. } => format!("slot {} at {}", state.stream_name(*stream), at(*start)),
+            Item::Slot { stream, start, .. } => {
+                format!("slot {} at {}", state.stream_name(*stream), at(*start))
+            }
             Item::Copy { stream, table, state: copy } => {
                 let part = format!("{table} of {}", state.stream_name(*stream));
                 match copy {
                     CopyState::Pending => format!("copy of {part} pending"),
-                    CopyState::Running { base, .. } => format!("copy of {part} begins at {}", time(*base)),
+                    CopyState::Running { base, .. } => {
+                        format!("copy of {part} begins at {}", time(*base))
+                    }
                     CopyState::Done { snapshot, rows, .. } => {
                         format!("copy of {part} done as of {}, {rows} rows", at(*snapshot))
                     }
@@ -219,10 +293,18 @@ impl Printer {
             }
             Item::CopyAsked { stream, table, after } => {
                 let after = if *after == OpId::MAX { "a look".into() } else { at(*after) };
-                format!("copy of {table} of {} asked for, after {after}", state.stream_name(*stream))
+                format!(
+                    "copy of {table} of {} asked for, after {after}",
+                    state.stream_name(*stream)
+                )
             }
             Item::Published { stream, table } => {
-                format!("{} publishes {}@{}", state.stream_name(*stream), table.name, table.relation)
+                format!(
+                    "{} publishes {}@{}",
+                    state.stream_name(*stream),
+                    table.name,
+                    table.relation
+                )
             }
             Item::Cdc(item) => cdc(state, item),
             Item::CommittedTogether { transactions, time: at } => {
@@ -233,7 +315,9 @@ impl Printer {
                 )
             }
             Item::Local(item) => format!("{item:?}"),
-            Item::PartsGivenUp { upto } => format!("give up what the first {upto} marked transactions lack"),
+            Item::PartsGivenUp { upto } => {
+                format!("give up what the first {upto} marked transactions lack")
+            }
             Item::Scoped { stream, table, scope } => {
                 let scope = if scope.is_empty() { "all" } else { scope };
                 format!("{} publishes {scope} of {table}", state.stream_name(*stream))
@@ -243,10 +327,19 @@ impl Printer {
             }
             Item::CopyHidden { stream, table, time: from, gone } => {
                 let suffix = if *gone { ", which is gone" } else { "" };
-                format!("hide {table} of {} from {}{suffix}", state.stream_name(*stream), time(*from))
+                format!(
+                    "hide {table} of {} from {}{suffix}",
+                    state.stream_name(*stream),
+                    time(*from)
+                )
             }
             Item::CopyShown { stream, table, base, time: from } => {
-                format!("SHOW {table} of {} as of {} from {}", state.stream_name(*stream), time(*base), time(*from))
+                format!(
+                    "SHOW {table} of {} as of {} from {}",
+                    state.stream_name(*stream),
+                    time(*base),
+                    time(*from)
+                )
             }
             Item::StreamCounted { stream } => format!("rounds ask {}", state.stream_name(*stream)),
             Item::JoinFence { streams, fence } => {
@@ -257,16 +350,24 @@ impl Printer {
                 format!("{} takes part from {}", state.stream_name(*stream), time(*from))
             }
             Item::Incident(item) => format!("{item:?}"),
-            Item::CurrentColumns { table, version } => format!("{table} has the columns of version {version}"),
+            Item::CurrentColumns { table, version } => {
+                format!("{table} has the columns of version {version}")
+            }
             Item::Fence(fence) => format!("fence {}", positions(state, &fence.positions)),
             Item::FenceResolved { stream, transactions, position } => {
-                format!("gone from {}: {} by {}", state.stream_name(*stream), list(transactions), at(*position))
+                format!(
+                    "gone from {}: {} by {}",
+                    state.stream_name(*stream),
+                    list(transactions),
+                    at(*position)
+                )
             }
             Item::Round { begun_after, positions: read } => {
                 format!("round after {begun_after}: {}", positions(state, read))
             }
             Item::Report(report) => {
-                let mut line = format!("{} to {}", state.stream_name(report.stream), at(report.upto));
+                let mut line =
+                    format!("{} to {}", state.stream_name(report.stream), at(report.upto));
                 if report.head > report.upto {
                     line += &format!(" head {}", at(report.head));
                 }
@@ -276,12 +377,17 @@ impl Printer {
                 line
             }
             Item::Decision { transaction, outcome } => match outcome {
-                Outcome::Commit(at) => format!("COMMIT {} at {}", self.name(state, *transaction), time(*at)),
+                Outcome::Commit(at) => {
+                    format!("COMMIT {} at {}", self.name(state, *transaction), time(*at))
+                }
                 Outcome::Abort => format!("ABORT {}", self.name(state, *transaction)),
             },
             Item::Applied { tablet, through } => format!("{tablet} applied through {through}"),
             Item::Released { tablet, release, through } => {
-                format!("{tablet} releases {}.{} through {through}", release.epoch.0, release.number)
+                format!(
+                    "{tablet} releases {}.{} through {through}",
+                    release.epoch.0, release.number
+                )
             }
             Item::SafeTime { time: at } => format!("safe time {}", time(*at)),
         }
@@ -292,9 +398,11 @@ impl Printer {
         let state = machine.state();
         let mut now: Vec<&Transaction> = state.transactions.iter().collect();
         now.sort_unstable_by_key(|t| t.id);
-        let now: BTreeMap<TransactionId, String> = now.into_iter().map(|t| (t.id, status(state, t))).collect();
+        let now: BTreeMap<TransactionId, String> =
+            now.into_iter().map(|t| (t.id, status(state, t))).collect();
         let mut lines = Vec::new();
-        let removed: Vec<_> = self.transactions.keys().filter(|id| !now.contains_key(id)).copied().collect();
+        let removed: Vec<_> =
+            self.transactions.keys().filter(|id| !now.contains_key(id)).copied().collect();
         for id in removed {
             lines.push(format!("{} is forgotten", self.name(state, id)));
         }
@@ -307,7 +415,8 @@ impl Printer {
         lines
     }
 
-    /// Returns a line with the read points if they have changed, other than by `latest` following the end of the log.
+    /// Returns a line with the read points if they have changed, other than by `latest` following
+    /// the end of the log.
     pub fn read(&mut self, machine: &Coordinator) -> Option<String> {
         let ready = if machine.latest().is_some() { "latest ready" } else { "latest not ready" };
         let line = format!("read: {ready}, {}", safe(machine));

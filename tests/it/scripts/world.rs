@@ -3,9 +3,12 @@
 use super::trace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use untorn::coordinator::{
-    Coordinator, Decided, Dispute, Entry, Item, Output, Promise, ReadPoint, Refused, Settings, State, Work, invariants,
+    Coordinator, Decided, Dispute, Entry, Item, Output, Promise, ReadPoint, Refused, Settings,
+    State, Work, invariants,
 };
-use untorn::record::{Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
+use untorn::record::{
+    Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
+};
 
 /// A stream as its puller sees it.
 #[derive(Clone, Default)]
@@ -95,7 +98,9 @@ impl World {
 
     pub fn tablet(&self, name: &str) -> Result<ReplicaTabletId, String> {
         let found = self.tablet_names.iter().position(|tablet| tablet == name);
-        found.map(|number| ReplicaTabletId(number as u32)).ok_or_else(|| format!("no tablet {name}"))
+        found
+            .map(|number| ReplicaTabletId(number as u32))
+            .ok_or_else(|| format!("no tablet {name}"))
     }
 
     /// Creates a new coordinator from the durable state, as after a crash or at the first start.
@@ -125,7 +130,10 @@ impl World {
         stream.puller = opening.puller;
         stream.checkpoint = opening.checkpoint;
         stream.head = 0;
-        let open = opening.open_branches.iter().map(|branch| (trace::source_name(&branch.transaction), branch.opened));
+        let open = opening
+            .open_branches
+            .iter()
+            .map(|branch| (trace::source_name(&branch.transaction), branch.opened));
         stream.opened = open.collect();
         Ok(())
     }
@@ -150,9 +158,14 @@ impl World {
         loop {
             let mut busy = false;
             while let Some(entry) = self.machine().poll_entry() {
-                let entry = Entry::decode(&entry.encode().map_err(|e| e.to_string())?).map_err(|e| e.to_string())?;
+                let entry = Entry::decode(&entry.encode().map_err(|e| e.to_string())?)
+                    .map_err(|e| e.to_string())?;
                 let line = self.printer.entry(self.machine.as_ref().expect("open").state(), &entry);
-                self.lines.push(if self.hold { format!("held {line}") } else { format!("log {line}") });
+                self.lines.push(if self.hold {
+                    format!("held {line}")
+                } else {
+                    format!("log {line}")
+                });
                 self.unsynced.push_back(entry);
                 busy = true;
             }
@@ -205,8 +218,13 @@ impl World {
         }
     }
 
-    /// Checks that a decision is sent only once it is durable, and is identical for every tablet and on every repetition.
-    fn apply(&mut self, tablet: ReplicaTabletId, Decided { position, work }: Decided) -> Result<(), String> {
+    /// Checks that a decision is sent only once it is durable, and is identical for every tablet
+    /// and on every repetition.
+    fn apply(
+        &mut self,
+        tablet: ReplicaTabletId,
+        Decided { position, work }: Decided,
+    ) -> Result<(), String> {
         if position.0 > self.log.len() as u64 {
             return Err(format!("tablet {tablet} was told of {position}, which is not durable"));
         }
@@ -224,9 +242,11 @@ impl World {
         let machine = self.machine.as_ref().expect("open");
         let read = (machine.latest(), machine.safe());
         for (before, now) in [(self.read.0, read.0), (self.read.1, read.1)] {
-            // After a crash a coordinator may have no read point for a while, but never an older one. Before the first commit `safe` is `latest`, which has no time.
+            // After a crash a coordinator may have no read point for a while, but never an older
+            // one. Before the first commit `safe` is `latest`, which has no time.
             if let (Some(before), Some(now)) = (before, now)
-                && (now.position < before.position || (now.time < before.time && before.time < HybridTime::MAX))
+                && (now.position < before.position
+                    || (now.time < before.time && before.time < HybridTime::MAX))
             {
                 return Err(format!("a read point went back from {before:?} to {now:?}"));
             }
@@ -234,17 +254,22 @@ impl World {
         self.read = (read.0.or(self.read.0), read.1.or(self.read.1));
         self.lines.extend(self.printer.read(machine));
         let durable = self.log.last().map_or(LogPosition(0), |entry| entry.position);
-        let (pending, resolved): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.promises).into_iter().partition(|(_, promise)| promise.after > durable);
+        let (pending, resolved): (Vec<_>, Vec<_>) = std::mem::take(&mut self.promises)
+            .into_iter()
+            .partition(|(_, promise)| promise.after > durable);
         self.promises = pending;
         if resolved.is_empty() {
             return Ok(());
         }
         let known = self.restored(self.log.len())?;
         for (name, promise) in resolved {
-            let durable_checkpoint = known.state().stream_named(&name).map_or(OpId::ZERO, |stream| stream.checkpoint);
+            let durable_checkpoint =
+                known.state().stream_named(&name).map_or(OpId::ZERO, |stream| stream.checkpoint);
             if durable_checkpoint < promise.value {
-                return Err(format!("{name} was told that {} is durable, and the log says {durable_checkpoint}", promise.value));
+                return Err(format!(
+                    "{name} was told that {} is durable, and the log says {durable_checkpoint}",
+                    promise.value
+                ));
             }
         }
         Ok(())
@@ -252,7 +277,8 @@ impl World {
 
     /// Returns the coordinator that recovery builds from the first `entries` entries of the log.
     fn restored(&self, entries: usize) -> Result<Coordinator, String> {
-        let snapshot = self.snapshot.as_ref().filter(|(position, _)| position.0 as usize <= entries);
+        let snapshot =
+            self.snapshot.as_ref().filter(|(position, _)| position.0 as usize <= entries);
         let from = snapshot.map_or(0, |(position, _)| position.0 as usize);
         let snapshot = snapshot.map(|(position, bytes)| (*position, &bytes[..]));
         replay(&self.settings, snapshot, &self.log[from..entries])
@@ -267,7 +293,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks after every command that the invariants hold, and that replaying the entire log yields the live state.
+    /// Checks after every command that the invariants hold, and that replaying the entire log
+    /// yields the live state.
     pub fn check(&mut self) -> Result<(), String> {
         let Some(machine) = self.machine.as_ref().filter(|_| self.polls) else { return Ok(()) };
         let broken = invariants::all_broken(machine);
@@ -275,10 +302,15 @@ impl World {
             return Err(broken.join("; "));
         }
         let entries: Vec<Entry> = self.log.iter().chain(&self.unsynced).cloned().collect();
-        equal(machine.state(), replay(&self.settings, None, &entries)?.state(), "a fold of the whole log")
+        equal(
+            machine.state(),
+            replay(&self.settings, None, &entries)?.state(),
+            "a fold of the whole log",
+        )
     }
 
-    /// Checks at the end that a snapshot at any position plus the later entries yields the live state, and that nothing was torn.
+    /// Checks at the end that a snapshot at any position plus the later entries yields the live
+    /// state, and that nothing was torn.
     pub fn check_end(&mut self) -> Result<(), String> {
         let Some(machine) = &self.machine else { return Err("the script opens nothing".into()) };
         let entries: Vec<Entry> = self.log.iter().chain(&self.unsynced).cloned().collect();
@@ -286,18 +318,26 @@ impl World {
             let mut before = replay(&self.settings, None, &entries[..at])?;
             let (position, bytes) = before.snapshot().map_err(|e| e.to_string())?;
             let after = replay(&self.settings, Some((position, &bytes)), &entries[at..])?;
-            equal(machine.state(), after.state(), &format!("a fold from a snapshot at {position}"))?;
+            equal(
+                machine.state(),
+                after.state(),
+                &format!("a fold from a snapshot at {position}"),
+            )?;
         }
         for (transaction, committed) in &self.committed {
-            let lacks = committed.tablets.iter().find(|tablet| !self.received.contains(&(*transaction, **tablet)));
+            let lacks = committed
+                .tablets
+                .iter()
+                .find(|tablet| !self.received.contains(&(*transaction, **tablet)));
             if let Some(tablet) = lacks {
                 return Err(format!("{transaction} was applied, and not to {tablet}"));
             }
         }
-        let decisions = self.log.iter().flat_map(|entry| &entry.items).filter_map(|item| match item {
-            Item::Decision { transaction, .. } => Some(*transaction),
-            _ => None,
-        });
+        let decisions =
+            self.log.iter().flat_map(|entry| &entry.items).filter_map(|item| match item {
+                Item::Decision { transaction, .. } => Some(*transaction),
+                _ => None,
+            });
         let mut decided = BTreeSet::new();
         match decisions.into_iter().find(|transaction| !decided.insert(*transaction)) {
             Some(twice) => Err(format!("{twice} was decided twice")),
@@ -312,11 +352,17 @@ pub fn replay(
     snapshot: Option<(LogPosition, &[u8])>,
     entries: &[Entry],
 ) -> Result<Coordinator, String> {
-    let mut machine = Coordinator::restore(settings.clone(), snapshot).map_err(|e| e.to_string())?;
-    entries.iter().try_for_each(|entry| machine.handle_replayed(entry)).map_err(|e| e.to_string())?;
+    let mut machine =
+        Coordinator::restore(settings.clone(), snapshot).map_err(|e| e.to_string())?;
+    entries
+        .iter()
+        .try_for_each(|entry| machine.handle_replayed(entry))
+        .map_err(|e| e.to_string())?;
     Ok(machine)
 }
 
 fn equal(live: &State, replayed: &State, what: &str) -> Result<(), String> {
-    (live == replayed).then_some(()).ok_or_else(|| format!("{what} is\n{replayed:#?}\nand the live state is\n{live:#?}"))
+    (live == replayed)
+        .then_some(())
+        .ok_or_else(|| format!("{what} is\n{replayed:#?}\nand the live state is\n{live:#?}"))
 }

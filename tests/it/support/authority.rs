@@ -21,7 +21,8 @@ impl TestCa {
         Self { issuer: Issuer::new(parameters, key), pem }
     }
 
-    /// Writes `name.crt` and `name.key`: a certificate for `names` that is valid until the end of `last_year`.
+    /// Writes `name.crt` and `name.key`: a certificate for `names` that is valid until the end of
+    /// `last_year`.
     pub fn issue(&self, dir: &Path, name: &str, names: &[&str], last_year: i32) {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut parameters = CertificateParams::new(names).unwrap();

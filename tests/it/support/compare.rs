@@ -51,10 +51,12 @@ pub async fn published(source: &Client) -> Vec<Published> {
     let from = "pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname
         JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
         WHERE p.pubname = 'untorn' AND p.tablename <> 'settled'";
-    relations(source, "p.rowfilter", "a.attname = ANY (p.attnames)", "a.attgenerated <> ''", from).await
+    relations(source, "p.rowfilter", "a.attname = ANY (p.attnames)", "a.attgenerated <> ''", from)
+        .await
 }
 
-/// Returns the named source relations with all their rows and columns, regardless of what is published.
+/// Returns the named source relations with all their rows and columns, regardless of what is
+/// published.
 pub async fn unfiltered(source: &Client, names: &[String]) -> Vec<Published> {
     let names = names.join(",");
     let from = format!(
@@ -64,7 +66,13 @@ pub async fn unfiltered(source: &Client, names: &[String]) -> Vec<Published> {
     relations(source, "NULL", "true", "false", &from).await
 }
 
-async fn relations(source: &Client, filter: &str, column: &str, generated: &str, from: &str) -> Vec<Published> {
+async fn relations(
+    source: &Client,
+    filter: &str,
+    column: &str,
+    generated: &str,
+    from: &str,
+) -> Vec<Published> {
     let sql = format!(
         "SELECT json_build_object('name', n.nspname || '.' || c.relname, 'sql', format('%I.%I', n.nspname, c.relname),
                 'only', c.relkind <> 'p', 'filter', {filter},
@@ -75,8 +83,11 @@ async fn relations(source: &Client, filter: &str, column: &str, generated: &str,
     );
     execute(source, CANONICAL_FORMAT).await;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let column =
-        |column: &Value| Column { name: text(&column[0]), quoted: text(&column[1]), generated: column[2] == true };
+    let column = |column: &Value| Column {
+        name: text(&column[0]),
+        quoted: text(&column[1]),
+        generated: column[2] == true,
+    };
     let relation = |row: String| {
         let relation: Value = serde_json::from_str(&row).expect("JSON");
         let columns = relation["columns"].as_array();
@@ -84,14 +95,20 @@ async fn relations(source: &Client, filter: &str, column: &str, generated: &str,
             name: text(&relation["name"]),
             sql: text(&relation["sql"]),
             only: relation["only"] == true,
-            filter: relation["filter"].as_str().map(|filter| format!(" WHERE {filter}")).unwrap_or_default(),
-            columns: columns.map(|columns| columns.iter().map(column).collect()).unwrap_or_default(),
+            filter: relation["filter"]
+                .as_str()
+                .map(|filter| format!(" WHERE {filter}"))
+                .unwrap_or_default(),
+            columns: columns
+                .map(|columns| columns.iter().map(column).collect())
+                .unwrap_or_default(),
         }
     };
     execute(source, &sql).await.into_iter().map(relation).collect()
 }
 
-/// Returns the tables that differ on the replica: a PostgreSQL server if one is given, otherwise what the daemon's scans return.
+/// Returns the tables that differ on the replica: a PostgreSQL server if one is given, otherwise
+/// what the daemon's scans return.
 pub async fn differences(
     source: &Client,
     daemon: &Daemon,
@@ -112,7 +129,8 @@ pub async fn differences(
             quoted.join(", "),
             format_args!("{}{}", if table.only { "ONLY " } else { "" }, table.sql)
         );
-        let expected = rows(source, &format!("{select}{}", table.filter)).await.expect("the source answers");
+        let expected =
+            rows(source, &format!("{select}{}", table.filter)).await.expect("the source answers");
         let actual = match replica {
             Some(replica) => rows(replica, &select).await,
             None => visible_rows(daemon, &table.name, &columns),
@@ -133,13 +151,17 @@ type Row = Vec<Option<String>>;
 async fn rows(session: &Client, sql: &str) -> Result<Vec<Row>, String> {
     let messages = session.simple_query(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
     let row = |message: &SimpleQueryMessage| match message {
-        SimpleQueryMessage::Row(row) => Some((0..row.len()).map(|cell| row.get(cell).map(str::to_owned)).collect()),
+        SimpleQueryMessage::Row(row) => {
+            Some((0..row.len()).map(|cell| row.get(cell).map(str::to_owned)).collect())
+        }
         _ => None,
     };
     Ok(messages.iter().filter_map(row).collect())
 }
 
-/// Returns these columns of an embedded replica's visible rows. Columns are matched by name, because a new column is missing until its table is written to, and a dropped one is still present.
+/// Returns these columns of an embedded replica's visible rows. Columns are matched by name,
+/// because a new column is missing until its table is written to, and a dropped one is still
+/// present.
 fn visible_rows(daemon: &Daemon, table: &str, columns: &[&Column]) -> Result<Vec<Row>, String> {
     let rows = parse_csv(&daemon.scan(table, "latest", "csv")?);
     let json = daemon.scan(table, "latest", "json")?;
@@ -209,7 +231,8 @@ fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
     let (missing, extra) = (only(1), only(-1));
     (!missing.is_empty() || !extra.is_empty()).then(|| {
         format!(
-            "{} rows at the source, {} at the replica; only at the source {missing:?}, only at the replica {extra:?}",
+            "{} rows at the source, {} at the replica; only at the source {missing:?}, only at \
+             the replica {extra:?}",
             expected.len(),
             actual.len()
         )
@@ -217,6 +240,8 @@ fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
 }
 
 fn line(row: &Row) -> String {
-    let cells = row.iter().map(|cell| cell.as_deref().unwrap_or("NULL").chars().take(60).collect::<String>());
+    let cells = row
+        .iter()
+        .map(|cell| cell.as_deref().unwrap_or("NULL").chars().take(60).collect::<String>());
     cells.collect::<Vec<_>>().join("|")
 }

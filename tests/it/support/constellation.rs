@@ -1,4 +1,5 @@
-//! A deployment of one leader, two pullers, four source tablets and three replica tablets, each in its own process.
+//! A deployment of one leader, two pullers, four source tablets and three replica tablets, each in
+//! its own process.
 
 use super::process::{Process, free_port};
 use super::upstream::{self, Upstream};
@@ -42,18 +43,21 @@ impl Addresses {
         Self { sources: self.sources.clone(), replicas: self.replicas.clone(), ..Self::new() }
     }
 
-    /// Returns the configuration of a daemon that polls the streams `polls`. `leadership` has its `[leader]` and `[log]` sections.
+    /// Returns the configuration of a daemon that polls the streams `polls`. `leadership` has its
+    /// `[leader]` and `[log]` sections.
     pub fn daemon(&self, polls: &[usize], leadership: &str, admin: u16) -> String {
         let poll: Vec<_> = polls.iter().map(|stream| format!("shard-{stream}")).collect();
         let mut config = format!(
-            "{leadership}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{}\"\n\
-             [source]\nkind = \"cdc\"\npoll = {poll:?}\n",
+            "{leadership}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \
+             \"127.0.0.1:{}\"\n[source]\nkind = \"cdc\"\npoll = {poll:?}\n",
             free_port()
         );
         for (index, port) in self.sources.iter().enumerate() {
             // A tablet's WAL is named after the tablet's ID in the source's transaction log.
-            let tablet =
-                format!("name = \"shard-{index}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{index}\"");
+            let tablet = format!(
+                "name = \"shard-{index}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \
+                 \"r{index}\""
+            );
             writeln!(config, "[[source.tablets]]\n{tablet}").unwrap();
         }
         config.push_str("[replica]\nkind = \"grpc\"\n");
@@ -66,8 +70,10 @@ impl Addresses {
 
     /// Returns the configuration of a leader whose transaction log is this SQLite file.
     pub fn leading(&self, log: &std::path::Path) -> String {
-        let leadership =
-            format!("[leader]\nlisten = \"127.0.0.1:{}\"\n[log]\nkind = \"sqlite\"\npath = {log:?}", self.leader);
+        let leadership = format!(
+            "[leader]\nlisten = \"127.0.0.1:{}\"\n[log]\nkind = \"sqlite\"\npath = {log:?}",
+            self.leader
+        );
         self.daemon(&[], &leadership, self.admin)
     }
 
@@ -80,13 +86,15 @@ impl Addresses {
     /// Returns the configuration of a single-process second replica that replicates the first.
     pub fn chained(&self) -> String {
         let mut config = format!(
-            "[admin]\nlisten = \"127.0.0.1:{}\"\n[metrics]\nlisten = \"127.0.0.1:{}\"\n[source]\nkind = \"cdc\"\n\
-             [replica]\ntablet_count = 2\n",
+            "[admin]\nlisten = \"127.0.0.1:{}\"\n[metrics]\nlisten = \"127.0.0.1:{}\"\n[source]\n\
+             kind = \"cdc\"\n[replica]\ntablet_count = 2\n",
             self.chained_admin,
             free_port()
         );
         for (index, port) in self.replicas.iter().enumerate() {
-            let tablet = format!("name = \"part-{index}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{index}\"");
+            let tablet = format!(
+                "name = \"part-{index}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{index}\""
+            );
             writeln!(config, "[[source.tablets]]\n{tablet}").unwrap();
         }
         config
@@ -101,7 +109,8 @@ impl Addresses {
     }
 }
 
-/// The running deployment. `processes` has the leader first, then the pullers, the source tablets and the replica tablets.
+/// The running deployment. `processes` has the leader first, then the pullers, the source tablets
+/// and the replica tablets.
 pub struct Deployment {
     pub home: TempDir,
     pub at: Addresses,
@@ -123,9 +132,18 @@ impl Deployment {
             Process::new(home.path(), "puller-0", "run", &at.polling(&[0, 1])),
             Process::new(home.path(), "puller-1", "run", &at.polling(&[2, 3])),
         ];
-        processes.extend(at.sources.iter().enumerate().map(|(number, port)| tablet(upstream::name(number), *port)));
-        processes
-            .extend(at.replicas.iter().enumerate().map(|(number, port)| tablet(format!("replica-{number}"), *port)));
+        processes.extend(
+            at.sources
+                .iter()
+                .enumerate()
+                .map(|(number, port)| tablet(upstream::name(number), *port)),
+        );
+        processes.extend(
+            at.replicas
+                .iter()
+                .enumerate()
+                .map(|(number, port)| tablet(format!("replica-{number}"), *port)),
+        );
         let source = |port: &u16| Address::from(&format!("http://127.0.0.1:{port}"));
         let addresses = at.sources.iter().map(source).collect();
         Self { upstream: Upstream::start(addresses), home, at, processes }
@@ -142,7 +160,12 @@ impl Deployment {
     }
 
     /// Waits until a daemon's status satisfies `predicate`.
-    pub async fn status(&self, url: &str, what: &str, predicate: impl Fn(&Status) -> bool) -> Status {
+    pub async fn status(
+        &self,
+        url: &str,
+        what: &str,
+        predicate: impl Fn(&Status) -> bool,
+    ) -> Status {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = match AdminClient::connect(url).await {
@@ -155,7 +178,8 @@ impl Deployment {
                 return status.clone();
             }
             if Instant::now() > deadline {
-                let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+                let status =
+                    status.map_or_else(|error| error.to_string(), |status| status.to_string());
                 panic!("{what}: not so within {TIMEOUT:?}\n{status}\n{}", self.log_tails());
             }
             sleep(Duration::from_millis(100)).await;
@@ -165,13 +189,17 @@ impl Deployment {
     /// Waits until a replica's safe time has reached the source's last commit.
     pub async fn caught_up(&self, url: &str) {
         let end = self.upstream.history.end();
-        self.status(url, "the replica catches up", |status| status.safe_time.is_some_and(|safe| safe >= end)).await;
+        self.status(url, "the replica catches up", |status| {
+            status.safe_time.is_some_and(|safe| safe >= end)
+        })
+        .await;
     }
 
     /// Waits until every stream of a daemon runs.
     pub async fn all_run(&self, url: &str) {
         let all = |status: &Status| {
-            !status.streams.is_empty() && status.streams.iter().all(|stream| stream.state == StreamCondition::Running)
+            !status.streams.is_empty()
+                && status.streams.iter().all(|stream| stream.state == StreamCondition::Running)
         };
         self.status(url, "every stream runs", all).await;
     }
@@ -182,12 +210,18 @@ impl Deployment {
         use untorn::tablet::{ReadPoint, TabletLeader, grpc::GrpcTablet};
         let mut versions = BTreeMap::new();
         for (index, port) in self.at.replicas.iter().enumerate() {
-            let tablet = GrpcTablet::new(&format!("http://127.0.0.1:{port}"), &format!("replica-{index}")).unwrap();
+            let tablet =
+                GrpcTablet::new(&format!("http://127.0.0.1:{port}"), &format!("replica-{index}"))
+                    .unwrap();
             let position: LogPosition = tablet.sync().await.unwrap().received;
             let at = ReadPoint { position, time: HybridTime::MAX };
             // Table 0 is the first table that the transaction log registered.
             for (account, time, balance) in upstream::history_of(&tablet, TableId(0), at).await {
-                assert_eq!(versions.insert((account, time), balance), None, "a version is there twice");
+                assert_eq!(
+                    versions.insert((account, time), balance),
+                    None,
+                    "a version is there twice"
+                );
             }
         }
         versions

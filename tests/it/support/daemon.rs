@@ -23,10 +23,14 @@ pub struct Daemon {
     process: Option<Child>,
 }
 
-/// Returns a source tablet's configuration section. The slot has the tablet's name, with underscores for hyphens.
+/// Returns a source tablet's configuration section. The slot has the tablet's name, with
+/// underscores for hyphens.
 pub fn source_tablet(name: &str, url: &str) -> String {
     let slot = name.replace('-', "_");
-    format!("[[source.tablets]]\nname = \"{name}\"\nurl = \"{url}\"\npublication = \"untorn\"\nslot = \"{slot}\"\n")
+    format!(
+        "[[source.tablets]]\nname = \"{name}\"\nurl = \"{url}\"\npublication = \"untorn\"\nslot \
+         = \"{slot}\"\n"
+    )
 }
 
 /// Returns a `[source]` section for these servers, which are named `shard-a`, `shard-b`, …
@@ -41,23 +45,28 @@ pub fn source_of(servers: &[Postgres]) -> String {
 /// Returns the body of `[replica]` for a PostgreSQL server on which untorn creates the tables.
 pub fn postgres_replica(server: &Postgres) -> String {
     format!(
-        "kind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = 'r'\nurl = '{}'\n",
+        "kind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = 'r'\nurl = \
+         '{}'\n",
         server.url("postgres")
     )
 }
 
 impl Daemon {
-    /// Configures `untorn run` with these sections plus `data_dir` and the listeners, without starting it.
+    /// Configures `untorn run` with these sections plus `data_dir` and the listeners, without
+    /// starting it.
     pub fn new(sections: &str) -> Self {
         let (admin, metrics) = (free_port(), free_port());
-        let listeners =
-            format!("[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n");
+        let listeners = format!(
+            "[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \
+             \"127.0.0.1:{metrics}\"\n"
+        );
         let mut daemon = Self::of("run", admin, metrics, &format!("{sections}{listeners}"));
         daemon.listeners = listeners;
         daemon
     }
 
-    /// Configures another daemon with the same data directory and its own listeners, without starting it.
+    /// Configures another daemon with the same data directory and its own listeners, without
+    /// starting it.
     pub fn with_same_data_dir(&self, sections: &str) -> Self {
         let other = Self::new(sections);
         let text = format!("data_dir = {:?}\n{sections}{}", self.data(), other.listeners);
@@ -111,7 +120,10 @@ impl Daemon {
 
     /// Returns the exit status if the process has exited by itself.
     pub fn try_wait(&mut self) -> Option<ExitStatus> {
-        let status = self.process.as_mut().and_then(|process| process.try_wait().expect("it can be waited for"));
+        let status = self
+            .process
+            .as_mut()
+            .and_then(|process| process.try_wait().expect("it can be waited for"));
         self.process.take_if(|_| status.is_some());
         status
     }
@@ -138,10 +150,15 @@ impl Daemon {
         self.start_under(&[]);
     }
 
-    /// Starts the process through a wrapper program, which gets the command line as its last arguments.
+    /// Starts the process through a wrapper program, which gets the command line as its last
+    /// arguments.
     pub fn start_under(&mut self, wrapper: &[String]) {
         assert!(self.process.is_none(), "it runs");
-        let log = File::options().create(true).append(true).open(self.dir.path().join("log")).expect("a log file");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .expect("a log file");
         let mut command = match wrapper {
             [] => binary(),
             [program, arguments @ ..] => {
@@ -165,7 +182,8 @@ impl Daemon {
     /// Sends a signal.
     pub fn signal(&self, signal: &str) {
         let process = self.process.as_ref().expect("it runs");
-        let sent = Command::new("kill").arg(format!("-{signal}")).arg(process.id().to_string()).status();
+        let sent =
+            Command::new("kill").arg(format!("-{signal}")).arg(process.id().to_string()).status();
         assert!(sent.expect("kill runs").success());
     }
 
@@ -178,7 +196,8 @@ impl Daemon {
     /// Returns the process's resident memory in bytes.
     pub fn resident(&self) -> u64 {
         let process = self.process.as_ref().expect("it runs");
-        let status = std::fs::read_to_string(format!("/proc/{}/status", process.id())).expect("it has a status");
+        let status = std::fs::read_to_string(format!("/proc/{}/status", process.id()))
+            .expect("it has a status");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
         kib << 10
@@ -188,8 +207,11 @@ impl Daemon {
     #[cfg(feature = "sql")]
     pub fn threads(&self) -> Vec<String> {
         let process = self.process.as_ref().expect("it runs");
-        let threads = std::fs::read_dir(format!("/proc/{}/task", process.id())).expect("it has threads").flatten();
-        let names = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
+        let threads = std::fs::read_dir(format!("/proc/{}/task", process.id()))
+            .expect("it has threads")
+            .flatten();
+        let names =
+            threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
         names.map(|name| name.trim_end().to_owned()).collect()
     }
 
@@ -251,14 +273,16 @@ impl Daemon {
         status["safe_time"].as_str().expect("there is a safe time").to_owned()
     }
 
-    /// Runs `untorn explain` and returns every matching transaction, or none if the name is unknown.
+    /// Runs `untorn explain` and returns every matching transaction, or none if the name is
+    /// unknown.
     pub fn explain(&self, transaction: &str) -> Vec<Value> {
         json_lines(&self.admin_command(&["explain", transaction, "--format", "json"]))
     }
 
     /// Runs `untorn scan` and returns its standard output, or its standard error if it fails.
     pub fn scan(&self, table: &str, at: &str, format: &str) -> Result<String, String> {
-        let output = self.admin_command(&["scan", "--table", table, "--at", at, "--format", format]);
+        let output =
+            self.admin_command(&["scan", "--table", table, "--at", at, "--format", format]);
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
@@ -272,25 +296,35 @@ impl Daemon {
     pub async fn until_ready(&self) {
         self.until_status("ready", |status| {
             let streams = status["streams"].as_array().expect("streams");
-            status["ready"] == true && streams.iter().all(|stream| stream["copy"]["state"] == "done")
+            status["ready"] == true
+                && streams.iter().all(|stream| stream["copy"]["state"] == "done")
         })
         .await;
     }
 
     /// Waits until a transaction of this name waits for `cause`, and returns its explanation.
-    pub async fn until_waits_for(&self, transaction: &str, cause: &str, tablet: Option<&str>) -> Value {
+    pub async fn until_waits_for(
+        &self,
+        transaction: &str,
+        cause: &str,
+        tablet: Option<&str>,
+    ) -> Value {
         let what = format!("{transaction} waits for {cause} {tablet:?}");
         let is_match = |found: &Value| {
-            found["waits_for"]["cause"] == cause && tablet.is_none_or(|tablet| found["waits_for"]["tablet"] == tablet)
+            found["waits_for"]["cause"] == cause
+                && tablet.is_none_or(|tablet| found["waits_for"]["tablet"] == tablet)
         };
         self.until(&what, || self.explain(transaction).into_iter().find(is_match)).await
     }
 
-    /// Waits until no transaction of this name waits for anything: each is applied, and perhaps garbage-collected.
+    /// Waits until no transaction of this name waits for anything: each is applied, and perhaps
+    /// garbage-collected.
     pub async fn until_finished(&self, transaction: &str) {
         let what = format!("{transaction} is over");
-        self.until(&what, || self.explain(transaction).iter().all(|found| found["waits_for"].is_null()).then_some(()))
-            .await;
+        self.until(&what, || {
+            self.explain(transaction).iter().all(|found| found["waits_for"].is_null()).then_some(())
+        })
+        .await;
     }
 
     /// Polls until `probe` returns `Some`.
@@ -303,7 +337,11 @@ impl Daemon {
             }
             if started_at.elapsed() > WAIT_TIMEOUT {
                 let status = self.admin_command(&["status"]);
-                panic!("never: {what}\n{}\n{}", String::from_utf8_lossy(&status.stdout), self.log());
+                panic!(
+                    "never: {what}\n{}\n{}",
+                    String::from_utf8_lossy(&status.stdout),
+                    self.log()
+                );
             }
             super::pace::back_off(started_at, polled_at).await;
         }
@@ -321,19 +359,23 @@ impl Drop for Daemon {
     }
 }
 
-/// Returns a command for the binary, without the developer's `UNTORN*` and `PG*` environment variables.
+/// Returns a command for the binary, without the developer's `UNTORN*` and `PG*` environment
+/// variables.
 pub fn binary() -> Command {
     clean(Command::new(binary_path()))
 }
 
 fn clean(mut command: Command) -> Command {
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG")) {
+    for (name, _) in
+        std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
+    {
         command.env_remove(name);
     }
     command
 }
 
-/// Makes a command store its data in `dir` and listen on free ports, because the default directories and ports may be in use.
+/// Makes a command store its data in `dir` and listen on free ports, because the default
+/// directories and ports may be in use.
 pub fn isolate_in(command: &mut Command, dir: &std::path::Path) {
     command.env("UNTORN__DATA_DIR", dir.join("data"));
     for key in ["UNTORN__ADMIN__LISTEN", "UNTORN__METRICS__LISTEN"] {
@@ -341,14 +383,28 @@ pub fn isolate_in(command: &mut Command, dir: &std::path::Path) {
     }
 }
 
-/// Returns the path of the binary: the one that Cargo passes to tests, or else the one in the running program's target directory.
+/// Returns the path of the binary: the one that Cargo passes to tests, or else the one in the
+/// running program's target directory.
 pub fn binary_path() -> PathBuf {
-    let in_target_dir = || std::env::current_exe().expect("a program has a path").ancestors().nth(2).map(|f| f.join("untorn"));
-    option_env!("CARGO_BIN_EXE_untorn").map(PathBuf::from).or_else(in_target_dir).expect("a program stands in a folder")
+    let in_target_dir = || {
+        std::env::current_exe()
+            .expect("a program has a path")
+            .ancestors()
+            .nth(2)
+            .map(|f| f.join("untorn"))
+    };
+    option_env!("CARGO_BIN_EXE_untorn")
+        .map(PathBuf::from)
+        .or_else(in_target_dir)
+        .expect("a program stands in a folder")
 }
 
 /// Parses standard output as one JSON value per line.
 pub fn json_lines(output: &Output) -> Vec<Value> {
     let lines = output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-    lines.map(|line| serde_json::from_slice(line).expect("standard output carries JSON and nothing else")).collect()
+    lines
+        .map(|line| {
+            serde_json::from_slice(line).expect("standard output carries JSON and nothing else")
+        })
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! Runs SQL scripts on both ends of a replication: a source server, and one replica of each kind side by side.
+//! Runs SQL scripts on both ends of a replication: a source server, and one replica of each kind
+//! side by side.
 
 use super::compare::{Difference, Published, differences, published, unfiltered};
 use super::daemon::{Daemon, source_tablet};
@@ -48,21 +49,35 @@ pub enum ReplicaResult {
 pub struct ServerPair {
     pub source: Postgres,
     pub replica: Postgres,
-    /// Whether to apply untorn's remedies, as the replica's operator would, if a stream is stopped at the end of a script.
+    /// Whether to apply untorn's remedies, as the replica's operator would, if a stream is stopped
+    /// at the end of a script.
     pub applies_remedies: bool,
 }
 
 impl ServerPair {
     /// Starts both servers.
     pub async fn start(settings: &[&str]) -> Self {
-        let high_limits = ["max_connections=200", "max_wal_senders=60", "max_replication_slots=60", "wal_sender_timeout=0"];
+        let high_limits = [
+            "max_connections=200",
+            "max_wal_senders=60",
+            "max_replication_slots=60",
+            "wal_sender_timeout=0",
+        ];
         let settings = [&high_limits, settings].concat();
-        let (source, replica) = tokio::join!(Postgres::start_with(&settings), Postgres::start_with(&settings));
+        let (source, replica) =
+            tokio::join!(Postgres::start_with(&settings), Postgres::start_with(&settings));
         Self { source, replica, applies_remedies: false }
     }
 
-    /// Runs a script in databases of this name. Returns the result for each kind of replica, and the statements that were rejected and thus have nothing to replicate.
-    pub async fn run_script(&self, name: &str, script: &Script, kinds: &[Kind], timeout: Duration) -> Outcome {
+    /// Runs a script in databases of this name. Returns the result for each kind of replica, and
+    /// the statements that were rejected and thus have nothing to replicate.
+    pub async fn run_script(
+        &self,
+        name: &str,
+        script: &Script,
+        kinds: &[Kind],
+        timeout: Duration,
+    ) -> Outcome {
         let mut run = ScriptRun::begin(self, name, script, kinds).await;
         for (at, action) in script.acts.iter().enumerate() {
             run.at = at;
@@ -82,7 +97,8 @@ pub struct Outcome {
     pub results: Vec<(Kind, ReplicaResult)>,
     /// The differences in the relations that are compared separately.
     pub apart: Vec<(Kind, Vec<Difference>)>,
-    /// The statements that a server rejected: the index in the script, and the statement with the error message.
+    /// The statements that a server rejected: the index in the script, and the statement with the
+    /// error message.
     pub refused: Vec<(usize, String)>,
 }
 
@@ -105,20 +121,32 @@ struct ScriptRun<'a> {
 
 impl<'a> ScriptRun<'a> {
     async fn begin(servers: &'a ServerPair, name: &str, script: &Script, kinds: &[Kind]) -> Self {
-        for (server, options) in [(&servers.source, &script.source), (&servers.replica, &script.replica)] {
+        for (server, options) in
+            [(&servers.source, &script.source), (&servers.replica, &script.replica)]
+        {
             let session = server.connect().await;
             for sql in [
                 format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)"),
                 format!("CREATE DATABASE {name} TEMPLATE template0 {options}"),
             ] {
-                session.batch_execute(&sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+                session
+                    .batch_execute(&sql)
+                    .await
+                    .unwrap_or_else(|error| panic!("{sql}: {error:?}"));
             }
         }
-        let (source, replica) = (servers.source.connect_to(name).await, servers.replica.connect_to(name).await);
+        let (source, replica) =
+            (servers.source.connect_to(name).await, servers.replica.connect_to(name).await);
         for session in [&source, &replica] {
-            session.batch_execute("CREATE TABLE public.settled (mark int PRIMARY KEY)").await.expect("a table");
+            session
+                .batch_execute("CREATE TABLE public.settled (mark int PRIMARY KEY)")
+                .await
+                .expect("a table");
         }
-        let daemons = kinds.iter().map(|kind| (*kind, Daemon::new(&sections(servers, name, *kind)))).collect();
+        let daemons = kinds
+            .iter()
+            .map(|kind| (*kind, Daemon::new(&sections(servers, name, *kind))))
+            .collect();
         let (foreseen, refused) = (Vec::new(), Vec::new());
         Self {
             servers,
@@ -183,7 +211,8 @@ impl<'a> ScriptRun<'a> {
     /// A statement that the replica rejects shows up later as missing data.
     async fn at_replica(&mut self, sql: &str) {
         if let Err(error) = self.replica.batch_execute(sql).await {
-            self.refused.push((self.at, format!("at the replica: {sql}: {}", error_message(&error))));
+            self.refused
+                .push((self.at, format!("at the replica: {sql}: {}", error_message(&error))));
         }
     }
 
@@ -200,7 +229,8 @@ impl<'a> ScriptRun<'a> {
         }
     }
 
-    /// Writes a sentinel row and returns its value. A replica that has this row has everything before it.
+    /// Writes a sentinel row and returns its value. A replica that has this row has everything
+    /// before it.
     async fn write_sentinel(&mut self) -> u32 {
         self.sentinels += 1;
         // Roll back any transaction that the script left open.
@@ -211,8 +241,15 @@ impl<'a> ScriptRun<'a> {
         self.sentinels
     }
 
-    /// Waits until a sentinel is visible on a replica, or returns why it is not. A stream counts as stopped after `timeout`.
-    async fn until_reached(&self, kind: Kind, daemon: &Daemon, sentinel: u32, timeout: Duration) -> Option<ReplicaResult> {
+    /// Waits until a sentinel is visible on a replica, or returns why it is not. A stream counts as
+    /// stopped after `timeout`.
+    async fn until_reached(
+        &self,
+        kind: Kind,
+        daemon: &Daemon,
+        sentinel: u32,
+        timeout: Duration,
+    ) -> Option<ReplicaResult> {
         let started_at = Instant::now();
         let mut responded_at = started_at;
         let mut stopped: Option<Instant> = None;
@@ -226,7 +263,8 @@ impl<'a> ScriptRun<'a> {
                 responded_at = Instant::now();
             }
             let stream = status.as_ref().map_or(&Value::Null, |status| &status["streams"][0]);
-            let cause = ["/cause", "/copy/cause"].iter().find_map(|cause| stream.pointer(cause)?.as_str());
+            let cause =
+                ["/cause", "/copy/cause"].iter().find_map(|cause| stream.pointer(cause)?.as_str());
             if stream["state"] == "stopped" || stream["copy"]["state"] == "stopped" {
                 if stopped.get_or_insert_with(Instant::now).elapsed() > timeout {
                     return Some(ReplicaResult::Stopped(cause.unwrap_or_default().to_owned()));
@@ -245,7 +283,8 @@ impl<'a> ScriptRun<'a> {
             {
                 return Some(ReplicaResult::Stopped(cause.clone()));
             }
-            if started_at.elapsed() > CATCH_UP_TIMEOUT || responded_at.elapsed() > RESPONSE_TIMEOUT {
+            if started_at.elapsed() > CATCH_UP_TIMEOUT || responded_at.elapsed() > RESPONSE_TIMEOUT
+            {
                 let log = daemon.log();
                 let last: Vec<&str> = log.lines().rev().take(5).collect();
                 return Some(ReplicaResult::Late(format!("{cause:?}; {stream}; {last:#?}")));
@@ -271,8 +310,11 @@ impl<'a> ScriptRun<'a> {
         let sentinel = self.write_sentinel().await;
         let mut tables = published(&self.source).await;
         tables.retain(|table| !script.apart.contains(&table.sql));
-        let mut results: Vec<_> =
-            self.foreseen.iter().map(|(kind, errors)| (*kind, ReplicaResult::Foreseen(errors.clone()))).collect();
+        let mut results: Vec<_> = self
+            .foreseen
+            .iter()
+            .map(|(kind, errors)| (*kind, ReplicaResult::Foreseen(errors.clone())))
+            .collect();
         for (kind, daemon) in &self.daemons {
             results.push((*kind, self.result(*kind, daemon, sentinel, &tables, timeout).await));
         }
@@ -292,7 +334,8 @@ impl<'a> ScriptRun<'a> {
         found
     }
 
-    /// Returns one replica's result. The comparison is retried until `timeout`, because an altered table keeps its old contents while it is recopied.
+    /// Returns one replica's result. The comparison is retried until `timeout`, because an altered
+    /// table keeps its old contents while it is recopied.
     async fn result(
         &self,
         kind: Kind,
@@ -302,10 +345,15 @@ impl<'a> ScriptRun<'a> {
         timeout: Duration,
     ) -> ReplicaResult {
         let mut remedies = 0;
-        while let Some(result) = self.until_reached(kind, daemon, sentinel, FINAL_STOP_TIMEOUT).await {
+        while let Some(result) =
+            self.until_reached(kind, daemon, sentinel, FINAL_STOP_TIMEOUT).await
+        {
             let ReplicaResult::Stopped(cause) = &result else { return result };
             remedies += 1;
-            if !self.servers.applies_remedies || remedies > REMEDIES_MAX || !self.apply_remedy(cause, daemon, tables).await {
+            if !self.servers.applies_remedies
+                || remedies > REMEDIES_MAX
+                || !self.apply_remedy(cause, daemon, tables).await
+            {
                 return result;
             }
         }
@@ -320,7 +368,9 @@ impl<'a> ScriptRun<'a> {
                 let status = daemon.status();
                 let stream = status.as_ref().map_or(&Value::Null, |status| &status["streams"][0]);
                 return match stream["cause"].as_str().or(stream["copy"]["cause"].as_str()) {
-                    Some(cause) if stream["state"] == "stopped" => ReplicaResult::Stopped(cause.to_owned()),
+                    Some(cause) if stream["state"] == "stopped" => {
+                        ReplicaResult::Stopped(cause.to_owned())
+                    }
                     _ => ReplicaResult::Differs(found),
                 };
             }
@@ -328,19 +378,24 @@ impl<'a> ScriptRun<'a> {
         }
     }
 
-    /// Applies the remedy that untorn suggests for a transaction that the replica server rejects. Returns whether there was one and it succeeded.
+    /// Applies the remedy that untorn suggests for a transaction that the replica server rejects.
+    /// Returns whether there was one and it succeeded.
     async fn apply_remedy(&self, cause: &str, daemon: &Daemon, tables: &[Published]) -> bool {
-        let between = |from: &str, to: &str| Some(cause.split_once(from)?.1.split(to).next()?.to_owned());
+        let between =
+            |from: &str, to: &str| Some(cause.split_once(from)?.1.split(to).next()?.to_owned());
         if !cause.starts_with("replica tablet") {
             return false;
         }
         if let Some(sql) = between("run there:\n", "\n\n").or_else(|| between("; run: ", ";)")) {
-            return self.replica.batch_execute(&sql).await.is_ok() && daemon.admin_command(&["retry"]).status.success();
+            return self.replica.batch_execute(&sql).await.is_ok()
+                && daemon.admin_command(&["retry"]).status.success();
         }
         let Some(skip) = between("`untorn skip ", "`") else { return false };
         // The skipped transaction's writes are now missing, and recopying restores them.
         daemon.admin_command(&["skip", &skip]).status.success()
-            && tables.iter().all(|table| daemon.admin_command(&["recopy", "--table", &table.name]).status.success())
+            && tables.iter().all(|table| {
+                daemon.admin_command(&["recopy", "--table", &table.name]).status.success()
+            })
     }
 
     /// Drops the script's slots and databases.
@@ -350,17 +405,23 @@ impl<'a> ScriptRun<'a> {
         let session = ends.source.connect().await;
         let slots = format!("SELECT slot_name FROM pg_replication_slots WHERE database = '{name}'");
         for slot in super::postgres::execute(&session, &slots).await {
-            let free = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}'");
+            let free =
+                format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}'");
             for _ in 0..100 {
                 if super::postgres::execute(&session, &free).await == ["NULL"] {
                     break;
                 }
                 sleep(Duration::from_millis(50)).await;
             }
-            let _ = session.batch_execute(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
+            let _ =
+                session.batch_execute(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
         }
         for server in [&ends.source, &ends.replica] {
-            let _ = server.connect().await.batch_execute(&format!("DROP DATABASE {name} WITH (FORCE)")).await;
+            let _ = server
+                .connect()
+                .await
+                .batch_execute(&format!("DROP DATABASE {name} WITH (FORCE)"))
+                .await;
         }
     }
 }
@@ -370,7 +431,13 @@ fn sections(servers: &ServerPair, name: &str, kind: Kind) -> String {
         Kind::Embedded => ("e", String::new()),
         Kind::Postgres => {
             let url = servers.replica.url(name);
-            ("p", format!("[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"reports\"\nurl = \"{url}\"\n"))
+            (
+                "p",
+                format!(
+                    "[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"reports\"\n\
+                     url = \"{url}\"\n"
+                ),
+            )
         }
     };
     let tablet = source_tablet(&format!("{name}-{letter}"), &servers.source.url(name));
@@ -380,9 +447,12 @@ fn sections(servers: &ServerPair, name: &str, kind: Kind) -> String {
 /// Returns the errors that `untorn check --connect` finds.
 fn check_errors(daemon: &Daemon) -> String {
     let output = daemon.config_command(&["check", "--connect", "--format", "json"]);
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"));
+    let report: Value = serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {output:?}"));
     let errors = report["faults"].as_array().expect("a list of faults");
-    let what = |entry: &Value| format!("{} ({})", entry["what"].as_str().unwrap_or_default(), entry["sql"]);
+    let what = |entry: &Value| {
+        format!("{} ({})", entry["what"].as_str().unwrap_or_default(), entry["sql"])
+    };
     errors.iter().map(what).collect::<Vec<_>>().join("\n")
 }
 

@@ -28,7 +28,9 @@ pub fn columns(text: &str) -> Vec<LocalColumn> {
 }
 
 /// Rows without NULLs.
-pub fn rows<T: ToString, const N: usize>(rows: impl IntoIterator<Item = [T; N]>) -> Vec<Vec<Option<String>>> {
+pub fn rows<T: ToString, const N: usize>(
+    rows: impl IntoIterator<Item = [T; N]>,
+) -> Vec<Vec<Option<String>>> {
     rows.into_iter().map(|row| row.iter().map(|cell| Some(cell.to_string())).collect()).collect()
 }
 
@@ -48,7 +50,11 @@ pub async fn started(sections: &str) -> (Daemon, LocalClient) {
 }
 
 /// Puts these rows in one transaction and commits it.
-pub async fn put(client: &LocalClient, table: &str, rows: &[Vec<Option<String>>]) -> RemoteTransaction {
+pub async fn put(
+    client: &LocalClient,
+    table: &str,
+    rows: &[Vec<Option<String>>],
+) -> RemoteTransaction {
     let transaction = client.begin().await.unwrap();
     transaction.put(table, rows).await.unwrap();
     transaction.commit().await.unwrap();
@@ -57,7 +63,11 @@ pub async fn put(client: &LocalClient, table: &str, rows: &[Vec<Option<String>>]
 
 /// Asserts that a call was rejected for `reason`, with a message that contains `needle`.
 #[track_caller]
-pub fn refused<T: std::fmt::Debug>(result: Result<T, LocalError>, reason: Reason, needle: &str) -> LocalError {
+pub fn refused<T: std::fmt::Debug>(
+    result: Result<T, LocalError>,
+    reason: Reason,
+    needle: &str,
+) -> LocalError {
     let error = result.unwrap_err();
     assert!(error.reason == reason && error.message.contains(needle), "{error:?}");
     error
@@ -75,8 +85,13 @@ pub async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> 
     }
 }
 
-/// Starts an applier without a source in this process, with two embedded tablets in `dir` and an in-memory transaction log.
-pub async fn in_process(dir: &std::path::Path, host: Host, local: LocalSettings) -> (Applier, LocalTables) {
+/// Starts an applier without a source in this process, with two embedded tablets in `dir` and an
+/// in-memory transaction log.
+pub async fn in_process(
+    dir: &std::path::Path,
+    host: Host,
+    local: LocalSettings,
+) -> (Applier, LocalTables) {
     let (engines, workers) = embedded::open(dir, &["a", "b"], TabletOptions::default()).unwrap();
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let tablets = ["a", "b"].into_iter().zip(engines).map(|(name, engine)| NamedTablet {

@@ -1,4 +1,5 @@
-//! The servers that store a shared transaction log. Kafka is librdkafka's mock cluster, unless `UNTORN_TEST_KAFKA` names a broker as `host:port`.
+//! The servers that store a shared transaction log. Kafka is librdkafka's mock cluster, unless
+//! `UNTORN_TEST_KAFKA` names a broker as `host:port`.
 
 use super::daemon::WAIT_TIMEOUT;
 use super::postgres::Postgres;
@@ -33,8 +34,11 @@ pub struct LogServer {
 
 /// Parses a `[log]` section into its engine configuration.
 pub fn log_config(section: &str) -> EngineConfig {
-    let config = Configuration::parse(&format!("data_dir = 'unused'\n{section}"), &Vars::new()).unwrap();
-    let LeaderConfig::InProcess { log, .. } = config.daemon().unwrap().leader else { unreachable!() };
+    let config =
+        Configuration::parse(&format!("data_dir = 'unused'\n{section}"), &Vars::new()).unwrap();
+    let LeaderConfig::InProcess { log, .. } = config.daemon().unwrap().leader else {
+        unreachable!()
+    };
     log
 }
 
@@ -51,13 +55,15 @@ impl LogServer {
         let mut server = Self { kind, address, dir, postgres: None, command: None, process: None };
         match kind {
             LogKind::Postgres => {
-                server.address = format!("127.0.0.1:{}", server.postgres.insert(Postgres::start().await).port())
+                server.address =
+                    format!("127.0.0.1:{}", server.postgres.insert(Postgres::start().await).port())
             }
             LogKind::Etcd => server.command = Some(etcd(&server.address, &data, arguments)),
             LogKind::S3 => server.command = Some(minio(&server.address, &data)),
             LogKind::Directory => {}
             LogKind::Kafka => {
-                server.address = std::env::var("UNTORN_TEST_KAFKA").unwrap_or_else(|_| server.start_mock())
+                server.address =
+                    std::env::var("UNTORN_TEST_KAFKA").unwrap_or_else(|_| server.start_mock())
             }
         }
         server.spawn().await;
@@ -67,13 +73,20 @@ impl LogServer {
     fn start_mock(&mut self) -> String {
         let mut command = Command::new("python3");
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kafka/mock_cluster.py"));
-        self.process =
-            Some(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        self.process = Some(
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        );
         self.read_mock_line()
     }
 
     fn read_mock_line(&mut self) -> String {
-        let line = BufReader::new(self.process.as_mut().unwrap().stdout.as_mut().unwrap()).lines().next();
+        let line =
+            BufReader::new(self.process.as_mut().unwrap().stdout.as_mut().unwrap()).lines().next();
         line.expect("this test needs librdkafka: apt-get install librdkafka1").unwrap()
     }
 
@@ -92,7 +105,8 @@ impl LogServer {
         }
     }
 
-    /// Kills the server and restarts it on the same data. Does nothing for a directory, which has no server, or the mock cluster, which has no durable data.
+    /// Kills the server and restarts it on the same data. Does nothing for a directory, which has
+    /// no server, or the mock cluster, which has no durable data.
     pub async fn restart(&mut self) {
         if let Some(postgres) = &mut self.postgres {
             postgres.kill();
@@ -112,10 +126,13 @@ impl LogServer {
     pub fn section(&self, name: &str) -> String {
         let (address, dir) = (&self.address, self.dir.path().display());
         let location = match self.kind {
-            LogKind::Postgres => format!("'postgres'\nurl = 'postgres://postgres@{address}/postgres?sslmode=disable'"),
+            LogKind::Postgres => format!(
+                "'postgres'\nurl = 'postgres://postgres@{address}/postgres?sslmode=disable'"
+            ),
             LogKind::Etcd => format!("'etcd'\nurl = 'http://{address}'"),
             LogKind::S3 => format!(
-                "'object-store'\nurl = 's3://logs'\nendpoint = 'http://{address}'\nuser = 'untorn'\npassword_file = '{dir}/password'"
+                "'object-store'\nurl = 's3://logs'\nendpoint = 'http://{address}'\nuser = \
+                 'untorn'\npassword_file = '{dir}/password'"
             ),
             LogKind::Directory => format!("'object-store'\nurl = 'file://{dir}/data'"),
             LogKind::Kafka => format!("'kafka'\nurl = 'kafka://{address}'"),
@@ -138,8 +155,14 @@ impl LogServer {
             writeln!(mock.stdin.as_ref().unwrap(), "{name} {partitions}").unwrap();
             return assert_eq!(self.read_mock_line(), "0");
         }
-        let client = rskafka::client::ClientBuilder::new(vec![self.address.clone()]).build().await.unwrap();
-        client.controller_client().unwrap().create_topic(name, partitions, 1, 10_000).await.unwrap();
+        let client =
+            rskafka::client::ClientBuilder::new(vec![self.address.clone()]).build().await.unwrap();
+        client
+            .controller_client()
+            .unwrap()
+            .create_topic(name, partitions, 1, 10_000)
+            .await
+            .unwrap();
     }
 }
 
@@ -152,7 +175,12 @@ impl Drop for LogServer {
 fn etcd(address: &str, data: &Path, arguments: &[&str]) -> Command {
     let (client, peer) = (format!("http://{address}"), format!("http://127.0.0.1:{}", free_port()));
     let mut command = Command::new("etcd");
-    command.arg("--data-dir").arg(data).args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    command.arg("--data-dir").arg(data).args([
+        "--listen-client-urls",
+        &client,
+        "--advertise-client-urls",
+        &client,
+    ]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     command.args(["--initial-cluster", &format!("default={peer}")]).args(arguments);
     command
@@ -161,7 +189,10 @@ fn etcd(address: &str, data: &Path, arguments: &[&str]) -> Command {
 fn minio(address: &str, data: &Path) -> Command {
     std::fs::create_dir_all(data.join("logs")).unwrap();
     let mut command = Command::new(installed_minio());
-    command.args(["server", "--quiet", "--address", address]).arg(data).env("HOME", data.parent().unwrap());
+    command
+        .args(["server", "--quiet", "--address", address])
+        .arg(data)
+        .env("HOME", data.parent().unwrap());
     command.envs([
         ("MINIO_ROOT_USER", "untorn"),
         ("MINIO_ROOT_PASSWORD", PASSWORD),
@@ -181,7 +212,9 @@ fn installed_minio() -> PathBuf {
             .args(["create", "-y", "-q", "-c", "conda-forge", "minio-server", "-p"])
             .arg(&home)
             .output();
-        let output = output.expect("this test installs MinIO by micromamba: https://mamba.readthedocs.io, Installation");
+        let output = output.expect(
+            "this test installs MinIO by micromamba: https://mamba.readthedocs.io, Installation",
+        );
         assert!(output.status.success(), "micromamba: {}", String::from_utf8_lossy(&output.stderr));
     }
     home.join("bin/minio")

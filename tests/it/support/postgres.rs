@@ -64,11 +64,17 @@ impl Postgres {
 
     /// Like `start_with`, but with the `postgres` binary of any version 15 installation.
     pub async fn start_program(program: PathBuf, settings: &[&str]) -> Self {
-        let usual = ["wal_level=logical", "max_prepared_transactions=20", "fsync=off", "max_connections=40"];
+        let usual = [
+            "wal_level=logical",
+            "max_prepared_transactions=20",
+            "fsync=off",
+            "max_connections=40",
+        ];
         Self::start_in(new_cluster(), program, &[&usual, settings].concat()).await
     }
 
-    /// Starts a server with only these settings. They are passed on the command line, which `ALTER SYSTEM` does not override.
+    /// Starts a server with only these settings. They are passed on the command line, which
+    /// `ALTER SYSTEM` does not override.
     pub async fn start_plain(settings: &[&str]) -> Self {
         Self::start_in(new_cluster(), program("postgres"), settings).await
     }
@@ -108,18 +114,30 @@ impl Postgres {
         let process = self.server.insert(command.spawn().expect("postgres starts")).id();
         let deadline = Instant::now() + START_DEADLINE;
         loop {
-            if let Some(status) = self.server.as_mut().and_then(|server| server.try_wait().expect("it is a child")) {
+            if let Some(status) =
+                self.server.as_mut().and_then(|server| server.try_wait().expect("it is a child"))
+            {
                 self.server = None;
                 // The server's messages are not translated: its cluster has the locale C.
                 let log = self.log();
-                assert!(log.contains("could not create any TCP/IP sockets"), "the server ended: {status}\n{log}");
+                assert!(
+                    log.contains("could not create any TCP/IP sockets"),
+                    "the server ended: {status}\n{log}"
+                );
                 return Err(PortInUse);
             }
-            // Until this server has bound the port, a response on that port comes from another server.
-            if has_bound(&data, process) && tokio_postgres::connect(&self.url("postgres"), NoTls).await.is_ok() {
+            // Until this server has bound the port, a response on that port comes from another
+            // server.
+            if has_bound(&data, process)
+                && tokio_postgres::connect(&self.url("postgres"), NoTls).await.is_ok()
+            {
                 return Ok(());
             }
-            assert!(Instant::now() < deadline, "set-up failed: the server does not start\n{}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "set-up failed: the server does not start\n{}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -129,7 +147,18 @@ impl Postgres {
         let dir = tempfile::tempdir().expect("a temporary folder");
         chown_to_server(dir.path());
         let mut backup = as_server(Command::new(program("pg_basebackup")));
-        backup.args(["-h", "127.0.0.1", "-U", "postgres", "-R", "-X", "stream", "-c", "fast", "-p"]);
+        backup.args([
+            "-h",
+            "127.0.0.1",
+            "-U",
+            "postgres",
+            "-R",
+            "-X",
+            "stream",
+            "-c",
+            "fast",
+            "-p",
+        ]);
         backup.arg(self.port.to_string()).arg("-D").arg(dir.path().join("data"));
         run(&mut backup);
         let settings: Vec<&str> = self.settings.iter().map(String::as_str).collect();
@@ -142,11 +171,16 @@ impl Postgres {
         chown_to_server(dir.path());
         let mut backup = as_server(Command::new(program("pg_basebackup")));
         backup.args(["-h", "127.0.0.1", "-U", "postgres", "-N", "-X", "none", "-c", "fast", "-p"]);
-        run(backup.arg(self.port.to_string()).arg("-D").arg(dir.path().join("data")).stderr(Stdio::null()));
+        run(backup
+            .arg(self.port.to_string())
+            .arg("-D")
+            .arg(dir.path().join("data"))
+            .stderr(Stdio::null()));
         dir
     }
 
-    /// Recovers a copy of a base backup from an archive, with the settings in a file, and waits until it is promoted.
+    /// Recovers a copy of a base backup from an archive, with the settings in a file, and waits
+    /// until it is promoted.
     pub async fn recover(backup: &Path, archive: &Path, settings: &Path) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let data = dir.path().join("data");
@@ -168,16 +202,28 @@ impl Postgres {
 
     /// Runs a script with psql. The error is psql's standard error.
     pub fn psql(&self, database: &str, script: &Path) -> Result<(), String> {
-        let output =
-            Command::new(program("psql")).arg("-Xf").arg(script).arg(self.url(database)).output().expect("psql runs");
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        let output = Command::new(program("psql"))
+            .arg("-Xf")
+            .arg(script)
+            .arg(self.url(database))
+            .output()
+            .expect("psql runs");
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into_owned())
+        }
     }
 
-    /// Copies a slot from another server, as the tools do that maintain failover slots for versions without them. Both servers must be shut down.
+    /// Copies a slot from another server, as the tools do that maintain failover slots for versions
+    /// without them. Both servers must be shut down.
     pub fn take_over_slot(&self, from: &Self, slot: &str) {
         self.take_over_bare_slot(from, slot);
         let logical_dir = |of: &Self| of.dir.path().join("data/pg_logical");
-        run(Command::new("cp").arg("-a").arg(logical_dir(from).join("snapshots")).arg(logical_dir(self)));
+        run(Command::new("cp")
+            .arg("-a")
+            .arg(logical_dir(from).join("snapshots"))
+            .arg(logical_dir(self)));
     }
 
     /// Like `take_over_slot`, but without the snapshots from which the slot's decoding starts.
@@ -187,25 +233,36 @@ impl Postgres {
         run(Command::new("cp").arg("-a").arg(slots_dir(from).join(slot)).arg(slots_dir(self)));
     }
 
-    /// Replaces this cluster, which must be shut down, with the result of pg_upgrade. In version 15 the slots are lost.
+    /// Replaces this cluster, which must be shut down, with the result of pg_upgrade. In version 15
+    /// the slots are lost.
     pub fn upgrade(&self) {
         assert!(self.server.is_none(), "it is shut down");
         let (old, new) = (self.dir.path().join("data"), self.dir.path().join("new"));
         initdb(&new);
         let mut upgrade = as_server(Command::new(program("pg_upgrade")));
         let programs = program("postgres").parent().expect("a folder").to_owned();
-        upgrade.arg("-b").arg(&programs).arg("-B").arg(&programs).args(["-U", "postgres", "--no-sync"]);
+        upgrade.arg("-b").arg(&programs).arg("-B").arg(&programs).args([
+            "-U",
+            "postgres",
+            "--no-sync",
+        ]);
         upgrade.arg("-d").arg(&old).arg("-D").arg(&new).arg("-s").arg(self.dir.path());
-        let settings: Vec<String> = self.settings.iter().map(|setting| format!("-c {setting}")).collect();
+        let settings: Vec<String> =
+            self.settings.iter().map(|setting| format!("-c {setting}")).collect();
         upgrade.arg("-o").arg(settings.join(" "));
         run(upgrade.current_dir(self.dir.path()).stdout(Stdio::null()));
-        std::fs::remove_dir_all(&old).and_then(|()| std::fs::rename(&new, &old)).expect("it takes the old one's place");
+        std::fs::remove_dir_all(&old)
+            .and_then(|()| std::fs::rename(&new, &old))
+            .expect("it takes the old one's place");
     }
 
     /// Starts pgbench against the server.
     pub fn pgbench(&self, arguments: &[&str]) -> Running {
         let mut pgbench = Command::new(program("pgbench"));
-        pgbench.args(["-h", "127.0.0.1", "-U", "postgres", "-p"]).arg(self.port.to_string()).args(arguments);
+        pgbench
+            .args(["-h", "127.0.0.1", "-U", "postgres", "-p"])
+            .arg(self.port.to_string())
+            .args(arguments);
         pgbench.arg("postgres").stdout(Stdio::null()).stderr(Stdio::null());
         Running(pgbench.spawn().expect("pgbench starts"))
     }
@@ -224,7 +281,9 @@ impl Postgres {
     /// Terminates a slot's current reader and starts pg_recvlogical on the slot.
     pub async fn take_slot(&self, slot: &str) -> Child {
         let slots = format!("FROM pg_replication_slots WHERE slot_name = '{slot}'");
-        let before = self.execute(&format!("SELECT active_pid, pg_terminate_backend(active_pid) {slots}")).await;
+        let before = self
+            .execute(&format!("SELECT active_pid, pg_terminate_backend(active_pid) {slots}"))
+            .await;
         let deadline = Instant::now() + START_DEADLINE;
         let until = async |what: &str| {
             while self.execute(&format!("SELECT active {slots}")).await != [what] {
@@ -234,9 +293,21 @@ impl Postgres {
         };
         until("f").await;
         let mut command = Command::new(program("pg_recvlogical"));
-        command.args(["-h", "127.0.0.1", "-U", "postgres", "-d", "postgres", "--start", "-f", "/dev/null"]);
+        command.args([
+            "-h",
+            "127.0.0.1",
+            "-U",
+            "postgres",
+            "-d",
+            "postgres",
+            "--start",
+            "-f",
+            "/dev/null",
+        ]);
         command.args(["-p", &self.port.to_string(), "-S", slot]);
-        command.args(["-o", "proto_version=3", "-o", "publication_names=untorn"]).stderr(Stdio::null());
+        command
+            .args(["-o", "proto_version=3", "-o", "publication_names=untorn"])
+            .stderr(Stdio::null());
         let taker = command.spawn().expect("pg_recvlogical starts");
         until("t").await;
         taker
@@ -248,7 +319,8 @@ impl Postgres {
         self.wait();
     }
 
-    /// Simulates a crash by killing the server and all its processes. None is left when this returns: one that still wrote concurrently with the next server would corrupt the cluster.
+    /// Simulates a crash by killing the server and all its processes. None is left when this
+    /// returns: one that still wrote concurrently with the next server would corrupt the cluster.
     pub fn kill(&mut self) {
         let server = self.server.as_ref().expect("the server runs").id();
         // A stopped postmaster forks no more children.
@@ -256,7 +328,11 @@ impl Postgres {
         let children = children(server);
         self.signal("KILL");
         for child in &children {
-            let _ = Command::new("kill").arg("-KILL").arg(child.to_string()).stderr(Stdio::null()).status();
+            let _ = Command::new("kill")
+                .arg("-KILL")
+                .arg(child.to_string())
+                .stderr(Stdio::null())
+                .status();
         }
         self.wait();
         let deadline = Instant::now() + START_DEADLINE;
@@ -288,12 +364,14 @@ impl Postgres {
 
     /// Opens a new session in this database.
     pub async fn connect_to(&self, database: &str) -> Client {
-        let (client, connection) = tokio_postgres::connect(&self.url(database), NoTls).await.expect("a session");
+        let (client, connection) =
+            tokio_postgres::connect(&self.url(database), NoTls).await.expect("a session");
         tokio::spawn(connection);
         client
     }
 
-    /// Runs statements in a new session and returns the rows of the last query, with columns joined by `|`.
+    /// Runs statements in a new session and returns the rows of the last query, with columns joined
+    /// by `|`.
     pub async fn execute(&self, sql: &str) -> Vec<String> {
         execute(&self.connect().await, sql).await
     }
@@ -301,18 +379,21 @@ impl Postgres {
     /// Requires a password from every user except the superuser.
     pub async fn require_passwords(&self) {
         let rules = "local all postgres trust\nhost all postgres all trust\nlocal all all scram-sha-256\n\
-            host all all all scram-sha-256\nlocal replication all scram-sha-256\nhost replication all all scram-sha-256\n";
-        std::fs::write(self.dir.path().join("data/pg_hba.conf"), rules).expect("the rules can be written");
+             host all all all scram-sha-256\nlocal replication all scram-sha-256\nhost \
+             replication all all scram-sha-256\n";
+        std::fs::write(self.dir.path().join("data/pg_hba.conf"), rules)
+            .expect("the rules can be written");
         self.execute("SELECT pg_reload_conf()").await;
     }
 
-    /// Requires every user except the superuser to present a certificate in the user's name from this CA (PEM). The server must offer TLS.
+    /// Requires every user except the superuser to present a certificate in the user's name from
+    /// this CA (PEM). The server must offer TLS.
     pub async fn require_certificates(&self, ca: &str) {
         let data = self.dir.path().join("data");
         std::fs::write(data.join("clients.crt"), ca).expect("the authority can be written");
         chown_to_server(&data.join("clients.crt"));
         let rules = "local all postgres trust\nhost all postgres all trust\nhostssl all all all cert\n\
-            hostssl replication all all cert\n";
+             hostssl replication all all cert\n";
         std::fs::write(data.join("pg_hba.conf"), rules).expect("the rules can be written");
         self.execute("ALTER SYSTEM SET ssl_ca_file = 'clients.crt'").await;
         self.execute("SELECT pg_reload_conf()").await;
@@ -323,7 +404,8 @@ impl Postgres {
         for (name, text) in [("server.crt", certificate), ("server.key", key)] {
             let path = self.dir.path().join("data").join(name);
             std::fs::write(&path, text).expect("the certificate can be written");
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("the key can be hidden");
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
+                .expect("the key can be hidden");
             chown_to_server(&path);
         }
         self.execute("ALTER SYSTEM SET ssl = on").await;
@@ -332,13 +414,16 @@ impl Postgres {
 
     /// Sends a signal to the walsender of a slot, once it has one.
     pub async fn signal_walsender(&self, slot: &str, signal: &str) {
-        let pid = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}' AND active");
+        let pid = format!(
+            "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"
+        );
         run(Command::new("kill").arg(format!("-{signal}")).arg(&self.until_rows(&pid).await[0]));
     }
 
     /// Drops a slot once it is inactive: a walsender briefly outlives its client.
     pub async fn drop_slot(&self, slot: &str) {
-        let inactive = format!("FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT active");
+        let inactive =
+            format!("FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT active");
         self.until_rows(&format!("SELECT pg_drop_replication_slot(slot_name) {inactive}")).await;
     }
 
@@ -370,14 +455,16 @@ impl Postgres {
 impl Drop for Postgres {
     fn drop(&mut self) {
         if let Some(mut server) = self.server.take() {
-            // Immediate shutdown ends all the server's processes, whereas SIGKILL would leave its children running.
+            // Immediate shutdown ends all the server's processes, whereas SIGKILL would leave its
+            // children running.
             let _ = Command::new("kill").arg("-QUIT").arg(server.id().to_string()).status();
             let _ = server.wait();
         }
     }
 }
 
-/// Whether this postmaster listens on TCP: it then writes the address as the sixth line of its lock file.
+/// Whether this postmaster listens on TCP: it then writes the address as the sixth line of its lock
+/// file.
 fn has_bound(data: &Path, postmaster: u32) -> bool {
     let lock = std::fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
     let line = |index| lock.lines().nth(index).unwrap_or_default().trim();
@@ -395,7 +482,9 @@ fn state_and_parent(process: u32) -> Option<(String, u32)> {
 fn children(of: u32) -> Vec<u32> {
     let processes = std::fs::read_dir("/proc").expect("processes are listed").flatten();
     let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    processes.filter(|process| state_and_parent(*process).is_some_and(|(_, parent)| parent == of)).collect()
+    processes
+        .filter(|process| state_and_parent(*process).is_some_and(|(_, parent)| parent == of))
+        .collect()
 }
 
 /// Whether a process is still running. A zombie is not.
@@ -410,7 +499,8 @@ pub async fn execute(client: &Client, sql: &str) -> Vec<String> {
     for message in messages {
         match message {
             SimpleQueryMessage::Row(row) => {
-                let cells: Vec<_> = (0..row.len()).map(|column| row.get(column).unwrap_or("NULL")).collect();
+                let cells: Vec<_> =
+                    (0..row.len()).map(|column| row.get(column).unwrap_or("NULL")).collect();
                 rows.push(cells.join("|"));
             }
             SimpleQueryMessage::RowDescription(_) => rows.clear(),
@@ -442,7 +532,9 @@ fn template() -> PathBuf {
 fn initdb(data: &Path) {
     let mut initdb = as_server(Command::new(program("initdb")));
     initdb.arg("-D").arg(data);
-    initdb.args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8", "--locale=C"]).stdout(Stdio::null());
+    initdb
+        .args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8", "--locale=C"])
+        .stdout(Stdio::null());
     run(&mut initdb);
 }
 
@@ -450,14 +542,15 @@ fn initdb(data: &Path) {
 pub fn program(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let debian = PathBuf::from("/usr/lib/postgresql/15/bin");
-    let found = std::iter::once(debian).chain(std::env::split_paths(&path)).map(|dir| dir.join(name));
-    found
-        .into_iter()
-        .find(|path| path.exists())
-        .unwrap_or_else(|| panic!("{name} of PostgreSQL 15 is not installed; run: apt-get install postgresql-15"))
+    let found =
+        std::iter::once(debian).chain(std::env::split_paths(&path)).map(|dir| dir.join(name));
+    found.into_iter().find(|path| path.exists()).unwrap_or_else(|| {
+        panic!("{name} of PostgreSQL 15 is not installed; run: apt-get install postgresql-15")
+    })
 }
 
-/// Makes a command run as the user `postgres` if the tests run as root, because PostgreSQL refuses to run as root.
+/// Makes a command run as the user `postgres` if the tests run as root, because PostgreSQL refuses
+/// to run as root.
 pub fn as_server(mut command: Command) -> Command {
     if let Some((user, group)) = server_user() {
         command.uid(user).gid(group);
@@ -469,7 +562,8 @@ pub fn as_server(mut command: Command) -> Command {
 /// Makes the user `postgres` the owner of a path if the tests run as root.
 pub fn chown_to_server(path: &Path) {
     if let Some((user, group)) = server_user() {
-        std::os::unix::fs::chown(path, Some(user), Some(group)).expect("the folder is ours to give away");
+        std::os::unix::fs::chown(path, Some(user), Some(group))
+            .expect("the folder is ours to give away");
     }
 }
 

@@ -14,12 +14,14 @@ use tokio::time::Instant;
 /// How long a process may take to exit. It only bounds the test.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Below the kernel's ephemeral port range, so that a client of a killed server is never assigned that server's port.
+/// Below the kernel's ephemeral port range, so that a client of a killed server is never assigned
+/// that server's port.
 const PORTS: Range<u16> = 12_000..32_000;
 /// Ports are reserved in blocks, because each reservation takes a file descriptor.
 const BLOCK: u16 = 50;
 
-/// Returns an unused port on 127.0.0.1. Each port is handed out only once among all running test processes, because its owner may not be listening yet, or may be restarting.
+/// Returns an unused port on 127.0.0.1. Each port is handed out only once among all running test
+/// processes, because its owner may not be listening yet, or may be restarting.
 pub fn free_port() -> u16 {
     free_ports(1)
 }
@@ -41,18 +43,22 @@ pub fn free_ports(count: u16) -> u16 {
     }
 }
 
-/// Reserves a block of ports until this process exits. The lock is a UDP socket on the block's first port: it does not block TCP servers, works across users, and leaves no file behind.
+/// Reserves a block of ports until this process exits. The lock is a UDP socket on the block's
+/// first port: it does not block TCP servers, works across users, and leaves no file behind.
 fn reserve_block() -> Range<u16> {
     let mut blocks: Vec<u16> = PORTS.step_by(BLOCK.into()).collect();
     // Choose at random, because the servers of a killed test process may still use its block.
     blocks.shuffle(&mut rand::rng());
-    let locked = blocks.into_iter().find_map(|first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?)));
+    let locked = blocks
+        .into_iter()
+        .find_map(|first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?)));
     let (first, lock) = locked.expect("set-up failed: all blocks of ports are reserved");
     std::mem::forget(lock);
     first..first + BLOCK
 }
 
-/// Whether a port is free. The probe does not listen: a child forked by another thread has a copy of it until `exec`, and would keep the port occupied.
+/// Whether a port is free. The probe does not listen: a child forked by another thread has a copy
+/// of it until `exec`, and would keep the port occupied.
 fn can_bind(port: u16) -> bool {
     let probe = TcpSocket::new_v4().unwrap();
     probe.set_reuseaddr(true).unwrap();
@@ -80,7 +86,8 @@ impl Process {
     }
 
     pub fn start(&mut self) {
-        let open_log = || OpenOptions::new().create(true).append(true).open(self.log_file()).unwrap();
+        let open_log =
+            || OpenOptions::new().create(true).append(true).open(self.log_file()).unwrap();
         let mut command = Command::new(super::daemon::binary_path());
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("UNTORN")) {
             command.env_remove(name);
@@ -103,7 +110,9 @@ impl Process {
     /// Sends the named signal to the process.
     pub fn signal(&self, signal: &str) {
         let id = self.running.as_ref().expect("it runs").id().to_string();
-        assert!(Command::new("kill").args([&format!("-{signal}"), &id]).status().unwrap().success());
+        assert!(
+            Command::new("kill").args([&format!("-{signal}"), &id]).status().unwrap().success()
+        );
     }
 
     /// Waits until the process exits by itself.

@@ -23,7 +23,8 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts a server that scrapes these ports on 127.0.0.1 and evaluates these rules, once a second.
+    /// Starts a server that scrapes these ports on 127.0.0.1 and evaluates these rules, once a
+    /// second.
     pub async fn start(targets: &[u16], rules: &str) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let file = |name: &str| dir.path().join(name);
@@ -44,7 +45,8 @@ impl Prometheus {
         command.arg(format!("--storage.tsdb.path={}", file("data").display()));
         command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        let process = command.spawn().expect("this test needs Prometheus; run: apt-get install prometheus");
+        let process =
+            command.spawn().expect("this test needs Prometheus; run: apt-get install prometheus");
         let server = Self { process, port, _dir: dir };
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while !server.run_query("up").status.success() {
@@ -72,7 +74,10 @@ impl Prometheus {
         let series = result.as_array().expect("a vector of series");
         let sample = |series: &Value| Sample {
             labels: serde_json::from_value(series["metric"].clone()).expect("labels"),
-            value: series["value"][1].as_str().and_then(|value| value.parse().ok()).expect("a value"),
+            value: series["value"][1]
+                .as_str()
+                .and_then(|value| value.parse().ok())
+                .expect("a value"),
         };
         series.iter().map(sample).collect()
     }
@@ -103,7 +108,8 @@ impl Drop for Prometheus {
 /// `promtool`, which comes with Prometheus.
 pub fn promtool() -> Command {
     assert!(
-        Path::new("/usr/bin/promtool").exists() || Command::new("promtool").arg("--version").output().is_ok(),
+        Path::new("/usr/bin/promtool").exists()
+            || Command::new("promtool").arg("--version").output().is_ok(),
         "this test needs promtool; run: apt-get install prometheus"
     );
     Command::new("promtool")

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Returns the `bin` directory of a virtual environment with the packages in `tests/{dir}/requirements.txt`. It is created once and cached under `target/`.
+/// Returns the `bin` directory of a virtual environment with the packages in
+/// `tests/{dir}/requirements.txt`. It is created once and cached under `target/`.
 pub fn python(dir: &str) -> PathBuf {
     static INSTALLING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _one_at_a_time = INSTALLING.lock();

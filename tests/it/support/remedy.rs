@@ -10,16 +10,23 @@ use std::process::{Command, Output, Stdio};
 /// The time limit for a statement or command, in the format of `timeout`.
 const TIMEOUT: &str = "120s";
 
-/// Whether the problem has SQL or commands to run. Other problems are transient, or need their cause undone.
+/// Whether the problem has SQL or commands to run. Other problems are transient, or need their
+/// cause undone.
 pub fn is_actionable(problem: &Value) -> bool {
     problem["sql"].is_string() || commands(problem).next().is_some()
 }
 
-/// Applies the remedy of one element of `replication.troubles`. `servers` are the source and replica servers by their configured names; SQL runs in their database `postgres`. The daemon must be running, and is running again afterwards.
+/// Applies the remedy of one element of `replication.troubles`. `servers` are the source and
+/// replica servers by their configured names; SQL runs in their database `postgres`. The daemon
+/// must be running, and is running again afterwards.
 ///
 /// # Errors
 /// The statement or command that failed, and what it printed.
-pub async fn follow(daemon: &mut Daemon, servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String> {
+pub async fn follow(
+    daemon: &mut Daemon,
+    servers: &[(&str, &Postgres)],
+    problem: &Value,
+) -> Result<(), String> {
     follow_with(&binary_path(), daemon, servers, problem).await
 }
 
@@ -35,8 +42,9 @@ pub async fn follow_with(
         if offline {
             daemon.terminate();
         }
-        let outcome = run_sql(servers, problem)
-            .and_then(|()| commands(problem).try_for_each(|line| run_command(program, daemon, line)));
+        let outcome = run_sql(servers, problem).and_then(|()| {
+            commands(problem).try_for_each(|line| run_command(program, daemon, line))
+        });
         if offline {
             start(program, daemon);
         } else {
@@ -60,13 +68,24 @@ fn commands(problem: &Value) -> impl Iterator<Item = &str> {
 
 fn run_sql(servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String> {
     let Some(sql) = problem["sql"].as_str() else { return Ok(()) };
-    let Some((name, server)) = servers.iter().find(|(name, _)| problem["sql_server"] == *name) else {
-        return Err(format!("`{sql}` is to run on {}, which is no configured server", problem["sql_server"]));
+    let Some((name, server)) = servers.iter().find(|(name, _)| problem["sql_server"] == *name)
+    else {
+        return Err(format!(
+            "`{sql}` is to run on {}, which is no configured server",
+            problem["sql_server"]
+        ));
     };
     // From standard input each statement is its own transaction, as when an operator pastes them.
     let mut psql = timeout_command();
-    psql.arg(postgres::program("psql")).args(["-X", "-q", "-v", "ON_ERROR_STOP=1"]).arg(server.url("postgres"));
-    let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("psql runs");
+    psql.arg(postgres::program("psql"))
+        .args(["-X", "-q", "-v", "ON_ERROR_STOP=1"])
+        .arg(server.url("postgres"));
+    let mut psql = psql
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("psql runs");
     // If psql has already exited, its exit status reports why.
     let _ = psql.stdin.take().expect("a pipe").write_all(sql.as_bytes());
     succeeded(&format!("`{sql}` on {name}"), &psql.wait_with_output().expect("psql ends"))
@@ -76,8 +95,10 @@ fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String
     // The program may have any file name, and the line calls it `untorn`.
     let directory = tempfile::tempdir().expect("a temporary directory");
     let program = program.canonicalize().expect("the program exists");
-    std::os::unix::fs::symlink(program, directory.path().join("untorn")).expect("a link can be made");
-    let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap_or_default());
+    std::os::unix::fs::symlink(program, directory.path().join("untorn"))
+        .expect("a link can be made");
+    let path =
+        format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap_or_default());
 
     let mut shell = timeout_command();
     shell.args(["sh", "-c", line]).env("PATH", path).env("UNTORN_ADMIN", daemon.admin_url());
@@ -87,7 +108,9 @@ fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String
 /// Returns a `timeout` command, without the developer's `UNTORN*` and `PG*` environment variables.
 fn timeout_command() -> Command {
     let mut command = Command::new("timeout");
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG")) {
+    for (name, _) in
+        std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
+    {
         command.env_remove(name);
     }
     command.arg(TIMEOUT);

@@ -1,4 +1,5 @@
-//! A reader of one stream that checks the contract on positions, renders records as text, and applies them to in-memory rows, as a replica of this one stream would.
+//! A reader of one stream that checks the contract on positions, renders records as text, and
+//! applies them to in-memory rows, as a replica of this one stream would.
 
 use async_trait::async_trait;
 use std::collections::{BTreeMap, HashMap};
@@ -6,10 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use untorn::coordinator::RelationInfo;
 use untorn::record::{
-    Cell, Column, DroppedChunks, Involved, Key, OpId, Record, SourceBatch, SourceTabletId, SourceTransactionId,
-    StagedChunk, TableId, TableSchema, Write, WriteOp,
+    Cell, Column, DroppedChunks, Involved, Key, OpId, Record, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk, TableId, TableSchema, Write, WriteOp,
 };
-use untorn::source::{Catalog, NewSlot, OpenBranch, Resume, Source, SourceError, Stream, StreamEvent};
+use untorn::source::{
+    Catalog, NewSlot, OpenBranch, Resume, Source, SourceError, Stream, StreamEvent,
+};
 
 /// How long a test waits for an expected event. Only a broken stream takes this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,12 +23,20 @@ pub struct MemoryCatalog(Mutex<Vec<TableSchema>>);
 
 #[async_trait]
 impl Catalog for MemoryCatalog {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        _: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError> {
         let mut known = self.0.lock().unwrap();
-        if let Some(schema) = known.iter().find(|schema| schema.name == name && schema.columns == columns) {
+        if let Some(schema) =
+            known.iter().find(|schema| schema.name == name && schema.columns == columns)
+        {
             return Ok(schema.clone());
         }
-        let before = known.iter().filter(|schema| schema.name == name).max_by_key(|schema| schema.version);
+        let before =
+            known.iter().filter(|schema| schema.name == name).max_by_key(|schema| schema.version);
         let fresh = || TableId(known.iter().map(|schema| schema.table.0).max().unwrap_or(0) + 1);
         let table = before.map_or_else(fresh, |schema| schema.table);
         let version = before.map_or(1, |schema| schema.version + 1);
@@ -39,7 +50,12 @@ impl MemoryCatalog {
     /// Returns the newest schema of a table.
     pub fn newest(&self, table: TableId) -> TableSchema {
         let known = self.0.lock().unwrap();
-        known.iter().filter(|schema| schema.table == table).max_by_key(|schema| schema.version).unwrap().clone()
+        known
+            .iter()
+            .filter(|schema| schema.table == table)
+            .max_by_key(|schema| schema.version)
+            .unwrap()
+            .clone()
     }
 }
 
@@ -105,7 +121,8 @@ impl Replay {
         let snapshot = slot.snapshot.unwrap();
         assert_eq!(snapshot.position(), slot.start);
         for table in snapshot.tables() {
-            let mut reader = snapshot.read(&table.published.name, self.catalog.clone()).await.unwrap();
+            let mut reader =
+                snapshot.read(&table.published.name, self.catalog.clone()).await.unwrap();
             let name = reader.schema().name.clone();
             while let Some((rows, _)) = reader.next().await.unwrap() {
                 for (key, row) in rows {
@@ -125,7 +142,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Opens the stream at the resume point, retrying as long as the source returns a retryable error.
+    /// Opens the stream at the resume point, retrying as long as the source returns a retryable
+    /// error.
     pub async fn reopen(&mut self, source: &dyn Source) {
         let again = async {
             while let Err(error) = self.open(source).await {
@@ -136,10 +154,13 @@ impl Replay {
         tokio::time::timeout(TIMEOUT, again).await.expect("the stream opens again");
     }
 
-    /// Drops the connection and rewinds to an earlier resume point, discarding the records received so far.
+    /// Drops the connection and rewinds to an earlier resume point, discarding the records received
+    /// so far.
     pub fn rewind(&mut self, resume: Resume) {
         self.close();
-        self.pending.retain(|transaction, _| resume.open_branches.iter().any(|open| open.transaction == *transaction));
+        self.pending.retain(|transaction, _| {
+            resume.open_branches.iter().any(|open| open.transaction == *transaction)
+        });
         self.resume = resume;
         self.take_transcript();
     }
@@ -158,8 +179,12 @@ impl Replay {
     /// Receives and processes one event.
     pub async fn step(&mut self) -> Result<(), SourceError> {
         let event = tokio::time::timeout(TIMEOUT, self.stream().next()).await;
-        match event.unwrap_or_else(|_| panic!("nothing came; so far:\n{}", self.transcript.join("\n")))? {
-            StreamEvent::Notice(notice) => panic!("a PostgreSQL server gives no notice: {notice:?}"),
+        match event
+            .unwrap_or_else(|_| panic!("nothing came; so far:\n{}", self.transcript.join("\n")))?
+        {
+            StreamEvent::Notice(notice) => {
+                panic!("a PostgreSQL server gives no notice: {notice:?}")
+            }
             StreamEvent::Batch(batch) => self.process_batch(batch),
             StreamEvent::Chunk(chunk) => {
                 self.largest = self.largest.max(chunk.bytes);
@@ -212,7 +237,12 @@ impl Replay {
     }
 
     fn process_batch(&mut self, batch: SourceBatch) {
-        assert!(batch.head == OpId::ZERO || batch.head >= batch.upto, "head {} below {}", batch.head, batch.upto);
+        assert!(
+            batch.head == OpId::ZERO || batch.head >= batch.upto,
+            "head {} below {}",
+            batch.head,
+            batch.upto
+        );
         assert!(batch.upto >= self.resume.after, "the batch goes back");
         let mut last = self.resume.after;
         for (at, record) in &batch.records {
@@ -225,14 +255,20 @@ impl Replay {
         self.largest = self.largest.max(batch.bytes);
         for adopted in batch.adopted {
             let chunks = self.staged.remove(&(adopted.connection, adopted.xid)).unwrap_or_default();
-            let counted = chunks.into_iter().filter(|chunk| !adopted.rolled_back.contains(&chunk.sub_xid));
+            let counted =
+                chunks.into_iter().filter(|chunk| !adopted.rolled_back.contains(&chunk.sub_xid));
             let mut writes: Vec<Write> = counted.flat_map(|chunk| chunk.writes).collect();
             writes.sort_by_key(|write| write.at);
-            assert!(writes.windows(2).all(|pair| pair[0].at < pair[1].at), "two writes in one place");
+            assert!(
+                writes.windows(2).all(|pair| pair[0].at < pair[1].at),
+                "two writes in one place"
+            );
             assert_eq!(writes.len() as u64, adopted.records, "the count of the staged writes");
             self.pending.entry(adopted.transaction).or_default().extend(writes);
         }
-        for (at, record) in batch.records.into_iter().filter(|(_, record)| !matches!(record, Record::Schema(_))) {
+        for (at, record) in
+            batch.records.into_iter().filter(|(_, record)| !matches!(record, Record::Schema(_)))
+        {
             let line = self.record(at, record);
             self.transcript.push(line);
             self.positions.push(at);
@@ -254,7 +290,9 @@ impl Replay {
                     }
                     WriteOp::Delete => format!("delete {name}{:?}", write.key),
                     WriteOp::Truncate => format!("truncate {name}"),
-                    WriteOp::Remove(row) => format!("remove {name}{:?} {}", write.key, text(&row.cells)),
+                    WriteOp::Remove(row) => {
+                        format!("remove {name}{:?} {}", write.key, text(&row.cells))
+                    }
                 };
                 let line = format!("{} {what}", stable_name(&transaction));
                 self.pending.entry(transaction).or_default().push(write);
@@ -266,7 +304,13 @@ impl Replay {
                 let line = format!("{} applying {received}", stable_name(&transaction));
                 if prepared_at.is_some() {
                     let opened = OpId::new(at.term, 1);
-                    let branch = OpenBranch { transaction, label, opened, records: received, applying: true };
+                    let branch = OpenBranch {
+                        transaction,
+                        label,
+                        opened,
+                        records: received,
+                        applying: true,
+                    };
                     self.resume.open_branches.push(branch);
                 }
                 line
@@ -276,7 +320,11 @@ impl Replay {
                 let branch = branch.expect("every commit of a PostgreSQL server ends a branch");
                 match involved {
                     Involved::Discovered => self.close_branch(branch.opened),
-                    _ => assert_eq!(branch.opened, OpId::new(at.term, 1), "an ordinary commit ends its own branch"),
+                    _ => assert_eq!(
+                        branch.opened,
+                        OpId::new(at.term, 1),
+                        "an ordinary commit ends its own branch"
+                    ),
                 }
                 for write in self.pending.remove(&transaction).unwrap_or_default() {
                     self.apply(write);
@@ -319,11 +367,14 @@ impl Replay {
     }
 }
 
-/// Returns a transaction's name, with `#` in place of an ordinary transaction's number, which differs between runs.
+/// Returns a transaction's name, with `#` in place of an ordinary transaction's number, which
+/// differs between runs.
 fn stable_name(transaction: &SourceTransactionId) -> String {
     let name = transaction.to_string();
     match name.split_once(':') {
-        Some((stream, number)) if number.chars().all(|c| c.is_ascii_digit()) => format!("{stream}:#"),
+        Some((stream, number)) if number.chars().all(|c| c.is_ascii_digit()) => {
+            format!("{stream}:#")
+        }
         _ => name,
     }
 }

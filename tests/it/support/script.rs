@@ -11,7 +11,8 @@ pub enum Action {
     Replica(String),
     /// A statement for both. It runs on the replica only if the source accepted it.
     Both(String),
-    /// A statement that runs on a PostgreSQL replica if the source accepted the previous statement or transaction.
+    /// A statement that runs on a PostgreSQL replica if the source accepted the previous statement
+    /// or transaction.
     Follow(String),
     /// Starts replication.
     Start,
@@ -38,7 +39,10 @@ impl Display for Script {
     fn fmt(&self, to: &mut Formatter<'_>) -> std::fmt::Result {
         for (end, options) in [("source", &self.source), ("replica", &self.replica)] {
             if !options.is_empty() {
-                writeln!(to, "-- the {end}'s database: CREATE DATABASE … TEMPLATE template0 {options}")?;
+                writeln!(
+                    to,
+                    "-- the {end}'s database: CREATE DATABASE … TEMPLATE template0 {options}"
+                )?;
             }
         }
         let mut now = "";
@@ -65,7 +69,9 @@ impl Display for Script {
                     // Consecutive statements are written as one group for each end.
                     let both: Vec<&String> = std::iter::once(action)
                         .chain(after)
-                        .map_while(|action| if let Action::Both(sql) = action { Some(sql) } else { None })
+                        .map_while(
+                            |action| if let Action::Both(sql) = action { Some(sql) } else { None },
+                        )
                         .collect();
                     rest = &after[both.len() - 1..];
                     for end in ["replica", "source"] {
@@ -73,7 +79,9 @@ impl Display for Script {
                         both.iter().try_for_each(|sql| writeln!(to, "{sql};"))?;
                     }
                 }
-                Action::Start => writeln!(to, "\\prompt 'start untorn and wait until it is ready: ' go")?,
+                Action::Start => {
+                    writeln!(to, "\\prompt 'start untorn and wait until it is ready: ' go")?
+                }
                 Action::Settle => writeln!(to, "\\prompt 'wait until the replica is as far: ' go")?,
                 Action::Restart => writeln!(to, "\\prompt 'kill untorn and start it again: ' go")?,
             }

@@ -4,7 +4,8 @@ use super::daemon::Daemon;
 use super::postgres::Postgres;
 use futures::TryStreamExt;
 
-/// Returns a query for rows of an ID and 4 KiB of incompressible text. The texts are slices of one random string, because generating one per row would take a minute.
+/// Returns a query for rows of an ID and 4 KiB of incompressible text. The texts are slices of one
+/// random string, because generating one per row would take a minute.
 pub fn noise(first: usize, last: usize) -> String {
     format!(
         "SELECT id, encode(substr(noise, 1 + (random() * 260000)::int, 2048), 'hex')
@@ -18,8 +19,10 @@ pub async fn source_rows(servers: &[Postgres], table: &str) -> Vec<String> {
     let mut rows = Vec::new();
     for server in servers {
         let session = server.connect().await;
-        let copy =
-            session.copy_out(&format!("COPY (TABLE {table}) TO STDOUT (FORMAT csv)")).await.expect("a copy begins");
+        let copy = session
+            .copy_out(&format!("COPY (TABLE {table}) TO STDOUT (FORMAT csv)"))
+            .await
+            .expect("a copy begins");
         let fragments: Vec<_> = copy.try_collect().await.expect("a copy ends");
         let text = String::from_utf8(fragments.concat()).expect("UTF-8");
         rows.extend(text.lines().map(str::to_owned));

@@ -1,4 +1,6 @@
-//! A source made of `untorn tablet` processes: a minimal leader commits its own transactions and sends them to four tablets over `TabletService`, as an applier's executors do. The tablets' WALs are what the tests replicate.
+//! A source made of `untorn tablet` processes: a minimal leader commits its own transactions and
+//! sends them to four tablets over `TabletService`, as an applier's executors do. The tablets' WALs
+//! are what the tests replicate.
 
 use rand::Rng;
 use rand::seq::index;
@@ -10,12 +12,13 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use untorn::access::Address;
 use untorn::record::{
-    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
-    TableSchema, TransactionId, Write, WriteOp,
+    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
+    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
 };
 use untorn::tablet::grpc::GrpcTablet;
 use untorn::tablet::{
-    ApplyBatch, BranchWrites, Decided, ProvisionalBatch, ReadPoint, ReadRequest, TabletError, TabletLeader, Work,
+    ApplyBatch, BranchWrites, Decided, ProvisionalBatch, ReadPoint, ReadRequest, TabletError,
+    TabletLeader, Work,
 };
 
 pub const TABLE: &str = "public.accounts";
@@ -79,7 +82,8 @@ fn key(account: usize) -> Key {
 }
 
 fn schema() -> TableSchema {
-    let column = |name: &str, key: bool| Column { name: name.into(), type_name: "int8".into(), key };
+    let column =
+        |name: &str, key: bool| Column { name: name.into(), type_name: "int8".into(), key };
     TableSchema {
         table: TableId(1),
         name: TABLE.into(),
@@ -109,7 +113,10 @@ impl History {
     pub fn at(&self, time: HybridTime) -> BTreeMap<usize, i64> {
         let committed = self.committed.lock().unwrap();
         let mut balances = BTreeMap::new();
-        committed.iter().take_while(|one| one.time <= time).for_each(|one| balances.extend(one.writes.clone()));
+        committed
+            .iter()
+            .take_while(|one| one.time <= time)
+            .for_each(|one| balances.extend(one.writes.clone()));
         balances
     }
 
@@ -125,7 +132,10 @@ impl History {
         let committed = self.committed.lock().unwrap();
         let versions = |one: &Transaction| {
             let time = one.time;
-            one.writes.iter().map(move |(account, balance)| ((*account, time), *balance)).collect::<Vec<_>>()
+            one.writes
+                .iter()
+                .map(move |(account, balance)| ((*account, time), *balance))
+                .collect::<Vec<_>>()
         };
         committed.iter().flat_map(versions).collect()
     }
@@ -157,7 +167,8 @@ pub struct Upstream {
 impl Upstream {
     /// Starts committing transactions and sending them to the tablets. `tablet-N` is at address N.
     pub fn start(addresses: Vec<Address>) -> Self {
-        let history = Arc::new(History { committed: Mutex::default(), grown: watch::Sender::new(0) });
+        let history =
+            Arc::new(History { committed: Mutex::default(), grown: watch::Sender::new(0) });
         history.commit((0..ACCOUNTS).map(|account| (account, OPENING_BALANCE)).collect());
         let paused = Arc::new(Mutex::new(false));
         let mut tasks = JoinSet::new();
@@ -173,7 +184,8 @@ impl Upstream {
         *self.paused.lock().unwrap() = paused;
     }
 
-    /// Returns every row version that the source tablets store, once they have received all commits.
+    /// Returns every row version that the source tablets store, once they have received all
+    /// commits.
     pub async fn stored(&self) -> BTreeMap<(usize, HybridTime), i64> {
         let mut versions = BTreeMap::new();
         let end = LogPosition(self.history.committed().len() as u64);
@@ -181,7 +193,11 @@ impl Upstream {
             let client = GrpcTablet::new(address.clone(), &name(tablet)).unwrap();
             let at = ReadPoint { position: end, time: HybridTime::MAX };
             for (account, time, balance) in history_of(&client, TableId(1), at).await {
-                assert_eq!(versions.insert((account, time), balance), None, "a version is there twice");
+                assert_eq!(
+                    versions.insert((account, time), balance),
+                    None,
+                    "a version is there twice"
+                );
             }
         }
         versions
@@ -194,11 +210,16 @@ pub fn name(tablet: usize) -> String {
 }
 
 /// Every version of a table's rows at one tablet: account, time, balance.
-pub async fn history_of(tablet: &GrpcTablet, table: TableId, at: ReadPoint) -> Vec<(usize, HybridTime, i64)> {
+pub async fn history_of(
+    tablet: &GrpcTablet,
+    table: TableId,
+    at: ReadPoint,
+) -> Vec<(usize, HybridTime, i64)> {
     let mut versions = Vec::new();
     let mut after = None;
     loop {
-        let request = ReadRequest { table, at, key: None, after, history: true, max_bytes: 1 << 20 };
+        let request =
+            ReadRequest { table, at, key: None, after, history: true, max_bytes: 1 << 20 };
         let page = tablet.read(request).await.unwrap();
         for row in page.rows {
             let cells = row.row.expect("nothing is deleted").cells;
@@ -221,7 +242,8 @@ async fn run_workload(history: Arc<History>, paused: Arc<Mutex<bool>>) {
     loop {
         let delay = {
             let mut rng = rand::rng();
-            // The lock is held during the commit, so that nothing commits after `pause` has returned.
+            // The lock is held during the commit, so that nothing commits after `pause` has
+            // returned.
             let paused = paused.lock().unwrap();
             if !*paused {
                 let count = rng.random_range(2..=4);
@@ -256,7 +278,8 @@ async fn feed_tablet(history: Arc<History>, tablet: usize, address: Address) {
 }
 
 async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Result<(), TabletError> {
-    let mut received = leader.announce("upstream", ReplicaTabletId(tablet as u32), EPOCH).await?.received;
+    let mut received =
+        leader.announce("upstream", ReplicaTabletId(tablet as u32), EPOCH).await?.received;
     let mut watermark = leader.announce_puller(STREAM, EPOCH, EPOCH).await?.stored;
     let mut grown = history.grown.subscribe();
     loop {
@@ -269,7 +292,12 @@ async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Resul
         let here: Vec<_> = run.iter().filter(|one| !one.writes_to(tablet).is_empty()).collect();
         let branches = here.iter().filter(|one| one.branch().opened > watermark);
         let branches: Vec<_> = branches
-            .map(|one| BranchWrites { branch: one.branch(), xid: 0, writes: one.writes_to(tablet), adopt: None })
+            .map(|one| BranchWrites {
+                branch: one.branch(),
+                xid: 0,
+                writes: one.writes_to(tablet),
+                adopt: None,
+            })
             .collect();
         if upto > watermark {
             let batch = ProvisionalBatch {

@@ -38,7 +38,8 @@ impl World {
                 self.note("replica: BEGIN; LOCK accounts");
                 let session = self.replica.as_ref().expect("a PostgreSQL replica").connect().await;
                 // If the lock fails, the scenario only tests less.
-                let locked = session.batch_execute("BEGIN; SET lock_timeout = '10s'; LOCK accounts").await;
+                let locked =
+                    session.batch_execute("BEGIN; SET lock_timeout = '10s'; LOCK accounts").await;
                 self.lock = locked.is_ok().then_some(session);
             }
             Action::Resume => self.resume().await,
@@ -48,13 +49,22 @@ impl World {
                 replica.kill();
                 replica.start_server().await;
             }
-            Action::Crash(source) => self.restart(*source, "crashes, and starts again", Source::crash).await,
-            Action::TakeImage(source) => self.restart(*source, "an image is taken", Source::take_image).await,
-            Action::Restore(source) => self.restart(*source, "is restored from the image", Source::restore).await,
-            Action::Promote(source) => self.restart(*source, "fails over to a new timeline", Source::promote).await,
+            Action::Crash(source) => {
+                self.restart(*source, "crashes, and starts again", Source::crash).await
+            }
+            Action::TakeImage(source) => {
+                self.restart(*source, "an image is taken", Source::take_image).await
+            }
+            Action::Restore(source) => {
+                self.restart(*source, "is restored from the image", Source::restore).await
+            }
+            Action::Promote(source) => {
+                self.restart(*source, "fails over to a new timeline", Source::promote).await
+            }
             Action::DropSlot(source) => {
                 let source = &self.sources[source % self.sources.len()];
-                let outcome = if source.drop_slot().await { "is dropped" } else { "could not be dropped" };
+                let outcome =
+                    if source.drop_slot().await { "is dropped" } else { "could not be dropped" };
                 self.note(format!("{}: the slot {outcome}", source.name));
             }
             Action::AddServer => self.add_server().await,
@@ -64,9 +74,15 @@ impl World {
         Ok(())
     }
 
-    pub async fn at_sources(&mut self, on: On, sql: &str, is_migration: bool) -> Result<(), Failure> {
+    pub async fn at_sources(
+        &mut self,
+        on: On,
+        sql: &str,
+        is_migration: bool,
+    ) -> Result<(), Failure> {
         let chosen = self.chosen(on);
-        let names: Vec<&str> = chosen.iter().map(|index| self.sources[*index].name.as_str()).collect();
+        let names: Vec<&str> =
+            chosen.iter().map(|index| self.sources[*index].name.as_str()).collect();
         self.note(format!("{}: {sql}", names.join(", ")));
         for index in chosen {
             if self.run_sql(Some(index), sql).await? && is_migration {
@@ -84,7 +100,8 @@ impl World {
         Ok(())
     }
 
-    /// Runs statements on a source, or on the replica if `source` is `None`. Returns whether they succeeded; an earlier event may make them fail.
+    /// Runs statements on a source, or on the replica if `source` is `None`. Returns whether they
+    /// succeeded; an earlier event may make them fail.
     async fn run_sql(&mut self, source: Option<usize>, sql: &str) -> Result<bool, Failure> {
         for lock_timeout in ["2s", "60s"] {
             let (name, server) = match source {
@@ -95,7 +112,9 @@ impl World {
             execute(&session, &format!("SET lock_timeout = '{lock_timeout}'")).await;
             let Err(error) = session.batch_execute(sql).await else { return Ok(true) };
             let error = error.as_db_error().unwrap_or_else(|| panic!("{sql}: {error:?}"));
-            if ![SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED].contains(error.code()) {
+            if ![SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED]
+                .contains(error.code())
+            {
                 self.note(format!("  -- {name} refuses: {}", error.message()));
                 self.count("refused_by_a_server");
                 return Ok(false);
@@ -116,14 +135,20 @@ impl World {
     }
 
     async fn repair(&mut self, table: &str) -> Result<(), Failure> {
-        self.at_replica(&format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})")).await?;
+        self.at_replica(&format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})"))
+            .await?;
         let line = format!("recopy --table public.{table}");
         self.note(format!("untorn {line}"));
         self.untorn.run(&line).map(drop).map_err(|error| self.failure(Kind::RemedyFailed, error))
     }
 
     /// Applies a change that ends a source's sessions, and reconnects the load.
-    async fn restart(&mut self, source: usize, description: &str, change: impl AsyncFnOnce(&mut Source)) {
+    async fn restart(
+        &mut self,
+        source: usize,
+        description: &str,
+        change: impl AsyncFnOnce(&mut Source),
+    ) {
         let index = source % self.sources.len();
         self.note(format!("{}: {description}", self.sources[index].name));
         let mut load = self.load.pause().await;
@@ -136,9 +161,13 @@ impl World {
             return;
         }
         let number = (self.sources.len() + self.removed.len() + 1) as u64;
-        let source = Source::start(number, &self.sources[0].dump_schema(), self.setup.publication).await;
+        let source =
+            Source::start(number, &self.sources[0].dump_schema(), self.setup.publication).await;
         self.stop().await;
-        self.note(format!("{}: is added, with the schema of {}", source.name, self.sources[0].name));
+        self.note(format!(
+            "{}: is added, with the schema of {}",
+            source.name, self.sources[0].name
+        ));
         self.sources.push(source);
         self.reconfigure().await;
     }

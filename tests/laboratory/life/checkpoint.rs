@@ -1,4 +1,5 @@
-//! The oracle: a green status means that both sides are equal, and from any other status the printed remedies lead to green.
+//! The oracle: a green status means that both sides are equal, and from any other status the
+//! printed remedies lead to green.
 
 use super::super::support::remedy::is_actionable;
 use super::failure::{Failure, Kind};
@@ -22,7 +23,8 @@ const POLL: Duration = Duration::from_millis(300);
 /// Limits on waiting. They test only that progress happens at all.
 #[derive(Clone, Copy)]
 pub struct Timeouts {
-    /// After this time, a difference under a green status counts as permanent. The scenario fails either way.
+    /// After this time, a difference under a green status counts as permanent. The scenario fails
+    /// either way.
     difference: Duration,
     /// How long a problem may stay in the status after its remedy was followed.
     remedy: Duration,
@@ -46,7 +48,8 @@ impl Timeouts {
 
 pub struct Checkpoints {
     timeouts: Timeouts,
-    /// The first transient difference under a green status. The scenario continues, because something worse may follow.
+    /// The first transient difference under a green status. The scenario continues, because
+    /// something worse may follow.
     pub green_too_early: Option<Failure>,
 }
 
@@ -83,7 +86,9 @@ impl Checkpoints {
             }
             if is_green {
                 let Some(difference) = compare::difference(world).await else { return Ok(()) };
-                if differs_since.get_or_insert_with(Instant::now).elapsed() > self.timeouts.difference {
+                if differs_since.get_or_insert_with(Instant::now).elapsed()
+                    > self.timeouts.difference
+                {
                     return Err(world.failure(Kind::Wrong, difference));
                 }
                 if self.green_too_early.is_none() {
@@ -106,14 +111,20 @@ impl Checkpoints {
     /// Returns the first problem with a remedy that was not followed recently.
     fn next_problem(&self, replication: &Value, followed: &Followed) -> Option<Value> {
         let is_due = |problem: &Value| {
-            followed.get(&remedy(problem)).is_none_or(|(_, last)| last.elapsed() > self.timeouts.remedy)
+            followed
+                .get(&remedy(problem))
+                .is_none_or(|(_, last)| last.elapsed() > self.timeouts.remedy)
         };
         let problems = replication["troubles"].as_array()?.iter().map(released::complete);
         problems.filter(is_actionable).find(is_due)
     }
 }
 
-async fn follow(world: &mut World, problem: &Value, followed: &mut Followed) -> Result<(), Failure> {
+async fn follow(
+    world: &mut World,
+    problem: &Value,
+    followed: &mut Followed,
+) -> Result<(), Failure> {
     let remedy = remedy(problem);
     let times = followed.get(&remedy).map_or(0, |(times, _)| *times);
     if times == MAX_REPEATS || followed.len() == MAX_REMEDIES {
@@ -123,15 +134,20 @@ async fn follow(world: &mut World, problem: &Value, followed: &mut Followed) -> 
         // A reinitialized untorn cannot know that a table used to be published.
         world.at_sources(On::All, "SELECT lab.publish_all()", false).await?;
     }
-    world.note(format!("  remedy for {}: {remedy}", problem["kind"].as_str().unwrap_or("a trouble")));
+    world.note(format!(
+        "  remedy for {}: {remedy}",
+        problem["kind"].as_str().unwrap_or("a trouble")
+    ));
     world.count("remedies");
-    let mut servers: Vec<_> = world.sources.iter().map(|source| (source.name.as_str(), &source.server)).collect();
+    let mut servers: Vec<_> =
+        world.sources.iter().map(|source| (source.name.as_str(), &source.server)).collect();
     servers.extend(world.replica.iter().map(|replica| (REPLICA, replica)));
     let outcome = world.untorn.follow(&servers, problem).await;
     followed.insert(remedy, (times + 1, Instant::now()));
     let Err(error) = outcome else { return Ok(()) };
     // The last table check may predate the moment at which the schedule itself undid the cause.
-    let (started_at, is_from_check) = (Instant::now(), problem["streams"].as_array().is_some_and(Vec::is_empty));
+    let (started_at, is_from_check) =
+        (Instant::now(), problem["streams"].as_array().is_some_and(Vec::is_empty));
     while is_from_check && started_at.elapsed() < STALE_FOR {
         if world.untorn.replication()["troubles"]
             .as_array()
@@ -147,10 +163,22 @@ async fn follow(world: &mut World, problem: &Value, followed: &mut Followed) -> 
 
 /// Formats a problem's remedy as one line.
 fn remedy(problem: &Value) -> String {
-    let mut steps = Vec::from_iter((problem["offline"] == true).then(|| "with untorn stopped".to_owned()));
+    let mut steps =
+        Vec::from_iter((problem["offline"] == true).then(|| "with untorn stopped".to_owned()));
     if let Some(sql) = problem["sql"].as_str() {
-        steps.push(format!("{}: {}", problem["sql_server"].as_str().unwrap_or("?"), sql.replace('\n', " ")));
+        steps.push(format!(
+            "{}: {}",
+            problem["sql_server"].as_str().unwrap_or("?"),
+            sql.replace('\n', " ")
+        ));
     }
-    steps.extend(problem["commands"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
+    steps.extend(
+        problem["commands"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(str::to_owned),
+    );
     steps.join(" | ")
 }

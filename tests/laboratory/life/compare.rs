@@ -1,7 +1,7 @@
 //! Compares the application's tables at all sources with the replica's.
 //!
-//! The replica's rows are read as JSON and converted to the source's row type by the source, so values are compared as SQL
-//! compares them, whatever types the replica has.
+//! The replica's rows are read as JSON and converted to the source's row type by the source, so
+//! values are compared as SQL compares them, whatever types the replica has.
 
 use super::super::support::postgres::execute;
 use super::schema::IDS_PER_SOURCE;
@@ -31,7 +31,12 @@ pub async fn difference(world: &World) -> Option<String> {
     None
 }
 
-async fn compare(world: &World, table: &str, sources: &[&Client], replica: Option<&Client>) -> Result<(), String> {
+async fn compare(
+    world: &World,
+    table: &str,
+    sources: &[&Client],
+    replica: Option<&Client>,
+) -> Result<(), String> {
     // A source does not send generated columns.
     let sql = format!(
         "SELECT attname FROM pg_attribute
@@ -47,40 +52,66 @@ async fn compare(world: &World, table: &str, sources: &[&Client], replica: Optio
         Some(replica) => select_rows(replica, table, &list, &world.removed).await?,
         None => scan_rows(world, table, sources, &columns).await?,
     };
-    let sql =
-        format!("SELECT ROW({list}) FROM json_populate_recordset(NULL::{table}, $rows$[{}]$rows$)", actual.join(","));
+    let sql = format!(
+        "SELECT ROW({list}) FROM json_populate_recordset(NULL::{table}, $rows$[{}]$rows$)",
+        actual.join(",")
+    );
     let actual = execute(sources[0], &sql).await;
 
     let mut surplus: BTreeMap<&String, i64> = BTreeMap::new();
     expected.iter().for_each(|row| *surplus.entry(row).or_default() -= 1);
     actual.iter().for_each(|row| *surplus.entry(row).or_default() += 1);
-    let only =
-        |sign: i64| -> Vec<_> { surplus.iter().filter(|(_, n)| n.signum() == sign).map(|(row, _)| row).collect() };
+    let only = |sign: i64| -> Vec<_> {
+        surplus.iter().filter(|(_, n)| n.signum() == sign).map(|(row, _)| row).collect()
+    };
     let (missing, extra) = (only(-1), only(1));
     if missing.is_empty() && extra.is_empty() {
         return Ok(());
     }
     let summarize = |rows: &[&&String]| format!("{} {:?}", rows.len(), &rows[..rows.len().min(2)]);
-    Err(format!("of {} rows ({list}), missing {}, extra {}", expected.len(), summarize(&missing), summarize(&extra)))
+    Err(format!(
+        "of {} rows ({list}), missing {}, extra {}",
+        expected.len(),
+        summarize(&missing),
+        summarize(&extra)
+    ))
 }
 
 /// Reads a PostgreSQL replica's rows, except those of removed sources, which it may retain.
-async fn select_rows(replica: &Client, table: &str, list: &str, removed: &[u64]) -> Result<Vec<String>, String> {
+async fn select_rows(
+    replica: &Client,
+    table: &str,
+    list: &str,
+    removed: &[u64],
+) -> Result<Vec<String>, String> {
     let sql = format!(
         "SELECT to_json(r)::text FROM (SELECT {list} FROM public.{table}
          WHERE id / {IDS_PER_SOURCE} <> ALL (ARRAY{removed:?}::bigint[])) r"
     );
     let rows = replica.query(&sql, &[]).await;
-    let rows =
-        rows.map_err(|error| error.as_db_error().map_or(error.to_string(), |error| error.message().to_owned()))?;
+    let rows = rows.map_err(|error| {
+        error.as_db_error().map_or(error.to_string(), |error| error.message().to_owned())
+    })?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
-/// Reads an embedded replica's rows. It stores each partition as a table, and has no table until its first row.
-async fn scan_rows(world: &World, table: &str, sources: &[&Client], columns: &[String]) -> Result<Vec<String>, String> {
+/// Reads an embedded replica's rows. It stores each partition as a table, and has no table until
+/// its first row.
+async fn scan_rows(
+    world: &World,
+    table: &str,
+    sources: &[&Client],
+    columns: &[String],
+) -> Result<Vec<String>, String> {
     let mut parts = BTreeSet::new();
     for source in sources {
-        parts.extend(execute(source, &format!("SELECT relid FROM pg_partition_tree('{table}') WHERE isleaf")).await);
+        parts.extend(
+            execute(
+                source,
+                &format!("SELECT relid FROM pg_partition_tree('{table}') WHERE isleaf"),
+            )
+            .await,
+        );
     }
     if parts.is_empty() {
         parts.insert(table.to_owned());

@@ -1,4 +1,5 @@
-//! The application's load: two-phase transfers between the sources, and ordinary writes to the busy tables.
+//! The application's load: two-phase transfers between the sources, and ordinary writes to the busy
+//! tables.
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -17,7 +18,8 @@ const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'";
 const WRITE: &str = "SELECT lab.write(name) FROM (SELECT name FROM lab.tables
     WHERE name ~ '^(orders|items|events|visits|busy_.*)$' ORDER BY random() LIMIT 1) chosen";
 
-/// A guard on the sessions, one per source. While it is held, the load is paused and has no open or prepared transaction.
+/// A guard on the sessions, one per source. While it is held, the load is paused and has no open or
+/// prepared transaction.
 pub type Paused = OwnedMutexGuard<Vec<Client>>;
 
 pub struct Load {
@@ -62,7 +64,8 @@ async fn work(sessions: Arc<Mutex<Vec<Client>>>, transfers: Arc<AtomicU64>) {
     }
 }
 
-/// Moves an amount from the first source to the second. Each branch also writes to a table that events may alter.
+/// Moves an amount from the first source to the second. Each branch also writes to a table that
+/// events may alter.
 async fn transfer(sessions: &[&Client], gid: &str, amount: i32) -> bool {
     let mut prepared = Vec::new();
     for (session, amount) in sessions.iter().zip([-amount, amount]) {
@@ -81,7 +84,8 @@ async fn transfer(sessions: &[&Client], gid: &str, amount: i32) -> bool {
     commits
 }
 
-/// Runs statements in a transaction and returns whether they succeeded. A migration can make any statement fail.
+/// Runs statements in a transaction and returns whether they succeeded. A migration can make any
+/// statement fail.
 async fn attempt(session: &Client, sql: &str) -> bool {
     let succeeded = session.batch_execute(&format!("{BEGIN}; {sql}")).await.is_ok();
     if !succeeded {

@@ -1,8 +1,12 @@
-//! `life`: applies administrators' actions to real servers, several at once, and also while untorn is stopped or lagging.
+//! `life`: applies administrators' actions to real servers, several at once, and also while untorn
+//! is stopped or lagging.
 //!
-//! Whenever the status is green and the load is paused, source and replica must be equal. Whenever it is not green, following the printed remedies must make it green. A failure is shrunk and printed as a script.
+//! Whenever the status is green and the load is paused, source and replica must be equal. Whenever
+//! it is not green, following the printed remedies must make it green. A failure is shrunk and
+//! printed as a script.
 //!
-//! `--n` is the number of scenarios, `--only` selects a kind of event, `--plain` turns shrinking off, and `--trace` prints every step. `UNTORN_PROGRAM` names another build of untorn to test.
+//! `--n` is the number of scenarios, `--only` selects a kind of event, `--plain` turns shrinking
+//! off, and `--trace` prints every step. `UNTORN_PROGRAM` names another build of untorn to test.
 
 mod actions;
 mod checkpoint;
@@ -36,7 +40,9 @@ pub fn run(options: &Options) -> Report {
     let only = options.only.as_deref();
     if only.is_some_and(|only| !events::names().contains(&only)) {
         let names = events::names().join(", ");
-        report.failures.push((format!("--only takes one of: {names}"), "tests/prove life".to_owned()));
+        report
+            .failures
+            .push((format!("--only takes one of: {names}"), "tests/prove life".to_owned()));
         return report;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -55,19 +61,23 @@ pub fn run(options: &Options) -> Report {
         options.log(&format!("{message}\n{}", script(&schedule, failure)));
         if !options.plain && report.failures.len() < MAX_SHRUNK {
             options.log(&match runtime.block_on(shrink::shrink(&schedule, failure)) {
-                Some((short, failure)) => format!("seed {seed}, shrunk:\n{}", script(&short, &failure)),
+                Some((short, failure)) => {
+                    format!("seed {seed}, shrunk:\n{}", script(&short, &failure))
+                }
                 None => format!("seed {seed}: no shorter schedule fails reliably"),
             });
         }
         let only = only.map(|only| format!(" --only {only}")).unwrap_or_default();
         report.failures.push((message, format!("tests/prove life --n 1 --seed {seed}{only}")));
     }
-    report.exercised = counts.into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
+    report.exercised =
+        counts.into_iter().map(|(name, count)| (name.to_owned(), count.into())).collect();
     report
 }
 
 /// Formats the actions, the failure, and untorn's status and log at that point.
 fn script(schedule: &Schedule, failure: &Failure) -> String {
-    let text = format!("-- {schedule}\n{}\n=> {failure}\n{}", failure.script.join("\n"), failure.evidence);
+    let text =
+        format!("-- {schedule}\n{}\n=> {failure}\n{}", failure.script.join("\n"), failure.evidence);
     text.lines().map(|line| format!("    {line}\n")).collect()
 }

@@ -18,7 +18,8 @@ pub struct Outcome {
 pub async fn play(schedule: &Schedule, timeouts: Timeouts, trace: bool) -> Outcome {
     let world = World::start(schedule.setup, trace).await;
     let mut player = Player { world, open: Vec::new(), checkpoints: Checkpoints::new(timeouts) };
-    let failure = Box::pin(player.play(&schedule.events)).await.err().or(player.checkpoints.green_too_early);
+    let failure =
+        Box::pin(player.play(&schedule.events)).await.err().or(player.checkpoints.green_too_early);
     let World { mut counts, load, .. } = player.world;
     counts.insert("transfers", load.transfers());
     Outcome { failure, counts }

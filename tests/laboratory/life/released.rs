@@ -1,4 +1,5 @@
-//! Interprets a problem reported by version 0.1.0 as a person would, so that the campaign can also run against that version.
+//! Interprets a problem reported by version 0.1.0 as a person would, so that the campaign can also
+//! run against that version.
 //!
 //! That version gives the server for its SQL, and its commands, only in prose.
 
@@ -10,7 +11,8 @@ const AT_SOURCE: [&str; 3] = ["replicator", "REPLICA IDENTITY", "PUBLICATION"];
 /// The only command that this version prints with its argument.
 const RECOPY: &str = "untorn recopy --table ";
 
-/// Adds `sql_server` and `commands` to a problem. A problem from a later version is returned unchanged.
+/// Adds `sql_server` and `commands` to a problem. A problem from a later version is returned
+/// unchanged.
 pub fn complete(problem: &Value) -> Value {
     let mut complete = problem.clone();
     if problem.get("kind").is_some() {
@@ -21,7 +23,8 @@ pub fn complete(problem: &Value) -> Value {
     let statements: Vec<&str> = sql.lines().filter(|line| !line.starts_with("then ")).collect();
     if !statements.is_empty() {
         let at_source = AT_SOURCE.iter().any(|word| sql.contains(word));
-        complete["sql_server"] = if at_source { problem["streams"][0].clone() } else { REPLICA.into() };
+        complete["sql_server"] =
+            if at_source { problem["streams"][0].clone() } else { REPLICA.into() };
         complete["sql"] = statements.join("\n").into();
     }
     let prose = format!("{} {sql}", problem["text"].as_str().unwrap_or_default());

@@ -1,6 +1,7 @@
 //! What a seed determines: the installation, and the events of its scenario.
 //!
-//! Any subset of a schedule's events is also a valid schedule, so shrinking only needs to remove events.
+//! Any subset of a schedule's events is also a valid schedule, so shrinking only needs to remove
+//! events.
 
 use super::events::{self, Draw};
 use rand::rngs::SmallRng;
@@ -79,7 +80,8 @@ pub enum Action {
 #[derive(Clone, Debug, Default)]
 pub struct Event {
     pub kind: &'static str,
-    /// Usually a table. An open event with the same subject is finished first, or the sources would end up with different schemas.
+    /// Usually a table. An open event with the same subject is finished first, or the sources would
+    /// end up with different schemas.
     pub subject: String,
     pub now: Vec<Action>,
     /// The event's second half. Until it runs, the event is open and others may happen.
@@ -100,7 +102,8 @@ impl Schedule {
     pub fn draw(seed: u64, only: Option<&str>) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         // Rotate through the kinds, so that a few scenarios cover them all.
-        let replica = [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
+        let replica =
+            [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
         let publications = [Publication::Listed, Publication::AllTables, Publication::Schema];
         let publication = publications[((seed + seed.div_ceil(3)) % 3) as usize];
         let setup = Setup { replica, publication, slow_copies: seed % 4 == 2 };

@@ -10,8 +10,10 @@ pub const IDS_PER_SOURCE: u64 = 1_000_000;
 pub const MIGRATED: [&str; 4] = ["orders", "items", "settings", "notes"];
 /// The columns of a plain table.
 pub const COLUMNS: &str = "id bigint PRIMARY KEY, tenant int NOT NULL, n int";
-/// The additional columns of a migrated table: some whose types can be widened, and some that can be dropped.
-const MORE_COLUMNS: &str = "price numeric(8,2), ratio real, day date, seen timestamp(0), note text, tag text";
+/// The additional columns of a migrated table: some whose types can be widened, and some that can
+/// be dropped.
+const MORE_COLUMNS: &str =
+    "price numeric(8,2), ratio real, day date, seen timestamp(0), note text, tag text";
 
 /// Functions that write to any table.
 pub const FUNCTIONS: &str = include_str!("functions.sql");
@@ -19,7 +21,8 @@ pub const SOURCE_ROLE: &str = "CREATE ROLE replicator LOGIN REPLICATION";
 
 /// The table definitions, which are the same on the sources and on a PostgreSQL replica.
 fn tables() -> String {
-    let migrated = MIGRATED.map(|table| format!("CREATE TABLE {table} ({COLUMNS}, {MORE_COLUMNS});")).concat();
+    let migrated =
+        MIGRATED.map(|table| format!("CREATE TABLE {table} ({COLUMNS}, {MORE_COLUMNS});")).concat();
     format!(
         "{migrated}
          CREATE TABLE accounts ({COLUMNS});
@@ -64,10 +67,15 @@ pub fn replica(setup: Setup) -> String {
                 GRANT SET ON PARAMETER session_replication_role TO untorn;";
     if setup.replica == Replica::PostgresCreating {
         format!(
-            "{role} GRANT CREATE ON SCHEMA public TO untorn; SET ROLE untorn; SET search_path = public; {}",
+            "{role} GRANT CREATE ON SCHEMA public TO untorn; SET ROLE untorn; SET search_path = \
+             public; {}",
             tables()
         )
     } else {
-        format!("{role} {} GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO untorn", tables())
+        format!(
+            "{role} {} GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO \
+             untorn",
+            tables()
+        )
     }
 }

@@ -12,12 +12,16 @@ const MAX_TRIES: u32 = 20;
 pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule, Failure)> {
     let with = |events: &[Event]| Schedule { setup: schedule.setup, events: events.to_vec() };
     let same_failure = async |events: &[Event], timeouts| {
-        play(&with(events), timeouts, false).await.failure.filter(|found| found.kind == failure.kind)
+        play(&with(events), timeouts, false)
+            .await
+            .failure
+            .filter(|found| found.kind == failure.kind)
     };
     let (mut tries, mut latest) = (0, failure.clone());
     let mut fails = async |events: &[Event]| {
         tries += 1;
-        tries <= MAX_TRIES && same_failure(events, Timeouts::SHORT).await.map(|found| latest = found).is_some()
+        tries <= MAX_TRIES
+            && same_failure(events, Timeouts::SHORT).await.map(|found| latest = found).is_some()
     };
 
     let mut events = schedule.events[..schedule.events.len().min(failure.event + 1)].to_vec();
@@ -38,7 +42,8 @@ pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule,
         }
         size /= 2;
     }
-    // Confirm with the full timeouts, because short ones can cause false failures. `GreenTooEarly` is exempt: it is a race and may not recur.
+    // Confirm with the full timeouts, because short ones can cause false failures. `GreenTooEarly`
+    // is exempt: it is a race and may not recur.
     if failure.kind != Kind::GreenTooEarly {
         latest = same_failure(&events, Timeouts::FULL).await?;
     }

@@ -41,19 +41,33 @@ impl Source {
 
     /// Returns its entry in untorn's configuration.
     pub fn entry(&self) -> String {
-        let url = format!("postgres://replicator@127.0.0.1:{}/postgres?sslmode=disable", self.server.port());
-        format!("[[source.servers]]\nname = '{}'\nurl = '{url}'\npublication = 'untorn'\nslot = 'untorn'\n", self.name)
+        let url = format!(
+            "postgres://replicator@127.0.0.1:{}/postgres?sslmode=disable",
+            self.server.port()
+        );
+        format!(
+            "[[source.servers]]\nname = '{}'\nurl = '{url}'\npublication = 'untorn'\nslot = \
+             'untorn'\n",
+            self.name
+        )
     }
 
     /// Dumps its current schema, without the publication.
     pub fn dump_schema(&self) -> String {
         let mut dump = Command::new(program("pg_dump"));
-        let output =
-            dump.args(["--schema-only", "--no-publications"]).arg(self.server.url("postgres")).output().unwrap();
+        let output = dump
+            .args(["--schema-only", "--no-publications"])
+            .arg(self.server.url("postgres"))
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         // Backslash commands are for psql. An index's function may need the usual search path.
         let is_kept = |line: &&str| !line.starts_with('\\') && !line.contains("'search_path'");
-        String::from_utf8_lossy(&output.stdout).lines().filter(is_kept).collect::<Vec<_>>().join("\n")
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .filter(is_kept)
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     pub async fn crash(&mut self) {
@@ -76,10 +90,12 @@ impl Source {
     pub async fn restore(&mut self) {
         let image = self.image.take().expect("an image was taken");
         self.server.kill();
-        // Keep the directory itself: the server finds its leftover shared memory by the directory's inode.
+        // Keep the directory itself: the server finds its leftover shared memory by the directory's
+        // inode.
         for entry in std::fs::read_dir(self.data()).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.unwrap();
+            if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }
+                .unwrap();
         }
         copy_contents(image.path(), &self.data());
         self.server.start_server().await;
@@ -88,7 +104,8 @@ impl Source {
         }
     }
 
-    /// Restarts the server as a standby that has all data and the slot, and promotes it, which starts a new timeline.
+    /// Restarts the server as a standby that has all data and the slot, and promotes it, which
+    /// starts a new timeline.
     pub async fn promote(&mut self) {
         self.server.kill();
         std::fs::write(self.data().join("standby.signal"), "").unwrap();

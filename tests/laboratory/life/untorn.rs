@@ -77,12 +77,19 @@ impl Untorn {
         self.daemon.try_wait().inspect(|_| self.state = State::Down)
     }
 
-    /// Runs a command, with `FILE` replaced by the configuration file. Returns its standard output, or its standard error if it fails.
+    /// Runs a command, with `FILE` replaced by the configuration file. Returns its standard output,
+    /// or its standard error if it fails.
     pub fn run(&self, line: &str) -> Result<String, String> {
         let mut command = Command::new("timeout");
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env("UNTORN_ADMIN", self.daemon.admin_url()).arg(COMMAND_TIMEOUT).arg(&self.program);
-        command.args(line.split(' ').map(|word| if word == "FILE" { self.daemon.config() } else { word.into() }));
+        command
+            .env("UNTORN_ADMIN", self.daemon.admin_url())
+            .arg(COMMAND_TIMEOUT)
+            .arg(&self.program);
+        command.args(
+            line.split(' ')
+                .map(|word| if word == "FILE" { self.daemon.config() } else { word.into() }),
+        );
         let output = tokio::task::block_in_place(|| command.output().expect("the program runs"));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
@@ -90,12 +97,17 @@ impl Untorn {
 
     /// Returns the `replication` field of the status, or null if the daemon does not respond.
     pub fn replication(&self) -> Value {
-        let parse =
-            |text: String| serde_json::from_str::<Value>(&text).expect("the status is JSON")["replication"].take();
+        let parse = |text: String| {
+            serde_json::from_str::<Value>(&text).expect("the status is JSON")["replication"].take()
+        };
         self.run("status --format json").map(parse).unwrap_or_default()
     }
 
-    pub async fn follow(&mut self, servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String> {
+    pub async fn follow(
+        &mut self,
+        servers: &[(&str, &Postgres)],
+        problem: &Value,
+    ) -> Result<(), String> {
         remedy::follow_with(&self.program, &mut self.daemon, servers, problem).await
     }
 

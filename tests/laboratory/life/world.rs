@@ -71,7 +71,8 @@ impl World {
             if self.setup.replica == Replica::PostgresCreating {
                 text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
             }
-            let url = format!("postgres://untorn@127.0.0.1:{}/postgres?sslmode=disable", replica.port());
+            let url =
+                format!("postgres://untorn@127.0.0.1:{}/postgres?sslmode=disable", replica.port());
             text += &format!("[[replica.servers]]\nname = '{REPLICA}'\nurl = '{url}'\n");
         }
         self.untorn.reconfigure(&text);
@@ -118,7 +119,9 @@ impl World {
 
     /// Fails if the daemon has exited by itself.
     pub fn require_alive(&mut self) -> Result<(), Failure> {
-        self.untorn.exit_status().map_or(Ok(()), |status| Err(self.failure(Kind::Exited, status.to_string())))
+        self.untorn
+            .exit_status()
+            .map_or(Ok(()), |status| Err(self.failure(Kind::Exited, status.to_string())))
     }
 
     /// Adds a line to the script.
@@ -135,7 +138,13 @@ impl World {
     }
 
     pub fn failure(&self, kind: Kind, detail: String) -> Failure {
-        Failure { kind, detail, script: self.script.clone(), evidence: self.untorn.evidence(), event: self.event }
+        Failure {
+            kind,
+            detail,
+            script: self.script.clone(),
+            evidence: self.untorn.evidence(),
+            event: self.event,
+        }
     }
 }
 

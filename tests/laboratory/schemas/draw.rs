@@ -1,6 +1,8 @@
 //! Generates a case from its seed: mostly common schemas, with occasional unusual features.
 
-use super::model::{Change, Column, Side, Ending, Form, Id, Identity, Element, RowSubset, Table, Operation};
+use super::model::{
+    Change, Column, Element, Ending, Form, Id, Identity, Operation, RowSubset, Side, Table,
+};
 use super::types::{TYPES, Type};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -37,8 +39,10 @@ const NAMES: &[&str] = &[
     "{x}",
     "a_name_that_is_as_long_as_postgresql_allows_and_not_one_more_xy",
 ];
-const SCHEMAS: &[&str] =
-    &["public", "public", "public", "public", "public", "public", "shop", "shop", "My.App", "order", "order"];
+const SCHEMAS: &[&str] = &[
+    "public", "public", "public", "public", "public", "public", "shop", "shop", "My.App", "order",
+    "order",
+];
 const NUMBERS: &[&str] = &["id", "id", "id", "ID", "order", "no."];
 const NUMBER_TYPES: &[&str] = &[
     "int",
@@ -172,11 +176,13 @@ impl Draw {
 
     fn databases(&mut self) {
         if self.happens(0.1) {
-            let (source, replica) = (self.pick(ENCODINGS), if self.happens(0.5) { "" } else { self.pick(ENCODINGS) });
+            let (source, replica) =
+                (self.pick(ENCODINGS), if self.happens(0.5) { "" } else { self.pick(ENCODINGS) });
             self.elements.push(Element::Database { source, replica });
         }
         for _ in 0..self.rng.random_range(0..4) {
-            let (end, setting) = (self.pick(&[Side::Source, Side::Replica, Side::Both]), self.pick(SETTINGS));
+            let (end, setting) =
+                (self.pick(&[Side::Source, Side::Replica, Side::Both]), self.pick(SETTINGS));
             self.elements.push(Element::Setting { end, setting });
         }
         if self.happens(0.5) {
@@ -188,7 +194,11 @@ impl Draw {
     }
 
     fn name(&mut self, usual: &str) -> String {
-        if self.happens(0.15) { self.pick(NAMES).to_owned() } else { format!("{usual}{}", self.ids) }
+        if self.happens(0.15) {
+            self.pick(NAMES).to_owned()
+        } else {
+            format!("{usual}{}", self.ids)
+        }
     }
 
     fn table(&mut self) {
@@ -258,13 +268,21 @@ impl Draw {
         let tables: Vec<Id> = self
             .elements
             .iter()
-            .filter_map(|element| if let Element::Table(table) = element { Some(table.id) } else { None })
+            .filter_map(
+                |element| if let Element::Table(table) = element { Some(table.id) } else { None },
+            )
             .collect();
         for transaction in 0..self.rng.random_range(3..9) {
             if self.happens(0.05) {
                 self.elements.push(Element::Restart);
             }
-            let end = self.pick(&[Ending::Commit, Ending::Commit, Ending::Commit, Ending::TwoPhase, Ending::Rollback]);
+            let end = self.pick(&[
+                Ending::Commit,
+                Ending::Commit,
+                Ending::Commit,
+                Ending::TwoPhase,
+                Ending::Rollback,
+            ]);
             for _ in 0..self.pick(&[1, 1, 2, 5]) {
                 let table = self.pick(&tables);
                 let op = self.operation(table);
@@ -274,7 +292,12 @@ impl Draw {
         // Write to every table once more, in case it was altered.
         for table in tables {
             let op = Operation::Insert(1);
-            self.elements.push(Element::Change(Change { transaction: 100 + table, end: Ending::Commit, table, op }));
+            self.elements.push(Element::Change(Change {
+                transaction: 100 + table,
+                end: Ending::Commit,
+                table,
+                op,
+            }));
         }
     }
 
@@ -291,15 +314,19 @@ impl Draw {
         let rows = RowSubset { modulus, remainder: self.rng.random_range(0..modulus) };
         match self.rng.random_range(0..40) {
             0..=8 => Operation::Insert(self.pick(&[1, 3, 30])),
-            9..=20 => {
-                Operation::Update { rows, one: self.happens(0.5).then(|| self.rng.random()), salt: self.rng.random_range(1..9) }
-            }
+            9..=20 => Operation::Update {
+                rows,
+                one: self.happens(0.5).then(|| self.rng.random()),
+                salt: self.rng.random_range(1..9),
+            },
             21..=23 => Operation::Move { rows, by: 0 },
             24..=28 => Operation::Delete(rows),
             29 => Operation::Truncate,
             30..=31 => Operation::AddColumn(self.column(table, false)),
             32 if !columns.is_empty() => Operation::DropColumn(self.pick(&columns)),
-            33 if !columns.is_empty() => Operation::RenameColumn(self.pick(&columns), self.name("r")),
+            33 if !columns.is_empty() => {
+                Operation::RenameColumn(self.pick(&columns), self.name("r"))
+            }
             34 => Operation::RenameTable(self.name("renamed")),
             35 if !columns.is_empty() => Operation::Retype(self.pick(&columns), "text"),
             36..=37 => Operation::AlterType(self.pick(TYPE_CHANGES)),

@@ -1,4 +1,7 @@
-//! `schemas`: replicates random but realistic schemas and changes from a real source into both kinds of replica. A replica that is ready must equal the source row by row, or report explicitly what it lacks. If a stream stops, following untorn's remedy must let it continue. A failure is shrunk and printed as a psql script.
+//! `schemas`: replicates random but realistic schemas and changes from a real source into both
+//! kinds of replica. A replica that is ready must equal the source row by row, or report explicitly
+//! what it lacks. If a stream stops, following untorn's remedy must let it continue. A failure is
+//! shrunk and printed as a psql script.
 
 mod draw;
 mod model;
@@ -7,7 +10,7 @@ mod sql;
 mod types;
 
 use super::report::{Options, Report};
-use super::support::ends::{ServerPair, Kind, Outcome, ReplicaResult};
+use super::support::ends::{Kind, Outcome, ReplicaResult, ServerPair};
 use futures::future::BoxFuture;
 use model::Element;
 use std::collections::BTreeMap;
@@ -52,7 +55,12 @@ impl Runner {
     }
 
     /// Returns the smallest script found that fails in the same way, with its result.
-    async fn smallest(&self, kind: Kind, verdict: &ReplicaResult, elements: Vec<Element>) -> String {
+    async fn smallest(
+        &self,
+        kind: Kind,
+        verdict: &ReplicaResult,
+        elements: Vec<Element>,
+    ) -> String {
         let fails = |elements: Vec<Element>| -> BoxFuture<'_, bool> {
             Box::pin(async move {
                 let outcome = self.play(&elements, &[kind], SHRINK_TIMEOUT).await;
@@ -64,12 +72,14 @@ impl Runner {
         format!("{}-- {:?}", sql::script(&smallest), outcome.results)
     }
 
-    /// Runs a case on each kind of replica. If untorn reports tables as unsupported in advance, they are removed and the rest is run again.
+    /// Runs a case on each kind of replica. If untorn reports tables as unsupported in advance,
+    /// they are removed and the rest is run again.
     async fn try_all(&self, seed: u64, kinds: &[Kind]) -> Vec<CaseResult> {
         let mut results = Vec::new();
         let mut queue = vec![(draw::case(seed), kinds.to_vec())];
         while let Some((elements, kinds)) = queue.pop() {
-            let Outcome { results: verdicts, refused, .. } = self.play(&elements, &kinds, TIMEOUT).await;
+            let Outcome { results: verdicts, refused, .. } =
+                self.play(&elements, &kinds, TIMEOUT).await;
             for (kind, verdict) in verdicts {
                 if let ReplicaResult::Foreseen(errors) = &verdict {
                     let reduced = without(&elements, errors);
@@ -77,7 +87,12 @@ impl Runner {
                         queue.push((reduced, vec![kind]));
                     }
                 }
-                results.push(CaseResult { elements: elements.clone(), kind, verdict, refused: refused.clone() });
+                results.push(CaseResult {
+                    elements: elements.clone(),
+                    kind,
+                    verdict,
+                    refused: refused.clone(),
+                });
             }
         }
         results
@@ -99,7 +114,11 @@ fn without(elements: &[Element], text: &str) -> Vec<Element> {
         _ => None,
     };
     let named: Vec<_> = elements.iter().filter_map(named).collect();
-    elements.iter().filter(|element| element.table().is_none_or(|table| !named.contains(&table))).cloned().collect()
+    elements
+        .iter()
+        .filter(|element| element.table().is_none_or(|table| !named.contains(&table)))
+        .cloned()
+        .collect()
 }
 
 async fn cases(options: &Options, kinds: &[Kind]) -> Report {
@@ -151,7 +170,8 @@ async fn cases(options: &Options, kinds: &[Kind]) -> Report {
         }
     }
     report.failures.extend(shrinking.join_all().await);
-    report.exercised = counts.into_iter().map(|(label, count)| (label.to_owned(), count.into())).collect();
+    report.exercised =
+        counts.into_iter().map(|(label, count)| (label.to_owned(), count.into())).collect();
     report
 }
 
@@ -169,7 +189,8 @@ fn is_failure(verdict: &ReplicaResult) -> bool {
     !matches!(verdict, ReplicaResult::Same | ReplicaResult::Foreseen(_))
 }
 
-/// Whether two results are the same failure. The comparison is approximate, because names change during shrinking.
+/// Whether two results are the same failure. The comparison is approximate, because names change
+/// during shrinking.
 fn is_same_failure(one: &ReplicaResult, other: &ReplicaResult) -> bool {
     let words = |text: &str| -> Vec<String> {
         let words = text.split(|c: char| !c.is_alphabetic()).filter(|word| word.len() > 3);

@@ -1,4 +1,5 @@
-//! A case is a list of elements. Each element is valid whichever others are present, so any subset of a case is also a case. Shrinking relies on this.
+//! A case is a list of elements. Each element is valid whichever others are present, so any subset
+//! of a case is also a case. Shrinking relies on this.
 
 use super::types::Type;
 
@@ -61,7 +62,9 @@ pub struct Table {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Form {
     Plain,
-    /// Partitioned by the row number: RANGE, LIST or HASH. The keys may exist only on the partitions, and the partitions may be attached tables whose columns are in a different order.
+    /// Partitioned by the row number: RANGE, LIST or HASH. The keys may exist only on the
+    /// partitions, and the partitions may be attached tables whose columns are in a different
+    /// order.
     Partitioned {
         by: &'static str,
         own_keys: bool,
@@ -165,7 +168,11 @@ impl Element {
             Self::Column(column) => Some(column.table),
             Self::Extra { table, .. } => Some(*table),
             Self::Change(change) => Some(change.table),
-            Self::Database { .. } | Self::Setting { .. } | Self::Publication(_) | Self::Copied | Self::Restart => None,
+            Self::Database { .. }
+            | Self::Setting { .. }
+            | Self::Publication(_)
+            | Self::Copied
+            | Self::Restart => None,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Shrinks a failing case by running it again with fewer elements.
 
-use super::model::{Ending, Form, Id, Identity, Element};
+use super::model::{Element, Ending, Form, Id, Identity};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ pub async fn shrink(elements: Vec<Element>, mut tries: u32, fails: &Fails<'_>) -
     // Most failures involve a single table.
     let tables: BTreeSet<Id> = smallest.iter().filter_map(Element::table).collect();
     for table in tables {
-        let candidate: Vec<Element> = smallest.iter().filter(|element| element.table() != Some(table)).cloned().collect();
+        let candidate: Vec<Element> =
+            smallest.iter().filter(|element| element.table() != Some(table)).cloned().collect();
         tries = tries.saturating_sub(1);
         if fails(candidate.clone()).await {
             smallest = candidate;
@@ -93,7 +94,10 @@ fn simpler(element: &Element) -> Vec<Element> {
             offer(|column| column.key = false);
         }
         Element::Change(change) if change.end != Ending::Commit => {
-            found.push(Element::Change(super::model::Change { end: Ending::Commit, ..change.clone() }));
+            found.push(Element::Change(super::model::Change {
+                end: Ending::Commit,
+                ..change.clone()
+            }));
         }
         _ => {}
     }

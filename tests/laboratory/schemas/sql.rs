@@ -1,7 +1,9 @@
 //! Translates a case into SQL.
 
 use super::super::support::script::{Action, Script};
-use super::model::{Change, Column, Side, Ending, Form, Id, Identity, Element, RowSubset, Table, Operation};
+use super::model::{
+    Change, Column, Element, Ending, Form, Id, Identity, Operation, RowSubset, Side, Table,
+};
 use super::types::SCHEMA;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +24,8 @@ pub fn script(elements: &[Element]) -> Script {
             }
             Element::Setting { end, setting } => {
                 let sql = format!(
-                    "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET {}', current_database()); END $$",
+                    "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET {}', current_database()); \
+                     END $$",
                     setting.replace('\'', "''")
                 );
                 writer.acts.push(at(*end, sql));
@@ -56,7 +59,9 @@ pub fn script(elements: &[Element]) -> Script {
         let insert = writer.insert(id, rows);
         writer.acts.extend(insert.map(Action::Source));
     }
-    writer.acts.push(Action::Source(format!("CREATE PUBLICATION untorn FOR ALL TABLES{publication}")));
+    writer
+        .acts
+        .push(Action::Source(format!("CREATE PUBLICATION untorn FOR ALL TABLES{publication}")));
     writer.acts.push(Action::Start);
     writer.acts.extend(copied.then_some(Action::Settle));
     writer.changes(elements);
@@ -77,7 +82,11 @@ pub fn quote(name: &str) -> String {
     let plain = name.starts_with(|c: char| c.is_ascii_lowercase())
         && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
     let reserved = ["order", "user", "select", "new", "old", "table", "end", "values", "row"];
-    if plain && !reserved.contains(&name) { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+    if plain && !reserved.contains(&name) {
+        name.to_owned()
+    } else {
+        format!("\"{}\"", name.replace('"', "\"\""))
+    }
 }
 
 /// The current state of a table.
@@ -108,7 +117,8 @@ struct Writer {
 struct Steps {
     source: Vec<String>,
     after: Vec<String>,
-    /// Whether the replica must first catch up with earlier changes, which it could no longer apply afterward.
+    /// Whether the replica must first catch up with earlier changes, which it could no longer apply
+    /// afterward.
     settle_before: bool,
     /// Whether the replica must also catch up with this change before its own statements run.
     settle_after: bool,
@@ -135,7 +145,8 @@ impl Writer {
             Form::Child(table_id) => self.tables.get(&table_id).map(TableState::quoted),
             _ => None,
         };
-        let mut parts: Vec<String> = state.columns.iter().map(|column| definition(column, table.number)).collect();
+        let mut parts: Vec<String> =
+            state.columns.iter().map(|column| definition(column, table.number)).collect();
         if parent.is_none() {
             parts.insert(0, format!("{} {}", quote(table.number), table.number_type));
         }
@@ -149,22 +160,41 @@ impl Writer {
         let root_key = key.clone().filter(|_| !own_keys);
         parts.extend(root_key.map(|key| format!("PRIMARY KEY ({key})")));
         let inherits = parent.map(|parent| format!(" INHERITS ({parent})")).unwrap_or_default();
-        self.acts.push(Action::Both(format!("CREATE TABLE {name} ({}){inherits}{by}", parts.join(", "))));
+        self.acts.push(Action::Both(format!(
+            "CREATE TABLE {name} ({}){inherits}{by}",
+            parts.join(", ")
+        )));
         let mut partitions = Vec::new();
         if let Form::Partitioned { by, attached, .. } = table.form {
             for (number, bounds) in bounds(by).into_iter().enumerate() {
-                let part = format!("{}.{}", quote(table.schema), quote(&format!("{}_{number}", short(&table.name))));
+                let part = format!(
+                    "{}.{}",
+                    quote(table.schema),
+                    quote(&format!("{}_{number}", short(&table.name)))
+                );
                 if attached && by == "RANGE" {
-                    let mut columns: Vec<String> =
-                        state.columns.iter().rev().map(|column| definition(column, table.number)).collect();
+                    let mut columns: Vec<String> = state
+                        .columns
+                        .iter()
+                        .rev()
+                        .map(|column| definition(column, table.number))
+                        .collect();
                     columns.push(format!("{} {} NOT NULL", quote(table.number), table.number_type));
-                    self.acts.push(Action::Both(format!("CREATE TABLE {part} ({})", columns.join(", "))));
-                    self.acts.push(Action::Both(format!("ALTER TABLE {name} ATTACH PARTITION {part} {bounds}")));
+                    self.acts.push(Action::Both(format!(
+                        "CREATE TABLE {part} ({})",
+                        columns.join(", ")
+                    )));
+                    self.acts.push(Action::Both(format!(
+                        "ALTER TABLE {name} ATTACH PARTITION {part} {bounds}"
+                    )));
                 } else {
-                    self.acts.push(Action::Both(format!("CREATE TABLE {part} PARTITION OF {name} {bounds}")));
+                    self.acts.push(Action::Both(format!(
+                        "CREATE TABLE {part} PARTITION OF {name} {bounds}"
+                    )));
                 }
                 if let Some(key) = key.as_ref().filter(|_| own_keys) {
-                    self.acts.push(Action::Both(format!("ALTER TABLE {part} ADD PRIMARY KEY ({key})")));
+                    self.acts
+                        .push(Action::Both(format!("ALTER TABLE {part} ADD PRIMARY KEY ({key})")));
                 }
                 partitions.push(part);
             }
@@ -173,17 +203,22 @@ impl Writer {
             Identity::Key { .. } | Identity::Nothing => {}
             Identity::Index => {
                 let number = quote(table.number);
-                self.acts.push(Action::Both(format!("ALTER TABLE {name} ALTER {number} SET NOT NULL")));
+                self.acts
+                    .push(Action::Both(format!("ALTER TABLE {name} ALTER {number} SET NOT NULL")));
                 let index = format!("by_number_{}", table.id);
-                self.acts.push(Action::Both(format!("CREATE UNIQUE INDEX {index} ON {name} ({number})")));
+                self.acts.push(Action::Both(format!(
+                    "CREATE UNIQUE INDEX {index} ON {name} ({number})"
+                )));
                 let index = format!("ALTER TABLE {name} REPLICA IDENTITY USING INDEX {index}");
                 self.acts.push(Action::Source(index));
             }
             Identity::KeyAndFull | Identity::Full => {
-                // Partitions do not inherit this from their root. Half of the cases set it on the partitions too.
+                // Partitions do not inherit this from their root. Half of the cases set it on the
+                // partitions too.
                 let updated = if table.id.is_multiple_of(2) { &partitions[..] } else { &[] };
                 for name in std::iter::once(&name).chain(updated) {
-                    self.acts.push(Action::Source(format!("ALTER TABLE {name} REPLICA IDENTITY FULL")));
+                    self.acts
+                        .push(Action::Source(format!("ALTER TABLE {name} REPLICA IDENTITY FULL")));
                 }
             }
         }
@@ -210,14 +245,21 @@ impl Writer {
     }
 
     fn insert(&mut self, into: Id, rows: u32) -> Option<String> {
-        let columns: Vec<Column> = self.columns(into).into_iter().filter(|column| !column.generated).collect();
+        let columns: Vec<Column> =
+            self.columns(into).into_iter().filter(|column| !column.generated).collect();
         let number = quote(self.number(into));
         let state = self.tables.get_mut(&into).filter(|_| rows > 0)?;
-        let names: Vec<String> =
-            std::iter::once(number).chain(columns.iter().map(|column| quote(&column.name))).collect();
-        let values: Vec<String> =
-            std::iter::once("n".to_owned()).chain(columns.iter().map(|column| value(column, "n"))).collect();
-        let always = if state.table.number_type.contains("ALWAYS") { " OVERRIDING SYSTEM VALUE" } else { "" };
+        let names: Vec<String> = std::iter::once(number)
+            .chain(columns.iter().map(|column| quote(&column.name)))
+            .collect();
+        let values: Vec<String> = std::iter::once("n".to_owned())
+            .chain(columns.iter().map(|column| value(column, "n")))
+            .collect();
+        let always = if state.table.number_type.contains("ALWAYS") {
+            " OVERRIDING SYSTEM VALUE"
+        } else {
+            ""
+        };
         let (from, to) = (state.next + 1, state.next + rows);
         state.next = to;
         Some(format!(
@@ -229,7 +271,10 @@ impl Writer {
     }
 
     fn changes(&mut self, elements: &[Element]) {
-        let mut rest = elements.iter().filter(|element| matches!(element, Element::Change(_) | Element::Restart)).peekable();
+        let mut rest = elements
+            .iter()
+            .filter(|element| matches!(element, Element::Change(_) | Element::Restart))
+            .peekable();
         while let Some(element) = rest.next() {
             let Element::Change(first) = element else {
                 self.acts.push(Action::Restart);
@@ -246,7 +291,9 @@ impl Writer {
     }
 
     fn transaction(&mut self, first: &Change, steps: &[Steps]) {
-        let all = |field: fn(&Steps) -> &Vec<String>| steps.iter().flat_map(field).cloned().collect::<Vec<_>>();
+        let all = |field: fn(&Steps) -> &Vec<String>| {
+            steps.iter().flat_map(field).cloned().collect::<Vec<_>>()
+        };
         let (source, after) = (all(|s| &s.source), all(|s| &s.after));
         if steps.iter().any(|steps| steps.settle_before) {
             self.acts.push(Action::Settle);
@@ -276,7 +323,8 @@ impl Writer {
         let number = quote(self.number(id));
         let columns = self.columns(id);
         let writes = |sql: String| Some(Steps { source: vec![sql], ..Steps::default() });
-        let condition = |rows: &RowSubset| format!("{number} % {} = {}", rows.modulus, rows.remainder);
+        let condition =
+            |rows: &RowSubset| format!("{number} % {} = {}", rows.modulus, rows.remainder);
         match &change.op {
             Operation::Insert(rows) => {
                 let insert = self.insert(id, *rows)?;
@@ -289,10 +337,20 @@ impl Writer {
                     plain = vec![plain[one as usize % plain.len()]];
                 }
                 let number_expr = format!("{number} + {salt}");
-                let sets: Vec<String> =
-                    plain.iter().map(|column| format!("{} = {}", quote(&column.name), value(column, &number_expr))).collect();
+                let sets: Vec<String> = plain
+                    .iter()
+                    .map(|column| {
+                        format!("{} = {}", quote(&column.name), value(column, &number_expr))
+                    })
+                    .collect();
                 return (!sets.is_empty())
-                    .then(|| format!("UPDATE ONLY {name} SET {} WHERE {}", sets.join(", "), condition(rows)))
+                    .then(|| {
+                        format!(
+                            "UPDATE ONLY {name} SET {} WHERE {}",
+                            sets.join(", "),
+                            condition(rows)
+                        )
+                    })
                     .and_then(writes);
             }
             Operation::Move { rows, by } => {
@@ -302,11 +360,19 @@ impl Writer {
                 let number_expr = format!("{number} + {by}");
                 let keys = columns.iter().filter(|column| column.key && !column.generated);
                 let sets: Vec<String> = std::iter::once(format!("{number} = {number_expr}"))
-                    .chain(keys.map(|column| format!("{} = {}", quote(&column.name), value(column, &number_expr))))
+                    .chain(keys.map(|column| {
+                        format!("{} = {}", quote(&column.name), value(column, &number_expr))
+                    }))
                     .collect();
-                return writes(format!("UPDATE ONLY {name} SET {} WHERE {}", sets.join(", "), condition(rows)));
+                return writes(format!(
+                    "UPDATE ONLY {name} SET {} WHERE {}",
+                    sets.join(", "),
+                    condition(rows)
+                ));
             }
-            Operation::Delete(rows) => return writes(format!("DELETE FROM ONLY {name} WHERE {}", condition(rows))),
+            Operation::Delete(rows) => {
+                return writes(format!("DELETE FROM ONLY {name} WHERE {}", condition(rows)));
+            }
             Operation::Truncate => return writes(format!("TRUNCATE ONLY {name}")),
             _ if change.end == Ending::Rollback => return None,
             _ => {}
@@ -316,12 +382,20 @@ impl Writer {
 
     fn alter(&mut self, change: &Change, name: &str) -> Option<Steps> {
         let id = change.table;
-        let both = |sql: String| Steps { source: vec![sql.clone()], after: vec![sql], settle_before: true, settle_after: false };
-        let at = |state: &TableState, column: Id| state.columns.iter().position(|other| other.id == column && !other.key);
+        let both = |sql: String| Steps {
+            source: vec![sql.clone()],
+            after: vec![sql],
+            settle_before: true,
+            settle_after: false,
+        };
+        let at = |state: &TableState, column: Id| {
+            state.columns.iter().position(|other| other.id == column && !other.key)
+        };
         let state = self.tables.get_mut(&id)?;
         Some(match &change.op {
             Operation::AddColumn(column) => {
-                let sql = format!("ALTER TABLE {name} ADD {}", definition(column, state.table.number));
+                let sql =
+                    format!("ALTER TABLE {name} ADD {}", definition(column, state.table.number));
                 state.columns.push(column.clone());
                 let mut source = self.prerequisites(column);
                 source.push(sql);
@@ -329,12 +403,18 @@ impl Writer {
             }
             Operation::DropColumn(column) => {
                 let column = state.columns.remove(at(state, *column)?);
-                Steps { settle_after: true, ..both(format!("ALTER TABLE {name} DROP {}", quote(&column.name))) }
+                Steps {
+                    settle_after: true,
+                    ..both(format!("ALTER TABLE {name} DROP {}", quote(&column.name)))
+                }
             }
             Operation::RenameColumn(column, to) => {
                 let column = at(state, *column)?;
                 let from = std::mem::replace(&mut state.columns[column].name, to.clone());
-                Steps { settle_after: true, ..both(format!("ALTER TABLE {name} RENAME {} TO {}", quote(&from), quote(to))) }
+                Steps {
+                    settle_after: true,
+                    ..both(format!("ALTER TABLE {name} RENAME {} TO {}", quote(&from), quote(to)))
+                }
             }
             Operation::RenameTable(to) => {
                 state.table.name.clone_from(to);
@@ -364,10 +444,15 @@ fn key(state: &TableState) -> Option<String> {
         Identity::KeyAndFull => true,
         Identity::Index | Identity::Full | Identity::Nothing => return None,
     };
-    let columns: Vec<String> =
-        state.columns.iter().filter(|column| column.key).map(|column| quote(&column.name)).collect();
+    let columns: Vec<String> = state
+        .columns
+        .iter()
+        .filter(|column| column.key)
+        .map(|column| quote(&column.name))
+        .collect();
     let partitioned = matches!(state.table.form, Form::Partitioned { .. });
-    let number = (with_number || columns.is_empty() || partitioned).then(|| quote(state.table.number));
+    let number =
+        (with_number || columns.is_empty() || partitioned).then(|| quote(state.table.number));
     Some(columns.into_iter().chain(number).collect::<Vec<_>>().join(", "))
 }
 
@@ -382,7 +467,11 @@ fn definition(column: &Column, number: &str) -> String {
 
 fn value(column: &Column, number_expr: &str) -> String {
     let value = column.ty.value.replace('$', number_expr);
-    if column.nulls && !column.key { format!("CASE WHEN ({number_expr}) % 4 > 0 THEN {value} END") } else { value }
+    if column.nulls && !column.key {
+        format!("CASE WHEN ({number_expr}) % 4 > 0 THEN {value} END")
+    } else {
+        value
+    }
 }
 
 fn bounds(by: &str) -> Vec<String> {
@@ -394,7 +483,9 @@ fn bounds(by: &str) -> Vec<String> {
             "DEFAULT".into(),
         ],
         "LIST" => vec!["FOR VALUES IN (1, 2, 3, 5, 7)".into(), "DEFAULT".into()],
-        _ => (0..3).map(|remainder| format!("FOR VALUES WITH (MODULUS 3, REMAINDER {remainder})")).collect(),
+        _ => (0..3)
+            .map(|remainder| format!("FOR VALUES WITH (MODULUS 3, REMAINDER {remainder})"))
+            .collect(),
     }
 }
 

@@ -7,7 +7,8 @@ pub struct Type {
     pub name: &'static str,
     /// The statements that create it, in order. Each runs once per database.
     pub needs: &'static [&'static str],
-    /// An expression for the value in row number `$`. It contains no string literal whose meaning depends on a setting.
+    /// An expression for the value in row number `$`. It contains no string literal whose meaning
+    /// depends on a setting.
     pub value: &'static str,
     /// Whether different row numbers give different values that an index can distinguish.
     pub key: bool,
@@ -16,7 +17,8 @@ pub struct Type {
 impl Type {
     /// Whether the value expression is immutable, so that a generated column may use it.
     pub fn is_immutable(&self) -> bool {
-        ["int8", "varchar(40)", "uuid", "numeric", "bytea", "float8", "int4[]", "int4range"].contains(&self.name)
+        ["int8", "varchar(40)", "uuid", "numeric", "bytea", "float8", "int4[]", "int4range"]
+            .contains(&self.name)
     }
 }
 
@@ -36,7 +38,12 @@ const fn key(name: &'static str, value: &'static str) -> Type {
     Type { name, needs: &[], value, key: true }
 }
 
-const fn custom(name: &'static str, needs: &'static [&'static str], value: &'static str, key: bool) -> Type {
+const fn custom(
+    name: &'static str,
+    needs: &'static [&'static str],
+    value: &'static str,
+    key: bool,
+) -> Type {
     Type { name, needs, value, key }
 }
 
@@ -70,7 +77,10 @@ pub const TYPES: &[Type] = &[
     plain("json", "json_build_object('t', chr(9) || ($), 'q', chr(34))"),
     plain("text", "repeat(md5(($)::text), 300)"),
     plain("text", "chr(9) || chr(92) || chr(10) || chr(39) || ($) || 'ä'"),
-    plain("text", "CASE ($) % 4 WHEN 0 THEN '' WHEN 1 THEN 'NULL' WHEN 2 THEN '{}' ELSE chr(92) || 'N' END"),
+    plain(
+        "text",
+        "CASE ($) % 4 WHEN 0 THEN '' WHEN 1 THEN 'NULL' WHEN 2 THEN '{}' ELSE chr(92) || 'N' END",
+    ),
     plain("text[]", "ARRAY['a,b', chr(34), NULL, 'NULL', '', ($)::text]"),
     plain("text[]", "ARRAY[ARRAY['x', ($)::text], ARRAY[chr(92), '{']]"),
     plain("money[]", "ARRAY[(($)::numeric + 0.99)::money]"),
@@ -93,7 +103,12 @@ pub const TYPES: &[Type] = &[
     plain("regclass", "'pg_class'::regclass"),
     plain("pg_lsn", "('0/' || ($))::pg_lsn"),
     custom("kinds.mood", &[MOOD], "(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3]", false),
-    custom("kinds.mood[]", &[MOOD], "ARRAY[(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3], NULL]", false),
+    custom(
+        "kinds.mood[]",
+        &[MOOD],
+        "ARRAY[(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3], NULL]",
+        false,
+    ),
     custom(
         "kinds.place",
         &[PLACE],
@@ -118,16 +133,36 @@ pub const TYPES: &[Type] = &[
         "($) / 8.0",
         true,
     ),
-    custom("kinds.mail", &["CREATE DOMAIN kinds.mail AS text NOT NULL CHECK (VALUE LIKE '%@%')"], "($) || '@x'", true),
-    custom("kinds.amount", &["CREATE DOMAIN kinds.amount AS money"], "(($)::numeric + 7.25)::money", true),
+    custom(
+        "kinds.mail",
+        &["CREATE DOMAIN kinds.mail AS text NOT NULL CHECK (VALUE LIKE '%@%')"],
+        "($) || '@x'",
+        true,
+    ),
+    custom(
+        "kinds.amount",
+        &["CREATE DOMAIN kinds.amount AS money"],
+        "(($)::numeric + 7.25)::money",
+        true,
+    ),
     custom(
         "kinds.feeling",
         &[MOOD, "CREATE DOMAIN kinds.feeling AS kinds.mood"],
         "(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3]",
         false,
     ),
-    custom("kinds.codes", &["CREATE DOMAIN kinds.codes AS text[]"], "ARRAY[($)::text, 'b c']", true),
-    custom("kinds.span", &["CREATE TYPE kinds.span AS RANGE (subtype = float8)"], "kinds.span(($), ($) + 0.5)", true),
+    custom(
+        "kinds.codes",
+        &["CREATE DOMAIN kinds.codes AS text[]"],
+        "ARRAY[($)::text, 'b c']",
+        true,
+    ),
+    custom(
+        "kinds.span",
+        &["CREATE TYPE kinds.span AS RANGE (subtype = float8)"],
+        "kinds.span(($), ($) + 0.5)",
+        true,
+    ),
     custom("kinds.hstore", &[HSTORE], "kinds.hstore('k', ($)::text)", false),
     custom("kinds.ltree", &[LTREE], "('top.n' || ($))::kinds.ltree", true),
     custom("kinds.citext", &[CITEXT], "('Name' || ($))::kinds.citext", true),

@@ -27,7 +27,12 @@ impl LeaderAddress {
     /// Polls this address until a leader responds. A standby responds that it is unavailable.
     async fn wait_until_leader(&self) {
         loop {
-            match self.client.clone().get_transaction_record(GetTransactionRecordRequest::default()).await {
+            match self
+                .client
+                .clone()
+                .get_transaction_record(GetTransactionRecordRequest::default())
+                .await
+            {
                 Err(status) if status.code() != Code::NotFound => sleep(HEARTBEAT_EVERY).await,
                 _ => return,
             }
@@ -44,7 +49,8 @@ pub(super) struct LeaderAddresses {
 
 impl LeaderAddresses {
     pub(super) fn new(first: Address, others: Vec<Address>) -> Result<Self, BadAddress> {
-        let all = [first].into_iter().chain(others).map(LeaderAddress::new).collect::<Result<_, _>>()?;
+        let all =
+            [first].into_iter().chain(others).map(LeaderAddress::new).collect::<Result<_, _>>()?;
         Ok(Self { all, current: AtomicUsize::new(0) })
     }
 
@@ -53,13 +59,15 @@ impl LeaderAddresses {
         &self.all[self.current.load(Ordering::Relaxed)]
     }
 
-    /// Runs concurrently with a call, and returns if the call is slow and another address leads. This is needed because calls to a frozen leader hang instead of failing.
+    /// Runs concurrently with a call, and returns if the call is slow and another address leads.
+    /// This is needed because calls to a frozen leader hang instead of failing.
     pub(super) async fn wait_until_replaced(&self, called: &LeaderAddress) {
         sleep(LEADER_LOOKUP_AFTER).await;
         self.find_leader(|address| address.url != called.url).await;
     }
 
-    /// Waits briefly for a successor after a failed call, so that the caller's next attempt reaches it.
+    /// Waits briefly for a successor after a failed call, so that the caller's next attempt reaches
+    /// it.
     pub(super) async fn wait_for_successor(&self) {
         if self.all.len() > 1 {
             timeout(LOG_LOST_AFTER, self.find_leader(|_| true)).await.ok();
@@ -69,7 +77,9 @@ impl LeaderAddresses {
     /// Waits until one of the matching addresses leads, and makes it the current one.
     async fn find_leader(&self, is_candidate: impl Fn(&LeaderAddress) -> bool) {
         let mut probes = FuturesUnordered::new();
-        for (index, address) in self.all.iter().enumerate().filter(|(_, address)| is_candidate(address)) {
+        for (index, address) in
+            self.all.iter().enumerate().filter(|(_, address)| is_candidate(address))
+        {
             probes.push(async move {
                 address.wait_until_leader().await;
                 index

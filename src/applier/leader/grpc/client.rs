@@ -1,19 +1,21 @@
 //! The client: a [`TransactionLeader`] that runs in another process.
 
 use super::super::contract::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
-    StreamState, TransactionLeader,
+    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
+    Reported, StreamOpened, StreamState, TransactionLeader,
 };
 use super::addresses::LeaderAddresses;
 use super::convert::{decoded, encoded};
 use super::error::from_status;
 use crate::access::{Address, BadAddress};
-use crate::coordinator::{NoticeResult, Notice, PublishedTable, Report, RelationInfo};
+use crate::coordinator::{Notice, NoticeResult, PublishedTable, RelationInfo, Report};
 use crate::limits::CALL_MS;
 use crate::proto::transaction as pb;
 use crate::proto::transaction::transaction_service_client::TransactionServiceClient;
 use crate::proto::transport::complete_response;
-use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId};
+use crate::record::{
+    Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
+};
 use async_trait::async_trait;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -21,7 +23,8 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-/// A client of the transaction leader at one of several addresses. It connects on the first call and reconnects as needed. Every call has a deadline of [`CALL_MS`].
+/// A client of the transaction leader at one of several addresses. It connects on the first call
+/// and reconnects as needed. Every call has a deadline of [`CALL_MS`].
 #[derive(Clone, Debug)]
 pub struct GrpcLeader {
     addresses: Arc<LeaderAddresses>,
@@ -47,8 +50,12 @@ impl GrpcLeader {
         LeaderError::Unavailable(format!("{}: {cause}", self.addresses.current().url))
     }
 
-    /// Waits for the leader's response. A call is never repeated at a successor; the caller reopens the stream instead.
-    async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, LeaderError> {
+    /// Waits for the leader's response. A call is never repeated at a successor; the caller reopens
+    /// the stream instead.
+    async fn await_response<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, LeaderError> {
         let called = self.addresses.current();
         let result = tokio::select! {
             biased;
@@ -68,13 +75,19 @@ fn request<T>(message: T) -> Request<T> {
     request
 }
 
-// The generated client's calls take `&mut self` and cloning it is cheap, so each call uses its own clone.
+// The generated client's calls take `&mut self` and cloning it is cheap, so each call uses its own
+// clone.
 #[async_trait]
 impl TransactionLeader for GrpcLeader {
-    async fn open_stream(&self, name: &str, open_request: OpenStreamRequest) -> Result<StreamOpened, LeaderError> {
+    async fn open_stream(
+        &self,
+        name: &str,
+        open_request: OpenStreamRequest,
+    ) -> Result<StreamOpened, LeaderError> {
         let OpenStreamRequest { puller, previous_epoch, existing_slot } = open_request;
         let (name, held) = (name.to_owned(), previous_epoch.map(|epoch| epoch.0));
-        let (found, unknown) = existing_slot.map_or_else(|unknown| (None, Some(unknown)), |found| (found, None));
+        let (found, unknown) =
+            existing_slot.map_or_else(|unknown| (None, Some(unknown)), |found| (found, None));
         let unknown = unknown.map(|problem| problem.to_string());
         let message = pb::OpenStreamRequest { name, puller, held, found, unknown };
         let opened = self.await_response(self.client().open_stream(request(message))).await?;
@@ -82,7 +95,8 @@ impl TransactionLeader for GrpcLeader {
     }
 
     async fn report(&self, report: Report) -> Result<Reported, LeaderError> {
-        let bytes = encoded(&report).map_err(|error| LeaderError::Stop(error.to_string().into()))?;
+        let bytes =
+            encoded(&report).map_err(|error| LeaderError::Stop(error.to_string().into()))?;
         let message = pb::ReportRequest { report: bytes };
         let reported = self.await_response(self.client().report(request(message))).await?;
         reported.try_into().map_err(|error| self.unavailable(error))
@@ -97,8 +111,15 @@ impl TransactionLeader for GrpcLeader {
     ) -> Result<TableSchema, LeaderError> {
         let columns = columns.into_iter().map(Into::into).collect();
         let relation = relation_info.as_ref().map(|spoken| spoken.relation);
-        let content = relation_info.into_iter().flat_map(|spoken| spoken.content).map(Into::into).collect();
-        let message = pb::TableRequest { stream: stream.0, name: name.to_owned(), columns, relation, content };
+        let content =
+            relation_info.into_iter().flat_map(|spoken| spoken.content).map(Into::into).collect();
+        let message = pb::TableRequest {
+            stream: stream.0,
+            name: name.to_owned(),
+            columns,
+            relation,
+            content,
+        };
         Ok(self.await_response(self.client().table(request(message))).await?.into())
     }
 
@@ -110,7 +131,8 @@ impl TransactionLeader for GrpcLeader {
             identity: slot.identity,
             tables: slot.tables.into_iter().map(Into::into).collect(),
         };
-        let pb::SlotResponse { base } = self.await_response(self.client().slot(request(message))).await?;
+        let pb::SlotResponse { base } =
+            self.await_response(self.client().slot(request(message))).await?;
         Ok(HybridTime::from_u64(base))
     }
 
@@ -129,9 +151,15 @@ impl TransactionLeader for GrpcLeader {
         Ok(self.await_response(self.client().published(request(message))).await?.tables)
     }
 
-    async fn copy_begun(&self, puller: PullerId, tables: Vec<String>) -> Result<HybridTime, LeaderError> {
-        let message = pb::CopyBegunRequest { stream: puller.stream.0, puller: puller.epoch.0, tables };
-        let pb::CopyBegunResponse { base } = self.await_response(self.client().copy_begun(request(message))).await?;
+    async fn copy_begun(
+        &self,
+        puller: PullerId,
+        tables: Vec<String>,
+    ) -> Result<HybridTime, LeaderError> {
+        let message =
+            pb::CopyBegunRequest { stream: puller.stream.0, puller: puller.epoch.0, tables };
+        let pb::CopyBegunResponse { base } =
+            self.await_response(self.client().copy_begun(request(message))).await?;
         Ok(HybridTime::from_u64(base))
     }
 
@@ -144,27 +172,37 @@ impl TransactionLeader for GrpcLeader {
             snapshot: Some(copied.snapshot.into()),
             rows: copied.rows,
         };
-        let pb::CopiedResponse {} = self.await_response(self.client().copied(request(message))).await?;
+        let pb::CopiedResponse {} =
+            self.await_response(self.client().copied(request(message))).await?;
         Ok(())
     }
 
     async fn leave_out(&self, puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {
         let LeftOut { table, end, cause, requests_copy } = left_out;
         let (stream, puller) = (puller.stream.0, puller.epoch.0);
-        let message =
-            pb::LeaveOutRequest { stream, puller, table, end: end.map(Into::into), cause: cause.to_string(), asks: requests_copy };
-        let pb::LeaveOutResponse {} = self.await_response(self.client().leave_out(request(message))).await?;
+        let message = pb::LeaveOutRequest {
+            stream,
+            puller,
+            table,
+            end: end.map(Into::into),
+            cause: cause.to_string(),
+            asks: requests_copy,
+        };
+        let pb::LeaveOutResponse {} =
+            self.await_response(self.client().leave_out(request(message))).await?;
         Ok(())
     }
 
     async fn lacks_row(&self, stream: SourceTabletId, table: TableId) -> Result<(), LeaderError> {
         let message = pb::LacksRowRequest { stream: stream.0, table: table.0 };
-        let pb::LacksRowResponse {} = self.await_response(self.client().lacks_row(request(message))).await?;
+        let pb::LacksRowResponse {} =
+            self.await_response(self.client().lacks_row(request(message))).await?;
         Ok(())
     }
 
     async fn notify(&self, puller: PullerId, notice: Notice) -> Result<NoticeResult, LeaderError> {
-        let notice = encoded(&notice).map_err(|error| LeaderError::Stop(error.to_string().into()))?;
+        let notice =
+            encoded(&notice).map_err(|error| LeaderError::Stop(error.to_string().into()))?;
         let message = pb::NotifyRequest { stream: puller.stream.0, puller: puller.epoch.0, notice };
         let noted = self.await_response(self.client().notify(request(message))).await?;
         decoded("answer", &noted.answer).map_err(|error| self.unavailable(error))
@@ -176,8 +214,13 @@ impl TransactionLeader for GrpcLeader {
         puller: Epoch,
         state: StreamState,
     ) -> Result<Directives, LeaderError> {
-        let message = pb::StreamStateRequest { stream: stream.0, puller: puller.0, state: Some(state.into()) };
-        let directives = self.await_response(self.client().set_stream_state(request(message))).await?;
+        let message = pb::StreamStateRequest {
+            stream: stream.0,
+            puller: puller.0,
+            state: Some(state.into()),
+        };
+        let directives =
+            self.await_response(self.client().set_stream_state(request(message))).await?;
         directives.try_into().map_err(|error| self.unavailable(error))
     }
 

@@ -1,8 +1,10 @@
-//! Conversions between the messages of `transaction.proto` and the types of the transaction leader's trait.
+//! Conversions between the messages of `transaction.proto` and the types of the transaction
+//! leader's trait.
 
 use super::super::contract::{Directives, Reported, StreamOpened, StreamState};
 use crate::coordinator::{
-    CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, TabletMap, StreamTerms,
+    CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, StreamTerms,
+    TabletMap,
 };
 use crate::proto::problem::received;
 use crate::proto::transaction as pb;
@@ -41,7 +43,8 @@ impl TryFrom<pb::PublishedColumn> for PublishedColumn {
 
     fn try_from(column: pb::PublishedColumn) -> Result<Self, Malformed> {
         let pb::PublishedColumn { number, name, type_id, filled } = column;
-        let number = i16::try_from(number).map_err(|_| Malformed::new("columns.number", "is out of range"))?;
+        let number = i16::try_from(number)
+            .map_err(|_| Malformed::new("columns.number", "is out of range"))?;
         Ok(Self { number, name, type_id, filled })
     }
 }
@@ -58,7 +61,8 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
 
     fn try_from(table: pb::PublishedTable) -> Result<Self, Malformed> {
         let pb::PublishedTable { name, relation, columns, scope } = table;
-        let columns = columns.into_iter().map(PublishedColumn::try_from).collect::<Result<_, _>>()?;
+        let columns =
+            columns.into_iter().map(PublishedColumn::try_from).collect::<Result<_, _>>()?;
         Ok(Self { name, relation, columns, scope })
     }
 }
@@ -66,12 +70,16 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
 impl From<StreamState> for pb::StreamState {
     fn from(state: StreamState) -> Self {
         let problem = match &state {
-            StreamState::Waiting { cause } | StreamState::Stopped { cause } => Some(cause.clone().into()),
+            StreamState::Waiting { cause } | StreamState::Stopped { cause } => {
+                Some(cause.clone().into())
+            }
             _ => None,
         };
         let state = match state {
             StreamState::NotPolled => pb::stream_state::State::NotPolled(pb::NotPolled {}),
-            StreamState::Copying { rows, total } => pb::stream_state::State::Copying(pb::Copying { rows, total }),
+            StreamState::Copying { rows, total } => {
+                pb::stream_state::State::Copying(pb::Copying { rows, total })
+            }
             StreamState::Running => pb::stream_state::State::Running(pb::Running {}),
             StreamState::Waiting { cause } => pb::stream_state::State::Waiting(cause.to_string()),
             StreamState::BackPressure { tablet } => pb::stream_state::State::BackPressure(tablet),
@@ -87,11 +95,17 @@ impl TryFrom<pb::StreamState> for StreamState {
     fn try_from(state: pb::StreamState) -> Result<Self, Malformed> {
         Ok(match required("stream_state.state", state.state)? {
             pb::stream_state::State::NotPolled(pb::NotPolled {}) => Self::NotPolled,
-            pb::stream_state::State::Copying(pb::Copying { rows, total }) => Self::Copying { rows, total },
+            pb::stream_state::State::Copying(pb::Copying { rows, total }) => {
+                Self::Copying { rows, total }
+            }
             pb::stream_state::State::Running(pb::Running {}) => Self::Running,
-            pb::stream_state::State::Waiting(cause) => Self::Waiting { cause: received(state.problem, cause) },
+            pb::stream_state::State::Waiting(cause) => {
+                Self::Waiting { cause: received(state.problem, cause) }
+            }
             pb::stream_state::State::BackPressure(tablet) => Self::BackPressure { tablet },
-            pb::stream_state::State::Stopped(cause) => Self::Stopped { cause: received(state.problem, cause) },
+            pb::stream_state::State::Stopped(cause) => {
+                Self::Stopped { cause: received(state.problem, cause) }
+            }
         })
     }
 }
@@ -99,7 +113,11 @@ impl TryFrom<pb::StreamState> for StreamState {
 impl From<Directives> for pb::StreamStateResponse {
     fn from(directives: Directives) -> Self {
         let check_running = directives.check_running.iter().map(Into::into).collect();
-        Self { pause_for: directives.pause_for, check_running, terms: encoded(&directives.terms).unwrap_or_default() }
+        Self {
+            pause_for: directives.pause_for,
+            check_running,
+            terms: encoded(&directives.terms).unwrap_or_default(),
+        }
     }
 }
 
@@ -108,13 +126,20 @@ impl TryFrom<pb::StreamStateResponse> for Directives {
 
     fn try_from(response: pb::StreamStateResponse) -> Result<Self, Malformed> {
         let check_running = response.check_running.into_iter().map(Into::into).collect();
-        Ok(Self { pause_for: response.pause_for, check_running, terms: terms_from(&response.terms)? })
+        Ok(Self {
+            pause_for: response.pause_for,
+            check_running,
+            terms: terms_from(&response.terms)?,
+        })
     }
 }
 
 impl From<Reported> for pb::ReportResponse {
     fn from(reported: Reported) -> Self {
-        Self { checkpoint: Some(reported.checkpoint.into()), acknowledge: Some(reported.acknowledge.into()) }
+        Self {
+            checkpoint: Some(reported.checkpoint.into()),
+            acknowledge: Some(reported.acknowledge.into()),
+        }
     }
 }
 
@@ -142,7 +167,9 @@ fn commit_order_from_pb(release: i32) -> Result<CommitOrder, Malformed> {
         Ok(pb::Release::CommonClock) => Ok(CommitOrder::CommonClock),
         Ok(pb::Release::Ordered) => Ok(CommitOrder::Ordered),
         Ok(pb::Release::Atomic) => Ok(CommitOrder::Atomic),
-        Ok(pb::Release::Unspecified) | Err(_) => Err(Malformed::new("release", "is none that is known")),
+        Ok(pb::Release::Unspecified) | Err(_) => {
+            Err(Malformed::new("release", "is none that is known"))
+        }
     }
 }
 
@@ -169,7 +196,13 @@ impl From<pb::TabletMap> for TabletMap {
 impl From<OpenBranch> for pb::OpenBranch {
     fn from(branch: OpenBranch) -> Self {
         let OpenBranch { transaction, label, opened, records, applying } = branch;
-        Self { transaction: Some((&transaction).into()), label, opened: Some(opened.into()), records, applying }
+        Self {
+            transaction: Some((&transaction).into()),
+            label,
+            opened: Some(opened.into()),
+            records,
+            applying,
+        }
     }
 }
 
@@ -191,7 +224,10 @@ impl From<StreamOpened> for pb::OpenStreamResponse {
     fn from(opened: StreamOpened) -> Self {
         let resume = opened.resume;
         let resume = pb::Resume {
-            last_commit: resume.last_commit.and_then(|commit| encoded(&commit).ok()).unwrap_or_default(),
+            last_commit: resume
+                .last_commit
+                .and_then(|commit| encoded(&commit).ok())
+                .unwrap_or_default(),
             identity: resume.identity,
             after: Some(resume.after.into()),
             relied_on: Some(resume.relied_on.into()),
@@ -232,7 +268,11 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
             identity: resume.identity,
             after: op_id("resume.after", resume.after)?,
             relied_on: resume.relied_on.map(Into::into).unwrap_or_default(),
-            open_branches: resume.open_branches.into_iter().map(OpenBranch::try_from).collect::<Result<_, _>>()?,
+            open_branches: resume
+                .open_branches
+                .into_iter()
+                .map(OpenBranch::try_from)
+                .collect::<Result<_, _>>()?,
             terms: terms_from(&resume.terms)?,
             last_commit: (!resume.last_commit.is_empty())
                 .then(|| decoded("last_commit", &resume.last_commit))
@@ -248,7 +288,11 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
             owner: Epoch(response.owner),
             log_id: response.log_id,
             map: required("map", response.map)?.into(),
-            streams: response.streams.into_iter().map(|named| (named.name, SourceTabletId(named.stream))).collect(),
+            streams: response
+                .streams
+                .into_iter()
+                .map(|named| (named.name, SourceTabletId(named.stream)))
+                .collect(),
             commit_order: commit_order_from_pb(response.release)?,
             slot_exists: response.slot_stands,
             resume,

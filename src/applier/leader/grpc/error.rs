@@ -1,4 +1,5 @@
-//! Converts [`LeaderError`] to a gRPC status and back. The error itself is carried in the status's binary details.
+//! Converts [`LeaderError`] to a gRPC status and back. The error itself is carried in the status's
+//! binary details.
 
 use super::super::contract::LeaderError;
 use crate::proto::transaction as pb;
@@ -8,7 +9,8 @@ use crate::proto::wire::Malformed;
 use prost::Message;
 use tonic::{Code, Status};
 
-/// Returns the status that carries this error. Its code is for clients that do not decode the details.
+/// Returns the status that carries this error. Its code is for clients that do not decode the
+/// details.
 pub fn to_status(error: LeaderError) -> Status {
     let code = match &error {
         LeaderError::OutOfOrder { .. } => Code::FailedPrecondition,
@@ -19,9 +21,10 @@ pub fn to_status(error: LeaderError) -> Status {
     };
     let text = error.to_string();
     let error = match error {
-        LeaderError::OutOfOrder { held, follows } => {
-            Error::OutOfOrder(pb::OutOfOrder { held: Some(held.into()), follows: Some(follows.into()) })
-        }
+        LeaderError::OutOfOrder { held, follows } => Error::OutOfOrder(pb::OutOfOrder {
+            held: Some(held.into()),
+            follows: Some(follows.into()),
+        }),
         LeaderError::Fenced(cause) => Error::Fenced(cause),
         LeaderError::Stop(cause) => Error::Stop(cause.to_string()),
         LeaderError::Refused(cause) => Error::Refused(cause.to_string()),

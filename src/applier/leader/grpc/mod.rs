@@ -1,4 +1,5 @@
-//! The transaction leader over gRPC, for pullers in separate processes: the service that serves a [`TransactionLeader`](super::TransactionLeader), and the client that implements one.
+//! The transaction leader over gRPC, for pullers in separate processes: the service that serves a
+//! [`TransactionLeader`](super::TransactionLeader), and the client that implements one.
 
 mod addresses;
 mod client;

@@ -1,6 +1,8 @@
 //! Restores the order of reports that arrive over the network.
 //!
-//! Several reports of a stream may be in flight, and the server handles each call in a separate task, so they can overtake each other. Each report names the position that it follows, and waits here until its predecessor has been submitted.
+//! Several reports of a stream may be in flight, and the server handles each call in a separate
+//! task, so they can overtake each other. Each report names the position that it follows, and waits
+//! here until its predecessor has been submitted.
 
 use super::super::contract::{LeaderError, Reported, TransactionLeader};
 use crate::coordinator::Report;
@@ -12,7 +14,8 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// For each stream that was opened here: its puller's epoch, and the position up to which reports have been submitted.
+/// For each stream that was opened here: its puller's epoch, and the position up to which reports
+/// have been submitted.
 #[derive(Default)]
 pub struct ReportOrder(Mutex<BTreeMap<SourceTabletId, (Epoch, watch::Sender<OpId>)>>);
 
@@ -31,7 +34,11 @@ impl ReportOrder {
     }
 
     /// Submits a report after its predecessor, and returns the leader's response.
-    pub async fn submit(&self, leader: &dyn TransactionLeader, report: Report) -> Result<Reported, LeaderError> {
+    pub async fn submit(
+        &self,
+        leader: &dyn TransactionLeader,
+        report: Report,
+    ) -> Result<Reported, LeaderError> {
         self.wait_for_predecessor(&report).await;
         let (stream, puller, upto) = (report.stream, report.puller, report.upto);
         let mut call = leader.report(report);
@@ -44,7 +51,8 @@ impl ReportOrder {
         }
     }
 
-    /// Waits until the report's predecessor has been submitted, or counts as lost, in which case the leader rejects the report as out of order. A report from another puller does not wait.
+    /// Waits until the report's predecessor has been submitted, or counts as lost, in which case
+    /// the leader rejects the report as out of order. A report from another puller does not wait.
     async fn wait_for_predecessor(&self, report: &Report) {
         let submitted = self
             .lock()
@@ -59,7 +67,9 @@ impl ReportOrder {
 
     /// Records that a puller's report up to this position was submitted.
     fn record_submitted(&self, stream: SourceTabletId, puller: Epoch, upto: OpId) {
-        if let Some((_, position)) = self.lock().get(&stream).filter(|(current, _)| *current == puller) {
+        if let Some((_, position)) =
+            self.lock().get(&stream).filter(|(current, _)| *current == puller)
+        {
             // A duplicate or late report must not move the position back.
             position.send_if_modified(|current| {
                 let advances = upto > *current;

@@ -10,7 +10,9 @@ use crate::coordinator::{PublishedColumn, PublishedTable, RelationInfo};
 use crate::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::proto::tablet::TableSchema;
 use crate::proto::transaction as pb;
-use crate::proto::transaction::transaction_service_server::{TransactionService, TransactionServiceServer};
+use crate::proto::transaction::transaction_service_server::{
+    TransactionService, TransactionServiceServer,
+};
 use crate::proto::wire::{op_id, required};
 use crate::record::{Column, Epoch, HybridTime, SourceTabletId, TableId, TransactionId};
 use std::sync::Arc;
@@ -22,13 +24,17 @@ pub type CurrentLeader = watch::Receiver<Option<Arc<dyn TransactionLeader>>>;
 
 /// Creates the service for this leader.
 #[must_use]
-pub fn transaction_service(leader: Arc<dyn TransactionLeader>) -> TransactionServiceServer<impl TransactionService> {
+pub fn transaction_service(
+    leader: Arc<dyn TransactionLeader>,
+) -> TransactionServiceServer<impl TransactionService> {
     current_leader_service(watch::channel(Some(leader)).1)
 }
 
 /// Creates the service for a process that alternates between leader and standby.
 #[must_use]
-pub fn current_leader_service(leader: CurrentLeader) -> TransactionServiceServer<impl TransactionService> {
+pub fn current_leader_service(
+    leader: CurrentLeader,
+) -> TransactionServiceServer<impl TransactionService> {
     TransactionServiceServer::new(Service { leader, order: ReportOrder::default() })
         .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
@@ -41,7 +47,11 @@ struct Service {
 
 impl Service {
     fn leader(&self) -> Result<Arc<dyn TransactionLeader>, Status> {
-        let standby = || LeaderError::Unavailable("it is a standby; name every daemon of its log in leader.url".into());
+        let standby = || {
+            LeaderError::Unavailable(
+                "it is a standby; name every daemon of its log in leader.url".into(),
+            )
+        };
         self.leader.borrow().clone().ok_or_else(|| to_status(standby()))
     }
 }
@@ -76,28 +86,46 @@ impl TransactionService for Service {
         Ok(Response::new(opened.into()))
     }
 
-    async fn report(&self, request: Request<pb::ReportRequest>) -> Result<Response<pb::ReportResponse>, Status> {
+    async fn report(
+        &self,
+        request: Request<pb::ReportRequest>,
+    ) -> Result<Response<pb::ReportResponse>, Status> {
         let report = decoded("report", &request.into_inner().report).map_err(malformed)?;
         respond(self.order.submit(&*self.leader()?, report).await)
     }
 
-    async fn table(&self, request: Request<pb::TableRequest>) -> Result<Response<TableSchema>, Status> {
+    async fn table(
+        &self,
+        request: Request<pb::TableRequest>,
+    ) -> Result<Response<TableSchema>, Status> {
         let request = request.into_inner();
         let columns = request.columns.into_iter().map(Column::from).collect();
-        let content: Result<_, _> = request.content.into_iter().map(PublishedColumn::try_from).collect();
+        let content: Result<_, _> =
+            request.content.into_iter().map(PublishedColumn::try_from).collect();
         let content = content.map_err(malformed)?;
         let relation_info = request.relation.map(|relation| RelationInfo { relation, content });
-        respond(self.leader()?.table(SourceTabletId(request.stream), &request.name, columns, relation_info).await)
+        respond(
+            self.leader()?
+                .table(SourceTabletId(request.stream), &request.name, columns, relation_info)
+                .await,
+        )
     }
 
-    async fn slot(&self, request: Request<pb::SlotRequest>) -> Result<Response<pb::SlotResponse>, Status> {
+    async fn slot(
+        &self,
+        request: Request<pb::SlotRequest>,
+    ) -> Result<Response<pb::SlotResponse>, Status> {
         let request = request.into_inner();
         let slot = CreatedSlot {
             start: op_id("start", request.start).map_err(malformed)?,
             identity: request.identity,
             tables: published_tables(request.tables)?,
         };
-        let base = self.leader()?.slot(puller(request.stream, request.puller), slot).await.map_err(to_status)?;
+        let base = self
+            .leader()?
+            .slot(puller(request.stream, request.puller), slot)
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(pb::SlotResponse { base: base.to_u64() }))
     }
 
@@ -107,7 +135,8 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::PublishedResponse>, Status> {
         let request = request.into_inner();
         let flushed = op_id("flushed", request.flushed).map_err(malformed)?;
-        let (puller, tables) = (puller(request.stream, request.puller), published_tables(request.tables)?);
+        let (puller, tables) =
+            (puller(request.stream, request.puller), published_tables(request.tables)?);
         let tables = self.leader()?.published(puller, flushed, tables).await.map_err(to_status)?;
         Ok(Response::new(pb::PublishedResponse { tables }))
     }
@@ -117,11 +146,15 @@ impl TransactionService for Service {
         request: Request<pb::CopyBegunRequest>,
     ) -> Result<Response<pb::CopyBegunResponse>, Status> {
         let pb::CopyBegunRequest { stream, puller: epoch, tables } = request.into_inner();
-        let base = self.leader()?.copy_begun(puller(stream, epoch), tables).await.map_err(to_status)?;
+        let base =
+            self.leader()?.copy_begun(puller(stream, epoch), tables).await.map_err(to_status)?;
         Ok(Response::new(pb::CopyBegunResponse { base: base.to_u64() }))
     }
 
-    async fn copied(&self, request: Request<pb::CopiedRequest>) -> Result<Response<pb::CopiedResponse>, Status> {
+    async fn copied(
+        &self,
+        request: Request<pb::CopiedRequest>,
+    ) -> Result<Response<pb::CopiedResponse>, Status> {
         let request = request.into_inner();
         let copied = CopyFinished {
             table: request.table,
@@ -129,27 +162,45 @@ impl TransactionService for Service {
             snapshot: op_id("snapshot", request.snapshot).map_err(malformed)?,
             rows: request.rows,
         };
-        self.leader()?.copied(puller(request.stream, request.puller), copied).await.map_err(to_status)?;
+        self.leader()?
+            .copied(puller(request.stream, request.puller), copied)
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(pb::CopiedResponse {}))
     }
 
-    async fn leave_out(&self, request: Request<pb::LeaveOutRequest>) -> Result<Response<pb::LeaveOutResponse>, Status> {
-        let pb::LeaveOutRequest { stream, puller: epoch, table, end, cause, asks } = request.into_inner();
-        let left_out = LeftOut { table, end: end.map(Into::into), cause: cause.into(), requests_copy: asks };
+    async fn leave_out(
+        &self,
+        request: Request<pb::LeaveOutRequest>,
+    ) -> Result<Response<pb::LeaveOutResponse>, Status> {
+        let pb::LeaveOutRequest { stream, puller: epoch, table, end, cause, asks } =
+            request.into_inner();
+        let left_out =
+            LeftOut { table, end: end.map(Into::into), cause: cause.into(), requests_copy: asks };
         self.leader()?.leave_out(puller(stream, epoch), left_out).await.map_err(to_status)?;
         Ok(Response::new(pb::LeaveOutResponse {}))
     }
 
-    async fn lacks_row(&self, request: Request<pb::LacksRowRequest>) -> Result<Response<pb::LacksRowResponse>, Status> {
+    async fn lacks_row(
+        &self,
+        request: Request<pb::LacksRowRequest>,
+    ) -> Result<Response<pb::LacksRowResponse>, Status> {
         let pb::LacksRowRequest { stream, table } = request.into_inner();
-        self.leader()?.lacks_row(SourceTabletId(stream), TableId(table)).await.map_err(to_status)?;
+        self.leader()?
+            .lacks_row(SourceTabletId(stream), TableId(table))
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(pb::LacksRowResponse {}))
     }
 
-    async fn notify(&self, request: Request<pb::NotifyRequest>) -> Result<Response<pb::NotifyResponse>, Status> {
+    async fn notify(
+        &self,
+        request: Request<pb::NotifyRequest>,
+    ) -> Result<Response<pb::NotifyResponse>, Status> {
         let pb::NotifyRequest { stream, puller: epoch, notice } = request.into_inner();
         let notice = decoded("notice", &notice).map_err(malformed)?;
-        let noted = self.leader()?.notify(puller(stream, epoch), notice).await.map_err(to_status)?;
+        let noted =
+            self.leader()?.notify(puller(stream, epoch), notice).await.map_err(to_status)?;
         let answer = encoded(&noted).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::NotifyResponse { answer }))
     }
@@ -160,8 +211,10 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::StreamStateResponse>, Status> {
         let request = request.into_inner();
         let (stream, puller) = (SourceTabletId(request.stream), Epoch(request.puller));
-        let state = required("state", request.state).and_then(TryInto::try_into).map_err(malformed)?;
-        let directives = self.leader()?.stream_state(stream, puller, state).await.map_err(to_status)?;
+        let state =
+            required("state", request.state).and_then(TryInto::try_into).map_err(malformed)?;
+        let directives =
+            self.leader()?.stream_state(stream, puller, state).await.map_err(to_status)?;
         Ok(Response::new(directives.into()))
     }
 
@@ -171,7 +224,11 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::TransactionRecord>, Status> {
         let transaction = TransactionId(request.into_inner().transaction_id);
         let record = self.leader()?.transaction_record(transaction).await.map_err(to_status)?;
-        let not_found = || Status::not_found(format!("transaction {transaction} was never heard of, or is forgotten"));
+        let not_found = || {
+            Status::not_found(format!(
+                "transaction {transaction} was never heard of, or is forgotten"
+            ))
+        };
         record.map(Response::new).ok_or_else(not_found)
     }
 }

@@ -1,17 +1,20 @@
 //! Tests that a leader behaves the same through the service and its client, errors included.
 
 use super::super::contract::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported, StreamOpened,
-    StreamState, TransactionLeader,
+    CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported,
+    StreamOpened, StreamState, TransactionLeader,
 };
 use super::convert::{decoded, encoded};
 use super::error::from_status;
 use super::{GrpcLeader, ReportOrder, transaction_service};
-use crate::coordinator::{CommitOrder, Fact, MappedTablet, PublishedColumn, PublishedTable, Report, RelationInfo, TabletMap};
+use crate::coordinator::{
+    CommitOrder, Fact, MappedTablet, PublishedColumn, PublishedTable, RelationInfo, Report,
+    TabletMap,
+};
 use crate::proto::transaction as pb;
 use crate::record::{
-    Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId, TableSchema,
-    TransactionId,
+    Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
+    TableSchema, TransactionId,
 };
 use crate::source::{OpenBranch, Resume};
 use async_trait::async_trait;
@@ -47,12 +50,21 @@ const PULLER: PullerId = PullerId { stream: SourceTabletId(3), epoch: Epoch(8) }
 fn created_slot() -> CreatedSlot {
     let column = PublishedColumn { number: 3, name: "id".to_owned(), type_id: 20, filled: true };
     let scope = "columns 1 3".to_owned();
-    let table = PublishedTable { name: "public.a".to_owned(), relation: 16_384, columns: vec![column], scope };
+    let table = PublishedTable {
+        name: "public.a".to_owned(),
+        relation: 16_384,
+        columns: vec![column],
+        scope,
+    };
     CreatedSlot { start: OpId::new(1, 1), identity: "7340".to_owned(), tables: vec![table] }
 }
 
 fn opened() -> StreamOpened {
-    let tablet = |id, from_key| MappedTablet { id: ReplicaTabletId(id), name: format!("tablet-{id}"), from_key };
+    let tablet = |id, from_key| MappedTablet {
+        id: ReplicaTabletId(id),
+        name: format!("tablet-{id}"),
+        from_key,
+    };
     let branch = OpenBranch {
         transaction: SourceTransactionId { id: b"gid\0".into(), incarnation: 2 },
         label: Some("gid_1".to_owned()),
@@ -65,7 +77,10 @@ fn opened() -> StreamOpened {
         puller: Epoch(8),
         owner: Epoch(2),
         log_id: "log-1".to_owned(),
-        map: TabletMap { version: 1, tablets: vec![tablet(0, None), tablet(1, Some(b"m".to_vec()))] },
+        map: TabletMap {
+            version: 1,
+            tablets: vec![tablet(0, None), tablet(1, Some(b"m".to_vec()))],
+        },
         streams: vec![("shard-a".into(), SourceTabletId(3)), ("shard-b".into(), SourceTabletId(4))],
         commit_order: CommitOrder::Ordered,
         slot_exists: true,
@@ -86,7 +101,10 @@ fn directives() -> Directives {
     Directives {
         pause_for: Some("replica-2".to_owned()),
         check_running,
-        terms: crate::coordinator::StreamTerms { adopted: vec!["child".into()], ..Default::default() },
+        terms: crate::coordinator::StreamTerms {
+            adopted: vec!["child".into()],
+            ..Default::default()
+        },
     }
 }
 
@@ -100,12 +118,20 @@ fn record() -> pb::TransactionRecord {
 }
 
 fn open_request() -> OpenStreamRequest {
-    OpenStreamRequest { puller: "here".into(), previous_epoch: Some(Epoch(7)), existing_slot: Ok(Some("slot \"a\"".into())) }
+    OpenStreamRequest {
+        puller: "here".into(),
+        previous_epoch: Some(Epoch(7)),
+        existing_slot: Ok(Some("slot \"a\"".into())),
+    }
 }
 
 #[async_trait]
 impl TransactionLeader for MockLeader {
-    async fn open_stream(&self, _: &str, request: OpenStreamRequest) -> Result<StreamOpened, LeaderError> {
+    async fn open_stream(
+        &self,
+        _: &str,
+        request: OpenStreamRequest,
+    ) -> Result<StreamOpened, LeaderError> {
         assert_eq!(request, open_request());
         self.respond(opened())
     }
@@ -135,13 +161,22 @@ impl TransactionLeader for MockLeader {
         self.respond(HybridTime::from_u64(7))
     }
 
-    async fn published(&self, _: PullerId, _: OpId, tables: Vec<PublishedTable>) -> Result<Vec<String>, LeaderError> {
+    async fn published(
+        &self,
+        _: PullerId,
+        _: OpId,
+        tables: Vec<PublishedTable>,
+    ) -> Result<Vec<String>, LeaderError> {
         let names = tables.iter().map(|table| table.name.clone()).collect();
         self.published.lock().extend(tables);
         self.respond(names)
     }
 
-    async fn copy_begun(&self, _: PullerId, tables: Vec<String>) -> Result<HybridTime, LeaderError> {
+    async fn copy_begun(
+        &self,
+        _: PullerId,
+        tables: Vec<String>,
+    ) -> Result<HybridTime, LeaderError> {
         self.respond(HybridTime::from_u64(tables.len() as u64))
     }
 
@@ -150,7 +185,12 @@ impl TransactionLeader for MockLeader {
         self.respond(())
     }
 
-    async fn stream_state(&self, _: SourceTabletId, _: Epoch, state: StreamState) -> Result<Directives, LeaderError> {
+    async fn stream_state(
+        &self,
+        _: SourceTabletId,
+        _: Epoch,
+        state: StreamState,
+    ) -> Result<Directives, LeaderError> {
         self.states.lock().push(state);
         self.respond(directives())
     }
@@ -192,15 +232,30 @@ async fn requests_and_responses_round_trip() {
     assert_eq!(*mock.reports.lock(), [report(0)]);
     let columns = vec![Column { name: "id".to_owned(), type_name: "int8".to_owned(), key: true }];
     for (relation, version) in [(None, 2), (Some(7), 7)] {
-        let relation_info = relation.map(|relation| RelationInfo { relation, content: created_slot().tables.swap_remove(0).columns });
-        let table = leader.table(SourceTabletId(3), "public.a", columns.clone(), relation_info).await.unwrap();
-        assert_eq!((table.name, table.version, table.columns), ("public.a".to_owned(), version, columns.clone()));
+        let relation_info = relation.map(|relation| RelationInfo {
+            relation,
+            content: created_slot().tables.swap_remove(0).columns,
+        });
+        let table = leader
+            .table(SourceTabletId(3), "public.a", columns.clone(), relation_info)
+            .await
+            .unwrap();
+        assert_eq!(
+            (table.name, table.version, table.columns),
+            ("public.a".to_owned(), version, columns.clone())
+        );
     }
     assert_eq!(leader.slot(PULLER, created_slot()).await, Ok(HybridTime::from_u64(7)));
     let CreatedSlot { tables, .. } = created_slot();
-    assert_eq!(leader.published(PULLER, OpId::new(9, 9), tables.clone()).await, Ok(vec!["public.a".to_owned()]));
+    assert_eq!(
+        leader.published(PULLER, OpId::new(9, 9), tables.clone()).await,
+        Ok(vec!["public.a".to_owned()])
+    );
     assert_eq!(*mock.published.lock(), tables);
-    assert_eq!(leader.copy_begun(PULLER, vec!["public.a".to_owned()]).await, Ok(HybridTime::from_u64(1)));
+    assert_eq!(
+        leader.copy_begun(PULLER, vec!["public.a".to_owned()]).await,
+        Ok(HybridTime::from_u64(1))
+    );
     let states = [
         StreamState::NotPolled,
         StreamState::Copying { rows: 1, total: None },
@@ -215,7 +270,12 @@ async fn requests_and_responses_round_trip() {
     }
     assert_eq!(*mock.states.lock(), states);
     let snapshot = OpId::new(9, 9);
-    let copied = CopyFinished { table: "public.a".to_owned(), base: HybridTime::from_u64(1), snapshot, rows: 7 };
+    let copied = CopyFinished {
+        table: "public.a".to_owned(),
+        base: HybridTime::from_u64(1),
+        snapshot,
+        rows: 7,
+    };
     leader.copied(PULLER, copied.clone()).await.unwrap();
     assert_eq!(*mock.copies.lock(), [copied]);
     assert_eq!(leader.transaction_record(TransactionId(5)).await, Ok(Some(record())));
@@ -260,7 +320,8 @@ async fn reordered_reports_are_submitted_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_report_does_not_delay_the_next_one() {
-    let (mock, order, started_at) = (MockLeader::default(), ReportOrder::default(), tokio::time::Instant::now());
+    let (mock, order, started_at) =
+        (MockLeader::default(), ReportOrder::default(), tokio::time::Instant::now());
     let first = report(0);
     order.opened(first.stream, first.puller, first.follows);
     for number in [0, 1, 0, 2] {

@@ -71,7 +71,10 @@ const STRICT: [(Operation, Kind, Refusal); 2] = [
 ];
 
 pub(super) fn merge(rule: Rule, operation: Operation, kind: Kind) -> Merged {
-    match STRICT.iter().find(|(before, next, _)| rule == Rule::Strict && (*before, *next) == (operation, kind)) {
+    match STRICT
+        .iter()
+        .find(|(before, next, _)| rule == Rule::Strict && (*before, *next) == (operation, kind))
+    {
         Some((.., refusal)) => Err(*refusal),
         None => MIXED[operation as usize][kind as usize],
     }

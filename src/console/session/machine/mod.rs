@@ -1,13 +1,16 @@
-//! A session's transaction, as a pure state machine. The PostgreSQL wire protocol, HTTP and WebSocket all go through [`step`].
+//! A session's transaction, as a pure state machine. The PostgreSQL wire protocol, HTTP and
+//! WebSocket all go through [`step`].
 //!
-//! A handler sends [`Event::Start`] before each statement, [`Event::Error`] after every error (including a refusal by this machine), and [`Event::End`] at the end of a request. `tests.rs` checks every reachable state.
+//! A handler sends [`Event::Start`] before each statement, [`Event::Error`] after every error
+//! (including a refusal by this machine), and [`Event::End`] at the end of a request. `tests.rs`
+//! checks every reachable state.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod merge;
+mod messages;
 #[cfg(test)]
 mod tests;
-mod messages;
 
 pub use merge::{Kind, Operation, Rule};
 pub use messages::{Refusal, Warning};
@@ -17,7 +20,8 @@ pub enum Status {
     /// No transaction.
     #[default]
     Default,
-    /// A single statement without `BEGIN`, or the extended protocol's statements up to the next Sync.
+    /// A single statement without `BEGIN`, or the extended protocol's statements up to the next
+    /// Sync.
     Started,
     /// After `BEGIN`.
     InTransaction,
@@ -81,11 +85,13 @@ pub enum Effect {
     /// A transaction begins.
     Open,
     Run,
-    /// Run the statement and send [`Event::End`]: it cannot be rolled back, so nothing else may share its transaction.
+    /// Run the statement and send [`Event::End`]: it cannot be rolled back, so nothing else may
+    /// share its transaction.
     RunAndEnd,
     /// Store the statement until `COMMIT`, and return its command tag now.
     Defer,
-    /// Run the deferred statement as if it had been sent alone. If it fails, the `COMMIT` fails with its error.
+    /// Run the deferred statement as if it had been sent alone. If it fails, the `COMMIT` fails
+    /// with its error.
     RunDeferred,
     Commit,
     RollBack,
@@ -119,18 +125,25 @@ pub fn step(state: State, event: Event) -> Step {
         (Default | InTransaction | Failed, Event::End) => stay(Effect::Nothing),
         (Default, _) => stay(Effect::Refuse(Refusal::NotStarted)),
 
-        (Failed, Event::Commit | Event::Rollback) | (InTransaction, Event::Rollback) => reset(Default, Effect::RollBack),
-        (InTransaction | Failed, Event::RollbackTo(operation)) => {
-            transition(State { status: InTransaction, operation, has_queried: true }, Effect::Nothing)
+        (Failed, Event::Commit | Event::Rollback) | (InTransaction, Event::Rollback) => {
+            reset(Default, Effect::RollBack)
         }
+        (InTransaction | Failed, Event::RollbackTo(operation)) => transition(
+            State { status: InTransaction, operation, has_queried: true },
+            Effect::Nothing,
+        ),
         (Failed, _) => stay(Effect::Refuse(Refusal::Aborted)),
 
-        (_, Event::Prepare { is_query: true }) if is_deferred => stay(Effect::Refuse(Refusal::SingleStatement)),
+        (_, Event::Prepare { is_query: true }) if is_deferred => {
+            stay(Effect::Refuse(Refusal::SingleStatement))
+        }
         (_, Event::Prepare { .. }) => stay(Effect::Nothing),
-        (_, Event::Statement { kind, rule, is_read_only }) => match statement(state, kind, rule, is_read_only) {
-            Ok((state, effect)) => transition(state, effect),
-            Err(refusal) => stay(Effect::Refuse(refusal)),
-        },
+        (_, Event::Statement { kind, rule, is_read_only }) => {
+            match statement(state, kind, rule, is_read_only) {
+                Ok((state, effect)) => transition(state, effect),
+                Err(refusal) => stay(Effect::Refuse(refusal)),
+            }
+        }
 
         (InTransaction, Event::Begin) => warned(stay(Effect::Nothing), Warning::InTransaction),
         (InTransaction, Event::Commit) if is_deferred => reset(Default, Effect::RunDeferred),
@@ -149,17 +162,27 @@ pub fn step(state: State, event: Event) -> Step {
     }
 }
 
-fn statement(state: State, kind: Kind, rule: Rule, is_read_only: bool) -> Result<(State, Effect), Refusal> {
+fn statement(
+    state: State,
+    kind: Kind,
+    rule: Rule,
+    is_read_only: bool,
+) -> Result<(State, Effect), Refusal> {
     if is_read_only && matches!(kind, Kind::Write | Kind::Single) {
         return Err(Refusal::ReadOnly);
     }
-    let is_final = kind == Kind::Alone || (kind == Kind::Single && state.status != Status::InTransaction);
+    let is_final =
+        kind == Kind::Alone || (kind == Kind::Single && state.status != Status::InTransaction);
     if is_final {
         // Earlier reads in the same pipeline are harmless: they have nothing to roll back.
-        let can_run = state.status == Status::Started && matches!(state.operation, Operation::None | Operation::Reads);
+        let can_run = state.status == Status::Started
+            && matches!(state.operation, Operation::None | Operation::Reads);
         return if can_run { Ok((state, Effect::RunAndEnd)) } else { Err(Refusal::InBlock) };
     }
     let operation = merge::merge(rule, state.operation, kind)?;
     let has_queried = state.has_queried || !matches!(kind, Kind::Handle | Kind::Setting);
-    Ok((State { operation, has_queried, ..state }, if kind == Kind::Single { Effect::Defer } else { Effect::Run }))
+    Ok((
+        State { operation, has_queried, ..state },
+        if kind == Kind::Single { Effect::Defer } else { Effect::Run },
+    ))
 }

@@ -3,11 +3,26 @@
 use super::{Effect, Event, Kind, Operation, Refusal, Rule, State, Status, Step, step};
 use std::collections::BTreeSet;
 
-const KINDS: [Kind; 8] =
-    [Kind::Handle, Kind::Setting, Kind::Constant, Kind::Read, Kind::Subscribe, Kind::Write, Kind::Single, Kind::Alone];
+const KINDS: [Kind; 8] = [
+    Kind::Handle,
+    Kind::Setting,
+    Kind::Constant,
+    Kind::Read,
+    Kind::Subscribe,
+    Kind::Write,
+    Kind::Single,
+    Kind::Alone,
+];
 
 fn events(rule: Rule) -> Vec<Event> {
-    let mut events = vec![Event::Begin, Event::Commit, Event::Rollback, Event::Savepoint, Event::Error, Event::End];
+    let mut events = vec![
+        Event::Begin,
+        Event::Commit,
+        Event::Rollback,
+        Event::Savepoint,
+        Event::Error,
+        Event::End,
+    ];
     for flag in [false, true] {
         events.extend([Event::Start { is_alone: flag }, Event::Prepare { is_query: flag }]);
         events.extend(KINDS.map(|kind| Event::Statement { kind, rule, is_read_only: flag }));
@@ -15,7 +30,8 @@ fn events(rule: Rule) -> Vec<Event> {
     events
 }
 
-/// What a handler has done since its transaction began, tracked independently of the machine's state.
+/// What a handler has done since its transaction began, tracked independently of the machine's
+/// state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct Observed {
     is_open: bool,
@@ -29,11 +45,17 @@ impl Observed {
     fn after(self, event: Event, effect: Effect) -> Self {
         match (effect, event) {
             (Effect::Open, _) => Self { is_open: true, ..Self::default() },
-            (Effect::Commit | Effect::RollBack | Effect::Fail | Effect::RunDeferred, _) => Self::default(),
+            (Effect::Commit | Effect::RollBack | Effect::Fail | Effect::RunDeferred, _) => {
+                Self::default()
+            }
             (Effect::Defer, _) => Self { deferred: true, ..self },
             (Effect::Run, Event::Statement { kind: Kind::Read, .. }) => Self { read: true, ..self },
-            (Effect::Run, Event::Statement { kind: Kind::Write, .. }) => Self { wrote: true, ..self },
-            (Effect::Run, Event::Statement { kind: Kind::Subscribe, .. }) => Self { subscribed: true, ..self },
+            (Effect::Run, Event::Statement { kind: Kind::Write, .. }) => {
+                Self { wrote: true, ..self }
+            }
+            (Effect::Run, Event::Statement { kind: Kind::Subscribe, .. }) => {
+                Self { subscribed: true, ..self }
+            }
             _ => self,
         }
     }
@@ -45,15 +67,23 @@ fn explore(rule: Rule, check: impl Fn(State, Observed, Event, Step)) -> BTreeSet
     let mut pending = vec![(State::default(), Observed::default(), None::<(Operation, Observed)>)];
     let mut seen: BTreeSet<_> = pending.iter().copied().collect();
     while let Some((state, done, saved)) = pending.pop() {
-        for event in events(rule).into_iter().chain(saved.map(|(operation, _)| Event::RollbackTo(operation))) {
+        for event in
+            events(rule).into_iter().chain(saved.map(|(operation, _)| Event::RollbackTo(operation)))
+        {
             let step = step(state, event);
             check(state, done, event, step);
             let next = match (event, step.effect, saved) {
-                (Event::Savepoint, Effect::Nothing, _) => (step.state, done, Some((state.operation, done))),
-                (Event::RollbackTo(_), Effect::Nothing, Some((_, before))) => (step.state, before, saved),
-                _ => {
-                    (step.state, done.after(event, step.effect), saved.filter(|_| step.state.status != Status::Default))
+                (Event::Savepoint, Effect::Nothing, _) => {
+                    (step.state, done, Some((state.operation, done)))
                 }
+                (Event::RollbackTo(_), Effect::Nothing, Some((_, before))) => {
+                    (step.state, before, saved)
+                }
+                _ => (
+                    step.state,
+                    done.after(event, step.effect),
+                    saved.filter(|_| step.state.status != Status::Default),
+                ),
             };
             if seen.insert(next) {
                 pending.push(next);
@@ -66,7 +96,10 @@ fn explore(rule: Rule, check: impl Fn(State, Observed, Event, Step)) -> BTreeSet
 fn always(check: impl Fn(State, Observed, Event, Step) -> bool) {
     for rule in [Rule::Mixed, Rule::Strict] {
         explore(rule, |state, done, event, step| {
-            assert!(check(state, done, event, step), "{state:?} after {done:?}, {event:?}: {step:?}");
+            assert!(
+                check(state, done, event, step),
+                "{state:?} after {done:?}, {event:?}: {step:?}"
+            );
         });
     }
 }
@@ -80,10 +113,14 @@ fn all_five_states_and_operations_are_reached() {
 
 #[test]
 fn a_transaction_is_opened_once_and_statements_run_only_in_one() {
-    always(|state, done, _, _| done.is_open != matches!(state.status, Status::Default | Status::Failed));
+    always(|state, done, _, _| {
+        done.is_open != matches!(state.status, Status::Default | Status::Failed)
+    });
     always(|_, done, _, step| match step.effect {
         Effect::Open => !done.is_open,
-        Effect::Run | Effect::RunAndEnd | Effect::Defer | Effect::Commit | Effect::RunDeferred => done.is_open,
+        Effect::Run | Effect::RunAndEnd | Effect::Defer | Effect::Commit | Effect::RunDeferred => {
+            done.is_open
+        }
         Effect::Nothing | Effect::RollBack | Effect::Fail | Effect::Refuse(_) => true,
     });
     always(|_, _, _, step| step.state.status != Status::Default || step.state == State::default());
@@ -97,15 +134,21 @@ fn only_begin_enters_an_explicit_transaction_and_only_its_end_leaves_it() {
         (true, false) => matches!(event, Event::Commit | Event::Rollback),
         _ => true,
     });
-    always(|_, _, event, step| !matches!(event, Event::Commit | Event::Rollback) || step.state == State::default());
-    always(|_, _, event, step| event != Event::End || is_explicit(step.state) || step.state == State::default());
+    always(|_, _, event, step| {
+        !matches!(event, Event::Commit | Event::Rollback) || step.state == State::default()
+    });
+    always(|_, _, event, step| {
+        event != Event::End || is_explicit(step.state) || step.state == State::default()
+    });
     always(|state, _, _, _| (state.status_indicator() == b'I') != is_explicit(state));
 }
 
 #[test]
 fn an_error_rolls_back_and_fails_only_an_explicit_transaction() {
     always(|_, done, event, step| {
-        event != Event::Error || !done.is_open || matches!(step.effect, Effect::RollBack | Effect::Fail)
+        event != Event::Error
+            || !done.is_open
+            || matches!(step.effect, Effect::RollBack | Effect::Fail)
     });
     always(|_, _, _, step| step.effect != Effect::Fail || step.state.status == Status::Failed);
     always(|state, _, event, step| {
@@ -114,7 +157,10 @@ fn an_error_rolls_back_and_fails_only_an_explicit_transaction() {
     });
     always(|state, _, _, step| {
         state.status != Status::Failed
-            || matches!(step.effect, Effect::Nothing | Effect::RollBack | Effect::Refuse(Refusal::Aborted))
+            || matches!(
+                step.effect,
+                Effect::Nothing | Effect::RollBack | Effect::Refuse(Refusal::Aborted)
+            )
     });
     always(|state, _, _, step| !matches!(step.effect, Effect::Refuse(_)) || step.state == state);
 }
@@ -123,9 +169,12 @@ fn an_error_rolls_back_and_fails_only_an_explicit_transaction() {
 fn a_deferred_statement_is_alone_and_runs_exactly_at_commit() {
     always(|state, done, _, step| {
         step.effect != Effect::Defer
-            || (state.status == Status::InTransaction && done == Observed { is_open: true, ..Observed::default() })
+            || (state.status == Status::InTransaction
+                && done == Observed { is_open: true, ..Observed::default() })
     });
-    always(|_, done, event, step| (step.effect == Effect::RunDeferred) == (done.deferred && event == Event::Commit));
+    always(|_, done, event, step| {
+        (step.effect == Effect::RunDeferred) == (done.deferred && event == Event::Commit)
+    });
     always(|_, done, event, step| match event {
         Event::Statement { kind, .. } if done.deferred && kind != Kind::Handle => {
             matches!(step.effect, Effect::Refuse(_))
@@ -133,7 +182,10 @@ fn a_deferred_statement_is_alone_and_runs_exactly_at_commit() {
         _ => !done.deferred || step.effect != Effect::Commit,
     });
     let started = step(State::default(), Event::Start { is_alone: true }).state;
-    let ran = step(started, Event::Statement { kind: Kind::Single, rule: Rule::Strict, is_read_only: false });
+    let ran = step(
+        started,
+        Event::Statement { kind: Kind::Single, rule: Rule::Strict, is_read_only: false },
+    );
     assert_eq!(ran.effect, Effect::RunAndEnd);
     for end in [Event::End, Event::Error] {
         assert_eq!(step(ran.state, end).state, State::default());
@@ -155,7 +207,9 @@ fn an_irreversible_statement_runs_outside_blocks_and_after_no_write() {
 fn a_subscription_is_alone_and_a_read_only_transaction_changes_nothing() {
     always(|_, done, _, _| !done.subscribed || !(done.read || done.wrote || done.deferred));
     always(|_, done, event, step| match event {
-        Event::Statement { kind: Kind::Subscribe, .. } if done.subscribed => matches!(step.effect, Effect::Refuse(_)),
+        Event::Statement { kind: Kind::Subscribe, .. } if done.subscribed => {
+            matches!(step.effect, Effect::Refuse(_))
+        }
         Event::Statement { kind: Kind::Write | Kind::Single, is_read_only: true, .. } => {
             matches!(step.effect, Effect::Refuse(_))
         }

@@ -2,12 +2,14 @@
 
 use super::{Binder, Output};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported, too_complex};
+use crate::console::sql::errors::{fail, too_complex, unsupported};
 use crate::console::sql::expr::{Expr, Op};
-use crate::console::sql::functions::{Body, AggregateKind, Overload, is_known, resolve};
+use crate::console::sql::functions::{AggregateKind, Body, Overload, is_known, resolve};
 use crate::console::sql::plan::{Aggregate, SetCall, SortKey, Window};
 use crate::console::sql::syntax::{self, Call, Frame, Order, Term};
-use crate::console::sql::types::{BOOL, DATE, FLOAT4, INT4, NAME, RECORD, TEXT, TIMESTAMP, Type, Value, order};
+use crate::console::sql::types::{
+    BOOL, DATE, FLOAT4, INT4, NAME, RECORD, TEXT, TIMESTAMP, Type, Value, order,
+};
 use std::cmp::Ordering;
 
 /// JDBC reads the fields of this function's rows, sometimes through a subquery.
@@ -37,7 +39,11 @@ impl Binder<'_> {
     fn resolve_call(&mut self, name: &str, args: Vec<Expr>) -> Result<ResolvedCall> {
         let resolved = resolve(name, &args.iter().map(|arg| arg.ty).collect::<Vec<_>>())?;
         let args = args.into_iter().zip(resolved.parameters).map(|(arg, ty)| self.convert(arg, ty));
-        Ok(ResolvedCall { overload: resolved.overload, args: args.collect::<Result<_>>()?, results: resolved.results })
+        Ok(ResolvedCall {
+            overload: resolved.overload,
+            args: args.collect::<Result<_>>()?,
+            results: resolved.results,
+        })
     }
 
     fn scalar(&mut self, resolved: ResolvedCall) -> Expr {
@@ -51,7 +57,11 @@ impl Binder<'_> {
     }
 
     /// Binds a call of any function as a row source. A scalar function returns one row.
-    pub(super) fn set_call(&mut self, name: &str, args: Vec<Expr>) -> Result<(SetCall, Vec<Output>)> {
+    pub(super) fn set_call(
+        &mut self,
+        name: &str,
+        args: Vec<Expr>,
+    ) -> Result<(SetCall, Vec<Output>)> {
         let resolved = self.resolve_call(name, args)?;
         if matches!(resolved.overload.body, Body::Aggregate(_) | Body::Window(_)) {
             return fail("42803", format!("{name} is not allowed in FROM"));
@@ -59,39 +69,67 @@ impl Binder<'_> {
         Ok(self.row_source(resolved))
     }
 
-    fn row_source(&mut self, ResolvedCall { overload, args, results }: ResolvedCall) -> (SetCall, Vec<Output>) {
+    fn row_source(
+        &mut self,
+        ResolvedCall { overload, args, results }: ResolvedCall,
+    ) -> (SetCall, Vec<Output>) {
         self.volatile_calls += usize::from(overload.is_volatile());
         let columns: Vec<_> = results.iter().map(|(_, ty)| self.new_column(*ty, -1)).collect();
-        let outputs = results.iter().zip(&columns).map(|((name, _), column)| Output::new(*name, *column)).collect();
+        let outputs = results
+            .iter()
+            .zip(&columns)
+            .map(|((name, _), column)| Output::new(*name, *column))
+            .collect();
         (SetCall { overload, args, columns }, outputs)
     }
 
     pub(super) fn explicit_call(&mut self, call: &Call) -> Result<Expr> {
-        let before = (self.collected.aggregates.len(), self.collected.windows.len(), self.collected.sets.len());
-        let is_star =
-            call.name == "count" && matches!(&call.arguments[..], [Term::Star(name)] if name.parts.is_empty());
+        let before = (
+            self.collected.aggregates.len(),
+            self.collected.windows.len(),
+            self.collected.sets.len(),
+        );
+        let is_star = call.name == "count"
+            && matches!(&call.arguments[..], [Term::Star(name)] if name.parts.is_empty());
         let mut args = if is_star { Vec::new() } else { self.terms(&call.arguments)? };
         if call.is_within_group {
-            args.extend(call.order.iter().map(|order| self.term(&order.term)).collect::<Result<Vec<_>>>()?);
+            args.extend(
+                call.order
+                    .iter()
+                    .map(|order| self.term(&order.term))
+                    .collect::<Result<Vec<_>>>()?,
+            );
         }
-        let is_plain = !call.is_distinct && call.order.is_empty() && call.filter.is_none() && call.over.is_none();
+        let is_plain = !call.is_distinct
+            && call.order.is_empty()
+            && call.filter.is_none()
+            && call.over.is_none();
         if is_plain && !is_known(&call.name) {
             return self.special_form(&call.name, args);
         }
         let resolved = self.resolve_call(&call.name, args)?;
-        let is_nested = self.collected.windows.len() > before.1 || self.collected.sets.len() > before.2;
+        let is_nested =
+            self.collected.windows.len() > before.1 || self.collected.sets.len() > before.2;
         match (resolved.overload.body, &call.over) {
             (Body::Aggregate(_) | Body::Window(_), Some(_)) if is_nested => {
                 fail("42P20", "window functions cannot be nested")
             }
-            (Body::Aggregate(_) | Body::Window(_), Some(window)) => self.window_call(call, resolved, window),
-            (Body::Aggregate(_), None) if is_nested || self.collected.aggregates.len() > before.0 => {
+            (Body::Aggregate(_) | Body::Window(_), Some(window)) => {
+                self.window_call(call, resolved, window)
+            }
+            (Body::Aggregate(_), None)
+                if is_nested || self.collected.aggregates.len() > before.0 =>
+            {
                 fail("42803", "aggregate function calls cannot be nested")
             }
             (Body::Aggregate(kind), None) => self.aggregate_call(call, resolved, kind),
-            (Body::Window(_), None) => fail("42809", format!("window function {} requires an OVER clause", call.name)),
+            (Body::Window(_), None) => {
+                fail("42809", format!("window function {} requires an OVER clause", call.name))
+            }
             _ if !is_plain => fail("42809", format!("{} is not an aggregate function", call.name)),
-            (Body::Set(_), _) if self.collected.sets.len() > before.2 => unsupported("nested functions with several rows"),
+            (Body::Set(_), _) if self.collected.sets.len() > before.2 => {
+                unsupported("nested functions with several rows")
+            }
             (Body::Set(_), _) => self.set_in_list(resolved),
             _ => Ok(self.scalar(resolved)),
         }
@@ -107,12 +145,16 @@ impl Binder<'_> {
             }
             ("nullif", 2, _) => self.let_value(args.remove(0), |binder, value| {
                 let is_equal = binder.binary("=", value.clone(), args.remove(0))?;
-                // PostgreSQL has cross-type operators for these pairs, so the first argument keeps its type.
+                // PostgreSQL has cross-type operators for these pairs, so the first argument keeps
+                // its type.
                 let keeps_type = (value.ty.is_integer() && is_equal.args[0].ty.is_integer())
                     || matches!(value.ty, FLOAT4 | NAME | DATE | TIMESTAMP);
                 let value = if keeps_type { value } else { is_equal.args[0].clone() };
                 let (ty, modifier) = (value.ty, value.modifier);
-                Ok(Expr { modifier, ..Expr::new(Op::Case, ty, [is_equal, Expr::constant(ty, Value::Null), value]) })
+                Ok(Expr {
+                    modifier,
+                    ..Expr::new(Op::Case, ty, [is_equal, Expr::constant(ty, Value::Null), value])
+                })
             }),
             (_, 1, Some(ty)) => self.cast(args.remove(0), (ty, -1)),
             _ => self.call(name, args),
@@ -120,7 +162,9 @@ impl Binder<'_> {
     }
 
     fn check_allowed(&self, code: &'static str, what: &str) -> Result {
-        self.collected.forbidden_in.map_or(Ok(()), |clause| fail(code, format!("{what} are not allowed in {clause}")))
+        self.collected
+            .forbidden_in
+            .map_or(Ok(()), |clause| fail(code, format!("{what} are not allowed in {clause}")))
     }
 
     fn set_in_list(&mut self, resolved: ResolvedCall) -> Result<Expr> {
@@ -131,7 +175,8 @@ impl Binder<'_> {
         match &outputs[..] {
             [only] => Ok(only.expr.clone()),
             [value, number] if name == EXPAND_ARRAY && value.expr.ty.category() == 'N' => {
-                let parts = vec![text("("), value.expr.clone(), text(","), number.expr.clone(), text(")")];
+                let parts =
+                    vec![text("("), value.expr.clone(), text(","), number.expr.clone(), text(")")];
                 Ok(Expr { ty: RECORD, ..self.call("concat", parts)? })
             }
             _ => unsupported(format_args!("{name} outside of FROM")),
@@ -141,7 +186,9 @@ impl Binder<'_> {
     /// Binds a field of a record. Only [`EXPAND_ARRAY`] produces records.
     pub(super) fn field(&mut self, record: &Term, field: &str) -> Result<Expr> {
         let record = self.term(record)?;
-        let (RECORD, "x" | "n") = (record.ty, field) else { return unsupported("fields of records") };
+        let (RECORD, "x" | "n") = (record.ty, field) else {
+            return unsupported("fields of records");
+        };
         let inner = self.call("btrim", vec![Expr { ty: TEXT, ..record }, text("()")])?;
         let index = Expr::constant(INT4, if field == "x" { 1 } else { 2 });
         let part = self.call("split_part", vec![inner, text(","), index])?;
@@ -151,44 +198,73 @@ impl Binder<'_> {
     fn sort_keys(&mut self, orders: &[Order]) -> Result<Vec<SortKey>> {
         orders
             .iter()
-            .map(|order| sort_key(self.term(&order.term).and_then(|it| self.resolve_unknown(it, TEXT))?, order))
+            .map(|order| {
+                sort_key(
+                    self.term(&order.term).and_then(|it| self.resolve_unknown(it, TEXT))?,
+                    order,
+                )
+            })
             .collect()
     }
 
-    fn aggregate(&mut self, call: &Call, kind: AggregateKind, args: Vec<Expr>) -> Result<Aggregate> {
+    fn aggregate(
+        &mut self,
+        call: &Call,
+        kind: AggregateKind,
+        args: Vec<Expr>,
+    ) -> Result<Aggregate> {
         if call.is_within_group != matches!(kind, AggregateKind::Percentile { .. }) {
-            return fail("42809", format!("WITHIN GROUP is for percentiles, and they need it: {}", call.name));
+            return fail(
+                "42809",
+                format!("WITHIN GROUP is for percentiles, and they need it: {}", call.name),
+            );
         }
         let mut order = self.scalar_only("an aggregate", |binder| binder.sort_keys(&call.order))?;
-        let filter =
-            call.filter.as_ref().map(|it| self.scalar_only("FILTER", |binder| binder.argument_of("FILTER", it, BOOL)));
-        // PostgreSQL finds the distinct values by sorting them, and that order is visible in the result.
-        let is_sorted =
-            call.is_distinct && order.is_empty() && matches!(kind, AggregateKind::Strings | AggregateKind::Array | AggregateKind::Json);
+        let filter = call
+            .filter
+            .as_ref()
+            .map(|it| self.scalar_only("FILTER", |binder| binder.argument_of("FILTER", it, BOOL)));
+        // PostgreSQL finds the distinct values by sorting them, and that order is visible in the
+        // result.
+        let is_sorted = call.is_distinct
+            && order.is_empty()
+            && matches!(kind, AggregateKind::Strings | AggregateKind::Array | AggregateKind::Json);
         if call.is_distinct || matches!(kind, AggregateKind::Extreme(_)) {
             args.iter().try_for_each(|arg| order::check(arg.ty, is_sorted || !call.is_distinct))?;
         }
         if is_sorted {
             order = args.iter().map(|arg| SortKey::ascending(arg.clone().key())).collect();
         }
-        Ok(Aggregate { kind, args, is_distinct: call.is_distinct, order, filter: filter.transpose()? })
+        Ok(Aggregate {
+            kind,
+            args,
+            is_distinct: call.is_distinct,
+            order,
+            filter: filter.transpose()?,
+        })
     }
 
-    fn aggregate_call(&mut self, call: &Call, resolved: ResolvedCall, kind: AggregateKind) -> Result<Expr> {
+    fn aggregate_call(
+        &mut self,
+        call: &Call,
+        resolved: ResolvedCall,
+        kind: AggregateKind,
+    ) -> Result<Expr> {
         self.check_allowed("42803", "aggregate functions")?;
         let aggregate = self.aggregate(call, kind, resolved.args)?;
-        let local = self
-            .scopes
-            .iter()
-            .rev()
-            .take(1)
-            .flat_map(|scope| scope.relations.iter().flat_map(|relation| &relation.columns).chain(&scope.columns));
+        let local = self.scopes.iter().rev().take(1).flat_map(|scope| {
+            scope.relations.iter().flat_map(|relation| &relation.columns).chain(&scope.columns)
+        });
         let local: Vec<_> = local.filter_map(|output| output.expr.column()).collect();
-        if aggregate.exprs().any(|it| !it.reads().is_empty()) && !aggregate.exprs().any(|it| it.reads_any(&local)) {
+        if aggregate.exprs().any(|it| !it.reads().is_empty())
+            && !aggregate.exprs().any(|it| it.reads_any(&local))
+        {
             return unsupported("an aggregate of an outer query's columns in a subquery");
         }
         self.spend(local.len() / 16 + self.collected.aggregates.len() / 16)?;
-        if let Some((column, _)) = self.collected.aggregates.iter().find(|(_, existing)| *existing == aggregate) {
+        if let Some((column, _)) =
+            self.collected.aggregates.iter().find(|(_, existing)| *existing == aggregate)
+        {
             return Ok((*column).into());
         }
         let column = self.new_column(resolved.results[0].1, -1);
@@ -196,7 +272,12 @@ impl Binder<'_> {
         Ok(column.into())
     }
 
-    fn window_call(&mut self, call: &Call, resolved: ResolvedCall, window: &syntax::Window) -> Result<Expr> {
+    fn window_call(
+        &mut self,
+        call: &Call,
+        resolved: ResolvedCall,
+        window: &syntax::Window,
+    ) -> Result<Expr> {
         self.check_allowed("42P20", "window functions")?;
         if call.is_distinct || !call.order.is_empty() {
             return unsupported("DISTINCT or ORDER BY among a window function's arguments");
@@ -210,25 +291,34 @@ impl Binder<'_> {
             Body::Window(function) => (AggregateKind::Count, Some(function)),
             _ => (AggregateKind::Count, None),
         };
-        let (call, column) = (self.aggregate(call, kind, resolved.args)?, self.new_column(resolved.results[0].1, -1));
+        let (call, column) = (
+            self.aggregate(call, kind, resolved.args)?,
+            self.new_column(resolved.results[0].1, -1),
+        );
         let frame = Frame { with_peers: true, start: None, end: Some(0) };
-        let mut bound = Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };
+        let mut bound =
+            Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };
         self.add_window(&mut bound, window, self.collected.named_windows.len())?;
         self.collected.windows.push(bound);
         Ok(column.into())
     }
 
-    /// Adds a window's clauses to `bound`. A window may extend one of the first `named` named windows, which precede it.
+    /// Adds a window's clauses to `bound`. A window may extend one of the first `named` named
+    /// windows, which precede it.
     fn add_window(&mut self, bound: &mut Window, window: &syntax::Window, named: usize) -> Result {
         if let Some(base) = &window.base {
-            let Some(index) = self.collected.named_windows[..named].iter().position(|(name, _)| name == base) else {
+            let Some(index) =
+                self.collected.named_windows[..named].iter().position(|(name, _)| name == base)
+            else {
                 return fail("42704", format!("window \"{base}\" does not exist"));
             };
             let base = self.collected.named_windows[index].1.clone();
             self.nested(|binder| binder.add_window(bound, &base, index))?;
         }
         for term in &window.partition {
-            bound.partition.push(group_key(self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT))?)?);
+            bound.partition.push(group_key(
+                self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT))?,
+            )?);
         }
         bound.order.extend(self.sort_keys(&window.order)?);
         bound.frame = window.frame.unwrap_or(bound.frame);

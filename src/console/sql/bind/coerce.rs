@@ -1,4 +1,5 @@
-//! Coerces expressions to the types that their context requires. This is also where parameter types are inferred.
+//! Coerces expressions to the types that their context requires. This is also where parameter types
+//! are inferred.
 
 use super::Binder;
 use crate::console::error::{Result, SqlError};
@@ -9,8 +10,9 @@ use crate::console::sql::types::cast::{Coercion, cast, coercion, common, is_bina
 use crate::console::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
 
 pub fn common_type(construct: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
-    common(types)
-        .or_else(|[first, second]| fail("42804", format!("{construct} types {first} and {second} cannot be matched")))
+    common(types).or_else(|[first, second]| {
+        fail("42804", format!("{construct} types {first} and {second} cannot be matched"))
+    })
 }
 
 /// Returns the type modifier that all the expressions share, or -1.
@@ -49,7 +51,9 @@ impl Binder<'_> {
         let expr = self.resolve_unknown(expr, ty)?;
         Ok(match &expr.op {
             _ if expr.ty == ty => expr,
-            _ if is_binary_coercible(expr.ty, ty) && expr.is_plain() => Expr { ty, modifier: -1, ..expr },
+            _ if is_binary_coercible(expr.ty, ty) && expr.is_plain() => {
+                Expr { ty, modifier: -1, ..expr }
+            }
             Op::Constant(value) if !ty.is_reference() && !expr.ty.is_reference() => {
                 self.constant(ty, cast(value, expr.ty, ty, self.zone)?)?
             }
@@ -86,14 +90,24 @@ impl Binder<'_> {
     }
 
     pub(super) fn argument_of(&mut self, construct: &str, term: &Term, ty: Type) -> Result<Expr> {
-        let mismatch = |from| SqlError::new("42804", format!("argument of {construct} must be type {ty}, not type {from}"));
+        let mismatch = |from| {
+            SqlError::new(
+                "42804",
+                format!("argument of {construct} must be type {ty}, not type {from}"),
+            )
+        };
         let expr = self.term(term)?;
         self.coerce(expr, (ty, -1), Coercion::Assignment, &mismatch)
     }
 
-    pub(super) fn conditions(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Vec<Expr>> {
+    pub(super) fn conditions(
+        &mut self,
+        clause: &'static str,
+        term: Option<&Term>,
+    ) -> Result<Vec<Expr>> {
         let Some(term) = term else { return Ok(Vec::new()) };
-        let condition = self.scalar_only(clause, |binder| binder.argument_of(clause, term, BOOL))?;
+        let condition =
+            self.scalar_only(clause, |binder| binder.argument_of(clause, term, BOOL))?;
         // Join ordering tries each condition on each pair of sources.
         let sources = self.scopes.last().map_or(0, |scope| scope.relations.len());
         self.spend(condition.size() * sources * sources / 1_024)?;
@@ -107,7 +121,10 @@ impl Binder<'_> {
     /// Builds an operation whose arguments and result share a common type.
     pub(super) fn unified(&mut self, construct: &str, op: Op, exprs: Vec<Expr>) -> Result<Expr> {
         let ty = common_type(construct, exprs.iter().map(|expr| expr.ty))?;
-        Ok(Expr { modifier: common_modifier(ty, &exprs), ..Expr::new(op, ty, self.convert_all(exprs, ty)?) })
+        Ok(Expr {
+            modifier: common_modifier(ty, &exprs),
+            ..Expr::new(op, ty, self.convert_all(exprs, ty)?)
+        })
     }
 }
 

@@ -41,23 +41,33 @@ impl Binder<'_> {
     }
 
     pub(super) fn binary(&mut self, operator: &str, left: Expr, right: Expr) -> Result<Expr> {
-        let Some(comparison) = Comparison::named(operator) else { return self.call(operator, vec![left, right]) };
+        let Some(comparison) = Comparison::named(operator) else {
+            return self.call(operator, vec![left, right]);
+        };
         if [left.ty, right.ty].contains(&FOREIGN) {
             order::check(FOREIGN, false)?;
         }
         let Some(ty) = comparison_type(left.ty, right.ty) else {
-            return fail("42883", format!("operator does not exist: {} {operator} {}", left.ty, right.ty));
+            return fail(
+                "42883",
+                format!("operator does not exist: {} {operator} {}", left.ty, right.ty),
+            );
         };
         order::check(ty, comparison.needs_order())?;
         Ok(Expr::predicate(Op::Compare(comparison), self.convert_all(vec![left, right], ty)?))
     }
 
     /// Binds an expression that uses `value` several times but evaluates it only once.
-    pub(super) fn let_value(&mut self, value: Expr, bind: impl FnOnce(&mut Self, Expr) -> Result<Expr>) -> Result<Expr> {
+    pub(super) fn let_value(
+        &mut self,
+        value: Expr,
+        bind: impl FnOnce(&mut Self, Expr) -> Result<Expr>,
+    ) -> Result<Expr> {
         if value.is_plain() {
             return bind(self, value);
         }
-        let body = bind(self, Expr { modifier: value.modifier, ..Expr::new(Op::LetValue, value.ty, []) })?;
+        let body =
+            bind(self, Expr { modifier: value.modifier, ..Expr::new(Op::LetValue, value.ty, []) })?;
         Ok(Expr { modifier: body.modifier, ..Expr::new(Op::Let, body.ty, [value, body]) })
     }
 
@@ -65,7 +75,9 @@ impl Binder<'_> {
         if left.len() != right.len() {
             return fail("42601", "unequal number of entries in row expressions");
         }
-        let Some(comparison) = Comparison::named(operator) else { return unsupported(format_args!("{operator} for rows")) };
+        let Some(comparison) = Comparison::named(operator) else {
+            return unsupported(format_args!("{operator} for rows"));
+        };
         let pairs = self.terms(left)?.into_iter().zip(self.terms(right)?).collect::<Vec<_>>();
         if comparison.needs_order() {
             return self.ordered_rows(operator, &pairs);
@@ -84,7 +96,10 @@ impl Binder<'_> {
             // Each pair is used twice, so nested comparisons would grow the plan exponentially.
             self.spend(left.size() + right.size())?;
             if index + 1 < pairs.len() {
-                let is_equal = Expr::predicate(Op::Is(Some(true)), [self.binary("=", left.clone(), right.clone())?]);
+                let is_equal = Expr::predicate(
+                    Op::Is(Some(true)),
+                    [self.binary("=", left.clone(), right.clone())?],
+                );
                 args.push(Expr::predicate(Op::Not, [is_equal]));
             }
             args.push(self.binary(operator, left.clone(), right.clone())?);
@@ -95,7 +110,10 @@ impl Binder<'_> {
     pub(super) fn between(&mut self, [value, low, high]: &[Term; 3]) -> Result<Expr> {
         let (value, low, high) = (self.term(value)?, self.term(low)?, self.term(high)?);
         self.let_value(value, |binder, value| {
-            Ok(Expr::predicate(Op::And, [binder.binary(">=", value.clone(), low)?, binder.binary("<=", value, high)?]))
+            Ok(Expr::predicate(
+                Op::And,
+                [binder.binary(">=", value.clone(), low)?, binder.binary("<=", value, high)?],
+            ))
         })
     }
 
@@ -109,12 +127,19 @@ impl Binder<'_> {
         }
         let (value, mut items) = (self.term(value)?, self.terms(items)?);
         let is_list = items.len() > 1 && items.iter().all(|item| item.reads().is_empty());
-        if let (true, Ok(ty)) = (is_list, common([&value].into_iter().chain(&items).map(|expr| expr.ty))) {
+        if let (true, Ok(ty)) =
+            (is_list, common([&value].into_iter().chain(&items).map(|expr| expr.ty)))
+        {
             order::check(ty, false)?;
             items = self.convert_all(items, ty)?;
-            let key = |item: &Expr| if let Op::Constant(value) = &item.op { Some(order::key(ty, value)) } else { None };
+            let key = |item: &Expr| {
+                if let Op::Constant(value) = &item.op { Some(order::key(ty, value)) } else { None }
+            };
             if let Some(keys) = items.iter().map(key).collect::<Option<Result<_>>>() {
-                return Ok(Expr::predicate(Op::In(Arc::new(keys?)), [self.convert(value, ty)?.key()]));
+                return Ok(Expr::predicate(
+                    Op::In(Arc::new(keys?)),
+                    [self.convert(value, ty)?.key()],
+                ));
             }
         }
         self.let_value(value, |binder, value| {
@@ -124,7 +149,12 @@ impl Binder<'_> {
         })
     }
 
-    pub(super) fn any(&mut self, operator: &str, [value, candidates]: &[Term; 2], all: bool) -> Result<Expr> {
+    pub(super) fn any(
+        &mut self,
+        operator: &str,
+        [value, candidates]: &[Term; 2],
+        all: bool,
+    ) -> Result<Expr> {
         let (value, is_in) = (self.term(value)?, operator == "=" && !all);
         if let Term::Subquery(query) = candidates {
             let (plan, output) = self.one_column(query)?;
@@ -132,37 +162,69 @@ impl Binder<'_> {
                 return self.in_rows(value, plan, output.expr);
             }
             let ty = output.expr.ty;
-            return self.each_item(operator, value, ty, subquery(SubqueryKind::Any { all }, plan, output.expr), None);
+            return self.each_item(
+                operator,
+                value,
+                ty,
+                subquery(SubqueryKind::Any { all }, plan, output.expr),
+                None,
+            );
         }
         let array = self.term(candidates)?;
         let array = match array.ty {
-            UNKNOWN => self.resolve_unknown(array, array_of(comparison_type(value.ty, UNKNOWN).unwrap_or(TEXT))?)?,
+            UNKNOWN => self.resolve_unknown(
+                array,
+                array_of(comparison_type(value.ty, UNKNOWN).unwrap_or(TEXT))?,
+            )?,
             _ => array,
         };
-        let Some(element) = array.ty.element() else { return fail("42809", "ANY and ALL need an array or a subquery") };
+        let Some(element) = array.ty.element() else {
+            return fail("42809", "ANY and ALL need an array or a subquery");
+        };
         if is_in && matches!(array.op, Op::Constant(_) | Op::Parameter(_)) {
             return self.in_fixed_array(value, array);
         }
         self.each_item(operator, value, element, Op::Any { all }, Some(array))
     }
 
-    fn each_item(&mut self, operator: &str, value: Expr, item: Type, op: Op, array: Option<Expr>) -> Result<Expr> {
-        self.let_value(value, |binder, value| match binder.binary(operator, value, Expr::new(Op::Item, item, []))? {
-            test if test.ty == BOOL => Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>())),
-            _ => fail("42809", "ANY and ALL need an operator that yields a boolean"),
+    fn each_item(
+        &mut self,
+        operator: &str,
+        value: Expr,
+        item: Type,
+        op: Op,
+        array: Option<Expr>,
+    ) -> Result<Expr> {
+        self.let_value(value, |binder, value| {
+            match binder.binary(operator, value, Expr::new(Op::Item, item, []))? {
+                test if test.ty == BOOL => {
+                    Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>()))
+                }
+                _ => fail("42809", "ANY and ALL need an operator that yields a boolean"),
+            }
         })
     }
 
     fn in_rows(&mut self, value: Expr, plan: Plan, output: Expr) -> Result<Expr> {
         let sides = self.binary("=", value, output)?.args;
-        Ok(Expr::predicate(subquery(SubqueryKind::In, plan, sides[1].clone().key()), [sides[0].clone().key()]))
+        Ok(Expr::predicate(
+            subquery(SubqueryKind::In, plan, sides[1].clone().key()),
+            [sides[0].clone().key()],
+        ))
     }
 
-    /// Binds `= ANY` of a constant or parameter as a subquery, so that the array is unnested once instead of for each row.
+    /// Binds `= ANY` of a constant or parameter as a subquery, so that the array is unnested once
+    /// instead of for each row.
     fn in_fixed_array(&mut self, value: Expr, array: Expr) -> Result<Expr> {
         let (call, columns) = self.set_call("unnest", vec![array.clone()])?;
-        let test =
-            self.in_rows(value, Plan::one_row().then(Node::Expand(vec![call], None)), columns[0].expr.clone())?;
-        Ok(Expr::predicate(Op::Case, [Expr::predicate(Op::Is(None), [array]), Expr::constant(BOOL, Value::Null), test]))
+        let test = self.in_rows(
+            value,
+            Plan::one_row().then(Node::Expand(vec![call], None)),
+            columns[0].expr.clone(),
+        )?;
+        Ok(Expr::predicate(
+            Op::Case,
+            [Expr::predicate(Op::Is(None), [array]), Expr::constant(BOOL, Value::Null), test],
+        ))
     }
 }

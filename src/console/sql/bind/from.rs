@@ -22,19 +22,24 @@ impl Binder<'_> {
     /// Binds a `FROM` item. `before` has the items to its left, which a lateral item can see.
     pub(super) fn source(&mut self, source: &Source, before: &Scope) -> Result<(Plan, Scope)> {
         let (plan, relation, alias) = match source {
-            Source::Join { kind, sides, on } => return self.nested(|binder| binder.join(*kind, sides, on, before)),
+            Source::Join { kind, sides, on } => {
+                return self.nested(|binder| binder.join(*kind, sides, on, before));
+            }
             Source::Table(name, alias) => {
-                let (plan, relation) = self.cte_named(name)?.map_or_else(|| self.table(name), Ok)?;
+                let (plan, relation) =
+                    self.cte_named(name)?.map_or_else(|| self.table(name), Ok)?;
                 (plan, relation, alias)
             }
             Source::Query { query, alias, is_lateral } => {
                 let visible = if *is_lateral { before.clone() } else { Scope::default() };
-                let (bound, _) =
-                    self.within(visible, |binder| binder.query(query).and_then(|it| binder.finalize(it)))?;
+                let (bound, _) = self.within(visible, |binder| {
+                    binder.query(query).and_then(|it| binder.finalize(it))
+                })?;
                 (bound.plan, Relation::new("", bound.outputs), alias)
             }
             Source::Function { call, alias, with_ordinality } => {
-                let bind = |binder: &mut Self| binder.function(call, alias.as_ref(), *with_ordinality);
+                let bind =
+                    |binder: &mut Self| binder.function(call, alias.as_ref(), *with_ordinality);
                 let ((plan, relation), _) = self.within(before.clone(), bind)?;
                 (plan, relation, alias)
             }
@@ -49,9 +54,12 @@ impl Binder<'_> {
     }
 
     pub(super) fn scan(&mut self, name: &Name) -> Result<(Scan, Relation)> {
-        let origin = catalog::find(self.context, name).map_err(|error| self.with_position(error, name.offset))?;
-        let mut relation =
-            Relation { schema: Some(origin.schema().to_owned()), ..Relation::new(name.last(), Vec::new()) };
+        let origin = catalog::find(self.context, name)
+            .map_err(|error| self.with_position(error, name.offset))?;
+        let mut relation = Relation {
+            schema: Some(origin.schema().to_owned()),
+            ..Relation::new(name.last(), Vec::new())
+        };
         let mut columns = Vec::new();
         for attribute in origin.attributes() {
             let column = self.new_column(attribute.ty, attribute.modifier);
@@ -63,36 +71,62 @@ impl Binder<'_> {
         Ok((Scan { origin, columns, row_key: None, key: None }, relation))
     }
 
-    fn function(&mut self, call: &Call, alias: Option<&Alias>, with_ordinality: bool) -> Result<(Plan, Relation)> {
+    fn function(
+        &mut self,
+        call: &Call,
+        alias: Option<&Alias>,
+        with_ordinality: bool,
+    ) -> Result<(Plan, Relation)> {
         let args = self.scalar_only("functions in FROM", |binder| binder.terms(&call.arguments))?;
         // `unnest(a, b)` is two calls side by side.
-        let argument_lists: Vec<_> =
-            if call.name == "unnest" { args.into_iter().map(|arg| vec![arg]).collect() } else { vec![args] };
-        let name = alias.filter(|_| argument_lists.len() == 1).map_or(&call.name, |alias| &alias.name);
+        let argument_lists: Vec<_> = if call.name == "unnest" {
+            args.into_iter().map(|arg| vec![arg]).collect()
+        } else {
+            vec![args]
+        };
+        let name =
+            alias.filter(|_| argument_lists.len() == 1).map_or(&call.name, |alias| &alias.name);
         let (mut calls, mut outputs) = (Vec::new(), Vec::new());
         for args in argument_lists {
             let (call, columns) = self.set_call(&call.name, args)?;
             calls.push(call);
             outputs.extend(columns);
         }
-        outputs.iter_mut().filter(|output| output.name.is_empty()).for_each(|output| output.name.clone_from(name));
+        outputs
+            .iter_mut()
+            .filter(|output| output.name.is_empty())
+            .for_each(|output| output.name.clone_from(name));
         let ordinality = with_ordinality.then(|| self.new_column(INT8, -1));
         outputs.extend(ordinality.map(|column| Output::new("ordinality", column)));
-        Ok((Plan::one_row().then(Node::Expand(calls, ordinality)), Relation::new(&call.name, outputs)))
+        Ok((
+            Plan::one_row().then(Node::Expand(calls, ordinality)),
+            Relation::new(&call.name, outputs),
+        ))
     }
 
-    fn join(&mut self, kind: JoinKind, sides: &[Source; 2], on: &JoinOn, before: &Scope) -> Result<(Plan, Scope)> {
+    fn join(
+        &mut self,
+        kind: JoinKind,
+        sides: &[Source; 2],
+        on: &JoinOn,
+        before: &Scope,
+    ) -> Result<(Plan, Scope)> {
         let (left, mut left_scope) = self.source(&sides[0], before)?;
         self.spend(before.columns.len() + left_scope.columns.len())?;
-        let (right, mut right_scope) = self.source(&sides[1], &before.clone().concat(left_scope.clone())?)?;
-        if matches!(kind, JoinKind::Right | JoinKind::Full) && right.outer_refs().iter().any(|id| left.has(*id)) {
+        let (right, mut right_scope) =
+            self.source(&sides[1], &before.clone().concat(left_scope.clone())?)?;
+        if matches!(kind, JoinKind::Right | JoinKind::Full)
+            && right.outer_refs().iter().any(|id| left.has(*id))
+        {
             return fail("42P10", "a lateral source needs an INNER or LEFT join");
         }
         let shared = match on {
             JoinOn::Using(names) => names.clone(),
             JoinOn::Natural => {
                 let names = left_scope.columns.iter().map(|column| column.name.clone());
-                names.filter(|name| right_scope.columns.iter().any(|column| column.name == *name)).collect()
+                names
+                    .filter(|name| right_scope.columns.iter().any(|column| column.name == *name))
+                    .collect()
             }
             JoinOn::Nothing | JoinOn::Condition(_) => Vec::new(),
         };
@@ -101,9 +135,12 @@ impl Binder<'_> {
             let sides = [take_column(&mut left_scope, name)?, take_column(&mut right_scope, name)?];
             self.merge(kind, name, sides, &mut merged)?;
         }
-        let scope = Scope { relations: Vec::new(), columns: merged.outputs }.concat(left_scope)?.concat(right_scope)?;
+        let scope = Scope { relations: Vec::new(), columns: merged.outputs }
+            .concat(left_scope)?
+            .concat(right_scope)?;
         let condition = if let JoinOn::Condition(term) = on { Some(term) } else { None };
-        let (mut conditions, scope) = self.within(scope, |binder| binder.conditions("JOIN conditions", condition))?;
+        let (mut conditions, scope) =
+            self.within(scope, |binder| binder.conditions("JOIN conditions", condition))?;
         conditions.extend(merged.conditions);
         let plan = match kind {
             JoinKind::Right => right.join(JoinKind::Left, left, conditions),
@@ -112,7 +149,13 @@ impl Binder<'_> {
         Ok((plan.map(merged.computed), scope))
     }
 
-    fn merge(&mut self, kind: JoinKind, name: &str, [left, right]: [Expr; 2], merged: &mut Merged) -> Result {
+    fn merge(
+        &mut self,
+        kind: JoinKind,
+        name: &str,
+        [left, right]: [Expr; 2],
+        merged: &mut Merged,
+    ) -> Result {
         let either = self.unified("JOIN/USING", Op::Coalesce, vec![left.clone(), right.clone()])?;
         merged.conditions.push(self.binary("=", left, right)?);
         let expr = match kind {
@@ -130,7 +173,12 @@ impl Binder<'_> {
 }
 
 fn take_column(scope: &mut Scope, name: &str) -> Result<Expr> {
-    let missing = || SqlError::new("42703", format!("column \"{name}\" of the USING clause is not on both sides"));
+    let missing = || {
+        SqlError::new(
+            "42703",
+            format!("column \"{name}\" of the USING clause is not on both sides"),
+        )
+    };
     let expr = named(&scope.columns, name)?.ok_or_else(missing)?.expr.clone();
     scope.columns.retain(|column| column.name != name);
     Ok(expr)

@@ -5,7 +5,7 @@ use super::calls::group_key;
 use super::scope::Scope;
 use crate::console::error::Result;
 use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, Expr, ColumnIds};
+use crate::console::sql::expr::{Column, ColumnIds, Expr};
 use crate::console::sql::plan::{Node, Plan};
 
 pub struct Grouping {
@@ -33,16 +33,24 @@ impl Binder<'_> {
         // A primary key determines all other columns of its row.
         for relation in scope.relations.iter().filter(|relation| !relation.key.is_empty()) {
             if relation.key.iter().all(|id| !ungrouped.contains(id)) {
-                relation.columns.iter().filter_map(|it| it.expr.column()).for_each(|it| _ = ungrouped.remove(&it.id));
+                relation
+                    .columns
+                    .iter()
+                    .filter_map(|it| it.expr.column())
+                    .for_each(|it| _ = ungrouped.remove(&it.id));
             }
         }
         let aggregates = std::mem::take(&mut self.collected.aggregates);
-        Ok((input.map(computed.clone()).then(Node::Group(group_keys, aggregates)), Grouping { computed, ungrouped, scope }))
+        Ok((
+            input.map(computed.clone()).then(Node::Group(group_keys, aggregates)),
+            Grouping { computed, ungrouped, scope },
+        ))
     }
 }
 
 impl Grouping {
-    /// Rewrites an expression over the input rows to one over the groups. Fails if it reads an ungrouped column.
+    /// Rewrites an expression over the input rows to one over the groups. Fails if it reads an
+    /// ungrouped column.
     pub fn rewrite(&self, expr: &mut Expr) -> Result {
         *expr = self.with_keys(expr);
         match expr.reads().intersection(&self.ungrouped).next() {
@@ -58,7 +66,10 @@ impl Grouping {
     fn with_keys(&self, expr: &Expr) -> Expr {
         match self.computed.iter().find(|(_, key)| key == expr) {
             Some((column, _)) => (*column).into(),
-            None => Expr { args: expr.args.iter().map(|arg| self.with_keys(arg)).collect(), ..expr.clone() },
+            None => Expr {
+                args: expr.args.iter().map(|arg| self.with_keys(arg)).collect(),
+                ..expr.clone()
+            },
         }
     }
 }

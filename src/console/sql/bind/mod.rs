@@ -68,7 +68,12 @@ pub struct Binder<'a> {
 }
 
 impl<'a> Binder<'a> {
-    pub fn new(text: &'a str, context: &'a dyn Context, parameters: Vec<Type>, depth_max: usize) -> Self {
+    pub fn new(
+        text: &'a str,
+        context: &'a dyn Context,
+        parameters: Vec<Type>,
+        depth_max: usize,
+    ) -> Self {
         Self {
             text,
             context,
@@ -94,7 +99,8 @@ impl<'a> Binder<'a> {
         Column { id: self.new_id(), ty, modifier }
     }
 
-    /// Charges nodes to the statement's budget. `WITH` can make a plan far larger and deeper than the statement's text.
+    /// Charges nodes to the statement's budget. `WITH` can make a plan far larger and deeper than
+    /// the statement's text.
     fn spend(&mut self, nodes: usize) -> Result {
         self.nodes_left.checked_sub(nodes).map_or_else(too_complex, |remaining| {
             self.nodes_left = remaining;
@@ -116,14 +122,22 @@ impl<'a> Binder<'a> {
         bound
     }
 
-    fn within<T>(&mut self, scope: Scope, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<(T, Scope)> {
+    fn within<T>(
+        &mut self,
+        scope: Scope,
+        bind: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<(T, Scope)> {
         self.scopes.push(scope);
         let bound = bind(self)?;
         Ok((bound, self.scopes.pop().unwrap_or_default()))
     }
 
     /// Binds a clause that does not allow aggregates, window functions or set-returning functions.
-    fn scalar_only<T>(&mut self, clause: &'static str, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    fn scalar_only<T>(
+        &mut self,
+        clause: &'static str,
+        bind: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
         let outer = self.collected.forbidden_in.replace(clause);
         let bound = bind(self);
         self.collected.forbidden_in = outer;
@@ -131,6 +145,9 @@ impl<'a> Binder<'a> {
     }
 
     fn with_position(&self, error: SqlError, offset: usize) -> SqlError {
-        SqlError { position: self.text.get(..offset).map(|before| before.chars().count() + 1), ..error }
+        SqlError {
+            position: self.text.get(..offset).map(|before| before.chars().count() + 1),
+            ..error
+        }
     }
 }

@@ -34,16 +34,24 @@ impl Binder<'_> {
         self.with(&query.with, |binder| {
             let mut bound = match &query.body {
                 Body::Select(select) => binder.select(select, &query.order)?,
-                Body::Values(rows) => binder.values(rows).and_then(|it| binder.ordered(it, &query.order))?,
-                Body::Nested(inner) => binder.query(inner).and_then(|it| binder.ordered(it, &query.order))?,
+                Body::Values(rows) => {
+                    binder.values(rows).and_then(|it| binder.ordered(it, &query.order))?
+                }
+                Body::Nested(inner) => {
+                    binder.query(inner).and_then(|it| binder.ordered(it, &query.order))?
+                }
                 Body::Set { operation, all, sides } => {
                     let sides = [binder.query(&sides[0])?, binder.query(&sides[1])?];
-                    binder.combine(*operation, *all, sides).and_then(|it| binder.ordered(it, &query.order))?
+                    binder
+                        .combine(*operation, *all, sides)
+                        .and_then(|it| binder.ordered(it, &query.order))?
                 }
             };
             if query.limit.is_some() || query.offset.is_some() {
-                let bounds =
-                    [binder.limit_term("LIMIT", query.limit.as_ref())?, binder.limit_term("OFFSET", query.offset.as_ref())?];
+                let bounds = [
+                    binder.limit_term("LIMIT", query.limit.as_ref())?,
+                    binder.limit_term("OFFSET", query.offset.as_ref())?,
+                ];
                 bound.plan = bound.plan.then(Node::Limit(bounds));
             }
             binder.spend(bound.plan.columns.len())?;
@@ -66,7 +74,10 @@ impl Binder<'_> {
     }
 
     pub fn compute_outputs(&mut self, Bound { plan, mut outputs }: Bound) -> Bound {
-        Bound { plan: self.compute(plan, outputs.iter_mut().map(|output| &mut output.expr)), outputs }
+        Bound {
+            plan: self.compute(plan, outputs.iter_mut().map(|output| &mut output.expr)),
+            outputs,
+        }
     }
 
     fn ordered(&mut self, bound: Bound, order: &[Order]) -> Result<Bound> {
@@ -76,7 +87,12 @@ impl Binder<'_> {
         let Bound { plan, mut outputs } = self.finalize(bound)?;
         let (keys, _) = self.within(Relation::new("", outputs.clone()).into(), |binder| {
             let key = |it: &Order| {
-                sort_key(binder.scalar_only("ORDER BY", |inner| inner.order_term(&it.term, &mut outputs))?, it)
+                sort_key(
+                    binder.scalar_only("ORDER BY", |inner| {
+                        inner.order_term(&it.term, &mut outputs)
+                    })?,
+                    it,
+                )
             };
             order.iter().map(key).collect()
         })?;
@@ -84,19 +100,31 @@ impl Binder<'_> {
     }
 
     fn values(&mut self, rows: &[Vec<Term>]) -> Result<Bound> {
-        let rows: Vec<_> =
-            self.scalar_only("VALUES", |binder| rows.iter().map(|row| binder.terms(row)).collect::<Result<_>>())?;
+        let rows: Vec<_> = self.scalar_only("VALUES", |binder| {
+            rows.iter().map(|row| binder.terms(row)).collect::<Result<_>>()
+        })?;
         let width = rows.first().map_or(0, Vec::len);
         if width > SQL_COLUMNS_MAX || rows.iter().any(|row| row.len() != width) {
-            return fail("42601", format!("VALUES lists must all be the same length, of at most {SQL_COLUMNS_MAX}"));
+            return fail(
+                "42601",
+                format!("VALUES lists must all be the same length, of at most {SQL_COLUMNS_MAX}"),
+            );
         }
-        let column =
-            |index| self.common_column("VALUES", &rows.iter().map(|row: &Vec<Expr>| &row[index]).collect::<Vec<_>>());
+        let column = |index| {
+            self.common_column(
+                "VALUES",
+                &rows.iter().map(|row: &Vec<Expr>| &row[index]).collect::<Vec<_>>(),
+            )
+        };
         let columns = (0..width).map(column).collect::<Result<Vec<_>>>()?;
-        let convert = |row: Vec<Expr>| row.into_iter().zip(&columns).map(|(it, to)| self.convert(it, to.ty)).collect();
+        let convert = |row: Vec<Expr>| {
+            row.into_iter().zip(&columns).map(|(it, to)| self.convert(it, to.ty)).collect()
+        };
         let rows = rows.into_iter().map(convert).collect::<Result<_>>()?;
-        let outputs =
-            (1..).zip(&columns).map(|(number, column)| Output::new(format!("column{number}"), *column)).collect();
+        let outputs = (1..)
+            .zip(&columns)
+            .map(|(number, column)| Output::new(format!("column{number}"), *column))
+            .collect();
         Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
     }
 
@@ -109,9 +137,13 @@ impl Binder<'_> {
     fn align(&mut self, sides: [Bound; 2]) -> Result<([Plan; 2], Vec<Column>, Vec<Output>)> {
         let [left, right] = sides;
         if left.outputs.len() != right.outputs.len() {
-            return fail("42601", "each query of a UNION, INTERSECT or EXCEPT must have the same number of columns");
+            return fail(
+                "42601",
+                "each query of a UNION, INTERSECT or EXCEPT must have the same number of columns",
+            );
         }
-        let (mut maps, mut columns, mut outputs) = ([Vec::new(), Vec::new()], Vec::new(), Vec::new());
+        let (mut maps, mut columns, mut outputs) =
+            ([Vec::new(), Vec::new()], Vec::new(), Vec::new());
         for (first, second) in left.outputs.into_iter().zip(right.outputs) {
             let column = self.common_column("UNION", &[&first.expr, &second.expr])?;
             maps[0].push((column, self.convert(first.expr, column.ty)?));
@@ -127,9 +159,8 @@ impl Binder<'_> {
         let (plans, _, outputs) = self.align(sides)?;
         let plan = match (operation, all) {
             (SetOperation::Union, true) => Plan::new(Node::Union, plans.into()),
-            (SetOperation::Union, false) => {
-                Plan::new(Node::Union, plans.into()).then(Node::Group(keys_of(&outputs)?, Vec::new()))
-            }
+            (SetOperation::Union, false) => Plan::new(Node::Union, plans.into())
+                .then(Node::Group(keys_of(&outputs)?, Vec::new())),
             _ => self.intersect_or_except(operation, all, plans, keys_of(&outputs)?)?,
         };
         Ok(Bound { plan, outputs })
@@ -144,11 +175,14 @@ impl Binder<'_> {
         keys: Vec<Expr>,
     ) -> Result<Plan> {
         let is_left = self.new_column(BOOL, -1);
-        let marked =
-            [(left, true), (right, false)].map(|(plan, flag)| plan.map(vec![(is_left, Expr::constant(BOOL, flag))]));
+        let marked = [(left, true), (right, false)]
+            .map(|(plan, flag)| plan.map(vec![(is_left, Expr::constant(BOOL, flag))]));
         let counts = [true, false].map(|flag| {
             let filter = Some(Expr::predicate(Op::Is(Some(flag)), [is_left.into()]));
-            (self.new_column(INT8, -1), Aggregate { filter, ..Aggregate::new(AggregateKind::Count, Vec::new()) })
+            (
+                self.new_column(INT8, -1),
+                Aggregate { filter, ..Aggregate::new(AggregateKind::Count, Vec::new()) },
+            )
         });
         let (one, least) = (Expr::constant(INT8, 1), Op::Extreme(std::cmp::Ordering::Less));
         let (mut left, right) = (Expr::from(counts[0].0), Expr::from(counts[1].0));
@@ -172,17 +206,26 @@ impl Binder<'_> {
     ) -> Result<T> {
         let mut names = std::collections::HashSet::new();
         if let Some(duplicate) = with.iter().find(|cte| !names.insert(&cte.alias.name)) {
-            return fail("42712", format!("WITH query name \"{}\" specified more than once", duplicate.alias.name));
+            return fail(
+                "42712",
+                format!("WITH query name \"{}\" specified more than once", duplicate.alias.name),
+            );
         }
         let (outer_ctes, scopes) = (self.ctes.len(), self.scopes.len());
-        self.ctes.extend(with.iter().map(|it| Cte { definition: it.clone(), scopes, is_used: false, work: None }));
+        self.ctes.extend(with.iter().map(|it| Cte {
+            definition: it.clone(),
+            scopes,
+            is_used: false,
+            work: None,
+        }));
         let bound = self.nested(bind)?;
         self.ctes.truncate(outer_ctes);
         Ok(bound)
     }
 
     pub(super) fn cte_named(&mut self, name: &Name) -> Result<Option<(Plan, Relation)>> {
-        let has_name = |cte: &Cte| name.parts.len() == 1 && cte.definition.alias.name == name.last();
+        let has_name =
+            |cte: &Cte| name.parts.len() == 1 && cte.definition.alias.name == name.last();
         self.spend(self.ctes.len() / 16)?;
         let Some(index) = self.ctes.iter().rposition(has_name) else { return Ok(None) };
         let cte = self.ctes[index].clone();
@@ -191,12 +234,20 @@ impl Binder<'_> {
             Some((work, outputs)) => self.work_table(*work, outputs),
             None => self.expand(index, &cte)?,
         };
-        Ok(Some((bound.plan, Relation::new("", bound.outputs).renamed(Some(&cte.definition.alias))?)))
+        Ok(Some((
+            bound.plan,
+            Relation::new("", bound.outputs).renamed(Some(&cte.definition.alias))?,
+        )))
     }
 
     fn work_table(&mut self, work: u32, outputs: &[Output]) -> Bound {
-        let columns: Vec<_> = outputs.iter().map(|it| self.new_column(it.expr.ty, it.expr.modifier)).collect();
-        let outputs = outputs.iter().zip(&columns).map(|(output, column)| Output::new(&output.name, *column)).collect();
+        let columns: Vec<_> =
+            outputs.iter().map(|it| self.new_column(it.expr.ty, it.expr.modifier)).collect();
+        let outputs = outputs
+            .iter()
+            .zip(&columns)
+            .map(|(output, column)| Output::new(&output.name, *column))
+            .collect();
         Bound { plan: Plan::new(Node::WorkTable(work, columns), Vec::new()), outputs }
     }
 
@@ -218,12 +269,19 @@ impl Binder<'_> {
 
     fn recursive(&mut self, cte: &Cte) -> Result<Option<Bound>> {
         let query = &cte.definition.query;
-        let Body::Set { operation: SetOperation::Union, all, sides } = &query.body else { return Ok(None) };
+        let Body::Set { operation: SetOperation::Union, all, sides } = &query.body else {
+            return Ok(None);
+        };
         if !cte.definition.is_recursive || !query.is_bare() {
             return Ok(None);
         }
-        let (work, seed) = (self.new_id(), self.query(&sides[0]).and_then(|bound| self.finalize(bound))?);
-        self.ctes.push(Cte { work: Some((work, seed.outputs.clone())), is_used: false, ..cte.clone() });
+        let (work, seed) =
+            (self.new_id(), self.query(&sides[0]).and_then(|bound| self.finalize(bound))?);
+        self.ctes.push(Cte {
+            work: Some((work, seed.outputs.clone())),
+            is_used: false,
+            ..cte.clone()
+        });
         let step = self.query(&sides[1])?;
         if !self.ctes.pop().is_some_and(|inner| inner.is_used) {
             return self.combine(SetOperation::Union, *all, [seed, step]).map(Some);
@@ -233,10 +291,14 @@ impl Binder<'_> {
         if !columns.iter().map(|column| column.ty).eq(types) {
             return fail(
                 "42804",
-                "the columns of a recursive query must have the types of its first part: cast them there",
+                "the columns of a recursive query must have the types of its first part: cast \
+                 them there",
             );
         }
         let keys = if *all { None } else { Some(keys_of(&outputs)?) };
-        Ok(Some(Bound { plan: Plan::new(Node::Recursive { work, columns, keys }, plans.into()), outputs }))
+        Ok(Some(Bound {
+            plan: Plan::new(Node::Recursive { work, columns, keys }, plans.into()),
+            outputs,
+        }))
     }
 }

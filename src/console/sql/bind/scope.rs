@@ -37,9 +37,15 @@ impl Relation {
     pub fn renamed(mut self, alias: Option<&Alias>) -> Result<Self> {
         let Some(alias) = alias else { return Ok(self) };
         if alias.columns.len() > self.columns.len() {
-            return fail("42P10", format!("table \"{}\" has fewer columns than are named", alias.name));
+            return fail(
+                "42P10",
+                format!("table \"{}\" has fewer columns than are named", alias.name),
+            );
         }
-        self.columns.iter_mut().zip(&alias.columns).for_each(|(column, name)| column.name.clone_from(name));
+        self.columns
+            .iter_mut()
+            .zip(&alias.columns)
+            .for_each(|(column, name)| column.name.clone_from(name));
         Ok(Self { name: alias.name.clone(), schema: None, ..self })
     }
 
@@ -60,9 +66,16 @@ impl From<Relation> for Scope {
 impl Scope {
     pub fn concat(mut self, other: Self) -> Result<Self> {
         for new in &other.relations {
-            let is_other_schema = |old: &Relation| old.schema.is_some() && new.schema.is_some() && old.schema != new.schema;
-            if !new.name.is_empty() && self.relations.iter().any(|old| old.name == new.name && !is_other_schema(old)) {
-                return fail("42712", format!("table name \"{}\" specified more than once", new.name));
+            let is_other_schema = |old: &Relation| {
+                old.schema.is_some() && new.schema.is_some() && old.schema != new.schema
+            };
+            if !new.name.is_empty()
+                && self.relations.iter().any(|old| old.name == new.name && !is_other_schema(old))
+            {
+                return fail(
+                    "42712",
+                    format!("table name \"{}\" specified more than once", new.name),
+                );
             }
         }
         self.relations.extend(other.relations);
@@ -72,9 +85,15 @@ impl Scope {
 
     /// Returns a column's qualified name, for error messages.
     pub fn describe(&self, id: u32) -> String {
-        let all = self.relations.iter().flat_map(|table| table.columns.iter().map(move |column| (table, column)));
-        let mut named = all.filter(|(_, column)| column.expr.column().is_some_and(|column| column.id == id));
-        named.next().map_or("?".to_owned(), |(table, column)| format!("{}.{}", table.name, column.name))
+        let all = self
+            .relations
+            .iter()
+            .flat_map(|table| table.columns.iter().map(move |column| (table, column)));
+        let mut named =
+            all.filter(|(_, column)| column.expr.column().is_some_and(|column| column.id == id));
+        named
+            .next()
+            .map_or("?".to_owned(), |(table, column)| format!("{}.{}", table.name, column.name))
     }
 }
 
@@ -96,7 +115,9 @@ impl Binder<'_> {
             let mut found = scope.relations.iter().filter(|relation| relation.is_named(qualifiers));
             match (found.next(), found.next()) {
                 (Some(relation), None) => return Ok(relation),
-                (Some(_), Some(_)) => return fail("42P09", format!("table reference \"{name}\" is ambiguous")),
+                (Some(_), Some(_)) => {
+                    return fail("42P09", format!("table reference \"{name}\" is ambiguous"));
+                }
                 (None, _) => {}
             }
         }
@@ -110,23 +131,35 @@ impl Binder<'_> {
     fn find_column(&self, name: &Name) -> Result<Expr> {
         let qualifiers = &name.parts[..name.parts.len() - 1];
         let found = match qualifiers {
-            [] => self.scopes.iter().rev().find_map(|it| named(&it.columns, name.last()).transpose()).transpose()?,
+            [] => self
+                .scopes
+                .iter()
+                .rev()
+                .find_map(|it| named(&it.columns, name.last()).transpose())
+                .transpose()?,
             _ => named(&self.relation(qualifiers)?.columns, name.last())?,
         };
         match found {
             Some(column) => Ok(column.expr.clone()),
             None if self.relation(&name.parts).is_ok() => unsupported("a whole row as one value"),
-            None if qualifiers.is_empty() => fail("42703", format!("column \"{name}\" does not exist")),
+            None if qualifiers.is_empty() => {
+                fail("42703", format!("column \"{name}\" does not exist"))
+            }
             None => fail("42703", format!("column {name} does not exist")),
         }
     }
 
     pub(super) fn star(&self, name: &Name) -> Result<Vec<Output>> {
         if !name.parts.is_empty() {
-            return Ok(self.relation(&name.parts).map_err(|error| self.with_position(error, name.offset))?.columns.clone());
+            return Ok(self
+                .relation(&name.parts)
+                .map_err(|error| self.with_position(error, name.offset))?
+                .columns
+                .clone());
         }
         let scope = self.scopes.last().filter(|scope| !scope.relations.is_empty());
         let columns = scope.map(|scope| scope.columns.clone());
-        columns.ok_or_else(|| SqlError::new("42601", "SELECT * with no tables specified is not valid"))
+        columns
+            .ok_or_else(|| SqlError::new("42601", "SELECT * with no tables specified is not valid"))
     }
 }

@@ -29,7 +29,9 @@ fn name_of(term: &Term) -> Option<(&str, bool)> {
         Term::Array(_) | Term::ArrayOf(_) => Some(("array", true)),
         Term::Element(sides) => name_of(&sides[0]),
         Term::Collate(term, _) => name_of(term),
-        Term::Cast(term, to) => name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false))),
+        Term::Cast(term, to) => {
+            name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false)))
+        }
         Term::Case { otherwise, .. } => {
             otherwise.as_deref().and_then(name_of).filter(|it| it.1).or(Some(("case", false)))
         }
@@ -57,18 +59,30 @@ impl Binder<'_> {
     fn select_from(&mut self, plan: Plan, select: &Select, order: &[Order]) -> Result<Bound> {
         let mut plan = plan.filter(self.conditions("WHERE", select.filter.as_ref())?);
         let mut lists = self.lists(select, order)?;
-        let keys =
-            select.group.iter().map(|term| self.group_term(term, &mut lists.outputs)).collect::<Result<Vec<_>>>()?;
+        let keys = select
+            .group
+            .iter()
+            .map(|term| self.group_term(term, &mut lists.outputs))
+            .collect::<Result<Vec<_>>>()?;
         if !(keys.is_empty() && self.collected.aggregates.is_empty() && select.having.is_none()) {
             let (grouped, grouping) = self.group(plan, keys)?;
             let Collected { windows, sets, .. } = &mut self.collected;
             let window_exprs = windows.iter_mut().flat_map(|it| {
                 let keys = it.order.iter_mut().map(|order| &mut order.key);
-                it.call.args.iter_mut().chain(&mut it.call.filter).chain(&mut it.partition).chain(keys)
+                it.call
+                    .args
+                    .iter_mut()
+                    .chain(&mut it.call.filter)
+                    .chain(&mut it.partition)
+                    .chain(keys)
             });
             let set_exprs = sets.iter_mut().flat_map(|call| &mut call.args);
-            let listed =
-                lists.outputs.iter_mut().map(|it| &mut it.expr).chain(&mut lists.order).chain(&mut lists.distinct);
+            let listed = lists
+                .outputs
+                .iter_mut()
+                .map(|it| &mut it.expr)
+                .chain(&mut lists.order)
+                .chain(&mut lists.distinct);
             listed
                 .chain(&mut lists.having)
                 .chain(window_exprs)
@@ -81,16 +95,29 @@ impl Binder<'_> {
     }
 
     fn lists(&mut self, select: &Select, order: &[Order]) -> Result<Lists> {
-        if select.group.len().max(order.len()).max(select.distinct.as_ref().map_or(0, Vec::len)) > SQL_COLUMNS_MAX {
+        if select.group.len().max(order.len()).max(select.distinct.as_ref().map_or(0, Vec::len))
+            > SQL_COLUMNS_MAX
+        {
             return too_many_columns();
         }
-        let having = select.having.iter().map(|term| self.argument_of("HAVING", term, BOOL)).collect::<Result<_>>()?;
+        let having = select
+            .having
+            .iter()
+            .map(|term| self.argument_of("HAVING", term, BOOL))
+            .collect::<Result<_>>()?;
         if !(self.collected.windows.is_empty() && self.collected.sets.is_empty()) {
-            return fail("42P20", "window functions and set-returning functions are not allowed in HAVING");
+            return fail(
+                "42P20",
+                "window functions and set-returning functions are not allowed in HAVING",
+            );
         }
         let mut outputs = self.targets(&select.targets)?;
-        let order = order.iter().map(|it| self.order_term(&it.term, &mut outputs)).collect::<Result<_>>()?;
-        let distinct = select.distinct.iter().flatten().map(|term| self.order_term(term, &mut outputs));
+        let order = order
+            .iter()
+            .map(|it| self.order_term(&it.term, &mut outputs))
+            .collect::<Result<_>>()?;
+        let distinct =
+            select.distinct.iter().flatten().map(|term| self.order_term(term, &mut outputs));
         Ok(Lists { distinct: distinct.collect::<Result<_>>()?, outputs, order, having })
     }
 
@@ -99,9 +126,14 @@ impl Binder<'_> {
         for Target { term, alias } in targets {
             match term {
                 Term::Star(name) => outputs.extend(self.star(name)?),
-                Term::Subquery(query) if alias.is_none() => outputs.push(self.query_as_value(query, SubqueryKind::Scalar)?),
+                Term::Subquery(query) if alias.is_none() => {
+                    outputs.push(self.query_as_value(query, SubqueryKind::Scalar)?)
+                }
                 _ => {
-                    let name = alias.as_deref().or(name_of(term).map(|(name, _)| name)).unwrap_or("?column?");
+                    let name = alias
+                        .as_deref()
+                        .or(name_of(term).map(|(name, _)| name))
+                        .unwrap_or("?column?");
                     outputs.push(Output { name: name.to_owned(), expr: self.term(term)? });
                 }
             }
@@ -119,27 +151,45 @@ impl Binder<'_> {
                 Ok(position) if (1..=outputs.len()).contains(&position) => Some(position - 1),
                 _ => return fail("42P10", format!("position {digits} is not in select list")),
             },
-            Term::String(_) | Term::Null => return fail("42601", "non-integer constant in ORDER BY or GROUP BY"),
-            Term::Column(name) if name.parts.len() == 1 && named(outputs, name.last())?.is_some() => {
+            Term::String(_) | Term::Null => {
+                return fail("42601", "non-integer constant in ORDER BY or GROUP BY");
+            }
+            Term::Column(name)
+                if name.parts.len() == 1 && named(outputs, name.last())?.is_some() =>
+            {
                 outputs.iter().position(|output| output.name == name.last())
             }
             _ => None,
         };
-        let Some(index) = index else { return self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT)) };
+        let Some(index) = index else {
+            return self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT));
+        };
         self.spend(outputs[index].expr.size())?;
         outputs[index].expr = self.resolve_unknown(outputs[index].expr.clone(), TEXT)?;
         Ok(outputs[index].expr.clone())
     }
 
-    /// Binds a `TRANSACTIONS_PER_SYNC BY` term. Here an input column takes precedence over an output column of the same name.
+    /// Binds a `TRANSACTIONS_PER_SYNC BY` term. Here an input column takes precedence over an
+    /// output column of the same name.
     fn group_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
-        let is_input = |name: &str| self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name));
-        let outputs = if matches!(term, Term::Column(name) if is_input(name.last())) { &mut [] } else { outputs };
+        let is_input = |name: &str| {
+            self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name))
+        };
+        let outputs = if matches!(term, Term::Column(name) if is_input(name.last())) {
+            &mut []
+        } else {
+            outputs
+        };
         let key = self.scalar_only("GROUP BY", |binder| binder.order_term(term, outputs))?;
         let Collected { aggregates, windows, sets, .. } = &self.collected;
         let later = aggregates.iter().map(|it| it.0).chain(windows.iter().map(|it| it.column));
-        if key.reads_any(&later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>()) {
-            return fail("42803", "aggregate, window and set-returning functions are not allowed in GROUP BY");
+        if key.reads_any(
+            &later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>(),
+        ) {
+            return fail(
+                "42803",
+                "aggregate, window and set-returning functions are not allowed in GROUP BY",
+            );
         }
         Ok(key)
     }
@@ -147,7 +197,12 @@ impl Binder<'_> {
     fn windows_and_sets(&mut self, mut plan: Plan) -> Plan {
         let mut sorted_by = Vec::new();
         for window in std::mem::take(&mut self.collected.windows) {
-            let keys = window.partition.iter().cloned().map(SortKey::ascending).chain(window.order.iter().cloned());
+            let keys = window
+                .partition
+                .iter()
+                .cloned()
+                .map(SortKey::ascending)
+                .chain(window.order.iter().cloned());
             let keys: Vec<_> = keys.collect();
             // Windows with the same ordering must see peer rows in the same order.
             if !sorted_by.starts_with(&keys) {
@@ -160,35 +215,61 @@ impl Binder<'_> {
         if sets.is_empty() { plan } else { plan.then(Node::Expand(sets, None)) }
     }
 
-    /// Adds each expression to the plan as a column, and replaces it with a reference to that column.
-    pub(super) fn compute<'e>(&mut self, plan: Plan, exprs: impl Iterator<Item = &'e mut Expr>) -> Plan {
+    /// Adds each expression to the plan as a column, and replaces it with a reference to that
+    /// column.
+    pub(super) fn compute<'e>(
+        &mut self,
+        plan: Plan,
+        exprs: impl Iterator<Item = &'e mut Expr>,
+    ) -> Plan {
         let mut computed: Vec<(Column, Expr)> = Vec::new();
-        for expr in exprs.filter(|expr| expr.ty != UNKNOWN && !expr.column().is_some_and(|it| plan.has(it.id))) {
+        for expr in exprs
+            .filter(|expr| expr.ty != UNKNOWN && !expr.column().is_some_and(|it| plan.has(it.id)))
+        {
             let column = self.new_column(expr.ty, expr.modifier);
             computed.push((column, std::mem::replace(expr, column.into())));
         }
         plan.map(computed)
     }
 
-    fn finish(&mut self, plan: Plan, mut lists: Lists, order: &[Order], distinct: Option<&[Term]>) -> Result<Bound> {
+    fn finish(
+        &mut self,
+        plan: Plan,
+        mut lists: Lists,
+        order: &[Order],
+        distinct: Option<&[Term]>,
+    ) -> Result<Bound> {
         let is_plain_distinct = distinct.is_some_and(<[_]>::is_empty);
         if is_plain_distinct {
-            lists.outputs.iter_mut().try_for_each(|it| self.resolve_unknown(it.expr.clone(), TEXT).map(|expr| it.expr = expr))?;
+            lists.outputs.iter_mut().try_for_each(|it| {
+                self.resolve_unknown(it.expr.clone(), TEXT).map(|expr| it.expr = expr)
+            })?;
             lists.distinct = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         }
         let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
-            return fail("42P10", "the expressions of SELECT DISTINCT must match the first ones of ORDER BY");
+            return fail(
+                "42P10",
+                "the expressions of SELECT DISTINCT must match the first ones of ORDER BY",
+            );
         }
         let originals: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         let mut plan = self.compute(plan, lists.outputs.iter_mut().map(|output| &mut output.expr));
-        // Reuse output expressions instead of computing them again: `random()` would give a different value.
-        let reused =
-            |key: Expr| originals.iter().position(|it| *it == key).map_or(key, |index| lists.outputs[index].expr.clone());
-        let sort = lists.order.into_iter().zip(order).map(|(key, order)| sort_key(reused(key), order));
+        // Reuse output expressions instead of computing them again: `random()` would give a
+        // different value.
+        let reused = |key: Expr| {
+            originals
+                .iter()
+                .position(|it| *it == key)
+                .map_or(key, |index| lists.outputs[index].expr.clone())
+        };
+        let sort =
+            lists.order.into_iter().zip(order).map(|(key, order)| sort_key(reused(key), order));
         let sort = sort.collect::<Result<_>>()?;
-        let group =
-            Node::Group(lists.distinct.into_iter().map(reused).map(group_key).collect::<Result<_>>()?, Vec::new());
+        let group = Node::Group(
+            lists.distinct.into_iter().map(reused).map(group_key).collect::<Result<_>>()?,
+            Vec::new(),
+        );
         plan = match distinct {
             None => plan.sort(sort),
             Some([]) => plan.then(group).sort(sort),

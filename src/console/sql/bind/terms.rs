@@ -51,8 +51,12 @@ impl Binder<'_> {
             Term::And(terms) => self.logic("AND", Op::And, terms),
             Term::Or(terms) => self.logic("OR", Op::Or, terms),
             Term::Not(term) => self.logic("NOT", Op::Not, std::slice::from_ref(term)),
-            Term::Is(term, Some(truth)) => self.logic("IS", Op::Is(Some(*truth)), std::slice::from_ref(term)),
-            Term::Is(term, None) => self.term(term).map(|expr| Expr::predicate(Op::Is(None), [expr])),
+            Term::Is(term, Some(truth)) => {
+                self.logic("IS", Op::Is(Some(*truth)), std::slice::from_ref(term))
+            }
+            Term::Is(term, None) => {
+                self.term(term).map(|expr| Expr::predicate(Op::Is(None), [expr]))
+            }
             Term::IsDistinct(sides) => self.bind_operator("IS DISTINCT FROM", &sides[..]),
             Term::Between(terms) => self.between(terms),
             Term::In(value, items) => self.in_list(value, items),
@@ -62,16 +66,20 @@ impl Binder<'_> {
             }
             Term::Cast(term, type_name) => self.explicit_cast(term, type_name),
             Term::Call(call) => self.explicit_call(call),
-            Term::Subquery(query) => self.query_as_value(query, SubqueryKind::Scalar).map(|output| output.expr),
-            Term::ArrayOf(query) => self.query_as_value(query, SubqueryKind::Array).map(|output| output.expr),
+            Term::Subquery(query) => {
+                self.query_as_value(query, SubqueryKind::Scalar).map(|output| output.expr)
+            }
+            Term::ArrayOf(query) => {
+                self.query_as_value(query, SubqueryKind::Array).map(|output| output.expr)
+            }
             Term::Exists(query) => self.exists(query),
             Term::Array(elements) => self.array(elements),
             Term::Element(sides) => self.element(sides),
             Term::Field(record, field) => self.field(record, field),
             Term::Collate(term, name) if COLLATIONS.contains(&name.as_str()) => self.term(term),
-            Term::Collate(_, name) => {
-                unsupported(format_args!("the collation \"{name}\": texts are ordered by their bytes"))
-            }
+            Term::Collate(_, name) => unsupported(format_args!(
+                "the collation \"{name}\": texts are ordered by their bytes"
+            )),
             Term::Row(_) | Term::Star(_) => unsupported("a whole row as one value"),
             Term::Default => fail("42601", "DEFAULT is not allowed in this context"),
         }
@@ -82,23 +90,41 @@ impl Binder<'_> {
         Ok(Expr::predicate(op, args.collect::<Result<Vec<_>>>()?))
     }
 
-    fn case(&mut self, operand: Option<&Term>, branches: &[[Term; 2]], otherwise: Option<&Term>) -> Result<Expr> {
+    fn case(
+        &mut self,
+        operand: Option<&Term>,
+        branches: &[[Term; 2]],
+        otherwise: Option<&Term>,
+    ) -> Result<Expr> {
         let Some(operand) = operand else { return self.branches(None, branches, otherwise) };
         let operand = self.term(operand)?;
-        self.let_value(operand, |binder, operand| binder.branches(Some(operand), branches, otherwise))
+        self.let_value(operand, |binder, operand| {
+            binder.branches(Some(operand), branches, otherwise)
+        })
     }
 
-    fn branches(&mut self, operand: Option<Expr>, branches: &[[Term; 2]], otherwise: Option<&Term>) -> Result<Expr> {
-        let (mut conditions, mut results) = (Vec::new(), vec![self.term(otherwise.unwrap_or(&Term::Null))?]);
+    fn branches(
+        &mut self,
+        operand: Option<Expr>,
+        branches: &[[Term; 2]],
+        otherwise: Option<&Term>,
+    ) -> Result<Expr> {
+        let (mut conditions, mut results) =
+            (Vec::new(), vec![self.term(otherwise.unwrap_or(&Term::Null))?]);
         for [condition, result] in branches {
             conditions.push(match &operand {
-                Some(operand) => self.term(condition).and_then(|value| self.binary("=", operand.clone(), value))?,
+                Some(operand) => self
+                    .term(condition)
+                    .and_then(|value| self.binary("=", operand.clone(), value))?,
                 None => self.argument_of("CASE/WHEN", condition, BOOL)?,
             });
             results.push(self.term(result)?);
         }
         let case = self.unified("CASE", Op::Case, results)?;
-        let pairs = conditions.into_iter().zip(&case.args[1..]).flat_map(|(when, then)| [when, then.clone()]);
+        let pairs = conditions
+            .into_iter()
+            .zip(&case.args[1..])
+            .flat_map(|(when, then)| [when, then.clone()]);
         Ok(Expr { args: pairs.chain([case.args[0].clone()]).collect(), ..case })
     }
 
@@ -106,7 +132,9 @@ impl Binder<'_> {
         let to = modifier::resolve(type_name)?;
         let expr = match (term, to.0.element()) {
             (Term::Array(elements), Some(element)) => {
-                let elements = elements.iter().map(|it| self.term(it).and_then(|expr| self.cast(expr, (element, -1))));
+                let elements = elements
+                    .iter()
+                    .map(|it| self.term(it).and_then(|expr| self.cast(expr, (element, -1))));
                 Expr::new(Op::Array, to.0, elements.collect::<Result<Vec<_>>>()?)
             }
             _ => self.term(term)?,
@@ -133,7 +161,10 @@ impl Binder<'_> {
     }
 
     fn exists(&mut self, query: &Query) -> Result<Expr> {
-        Ok(Expr::predicate(subquery(SubqueryKind::Exists, self.query(query)?.plan, Expr::constant(BOOL, true)), []))
+        Ok(Expr::predicate(
+            subquery(SubqueryKind::Exists, self.query(query)?.plan, Expr::constant(BOOL, true)),
+            [],
+        ))
     }
 
     pub(super) fn one_column(&mut self, query: &Query) -> Result<(Plan, Output)> {
@@ -146,7 +177,11 @@ impl Binder<'_> {
 
     pub(super) fn query_as_value(&mut self, query: &Query, kind: SubqueryKind) -> Result<Output> {
         let (plan, Output { name, expr }) = self.one_column(query)?;
-        let (ty, modifier) = (if kind == SubqueryKind::Array { array_of(expr.ty)? } else { expr.ty }, expr.modifier);
-        Ok(Output { name, expr: Expr { modifier, ..Expr::new(subquery(kind, plan, expr), ty, []) } })
+        let (ty, modifier) =
+            (if kind == SubqueryKind::Array { array_of(expr.ty)? } else { expr.ty }, expr.modifier);
+        Ok(Output {
+            name,
+            expr: Expr { modifier, ..Expr::new(subquery(kind, plan, expr), ty, []) },
+        })
     }
 }

@@ -9,7 +9,9 @@ use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::expr::{Column, Expr, Op};
 use crate::console::sql::plan::{Node, Plan, Scan};
 use crate::console::sql::sequence::{Numbering, Sequence};
-use crate::console::sql::syntax::{Action, Body, Conflict, JoinKind, Query, Source, Term, Write, parse_expression};
+use crate::console::sql::syntax::{
+    Action, Body, Conflict, JoinKind, Query, Source, Term, Write, parse_expression,
+};
 use crate::console::sql::types::cast::Coercion;
 use crate::console::sql::types::{TEXT, Type, Value};
 use std::sync::Arc;
@@ -46,7 +48,9 @@ pub struct OnConflict {
 
 impl Change {
     pub fn exprs(&self) -> impl Iterator<Item = &Expr> {
-        self.values.iter().chain(self.conflict.iter().flat_map(|it| it.values.iter().chain(&it.conditions)))
+        self.values
+            .iter()
+            .chain(self.conflict.iter().flat_map(|it| it.values.iter().chain(&it.conditions)))
     }
 
     fn check_accepts_value(&self, index: usize) -> Result {
@@ -54,18 +58,28 @@ impl Change {
         if self.is_overriding || Numbering::of(&self.table, column) != Some(Numbering::Always) {
             return Ok(());
         }
-        Err(SqlError::new("428C9", format!("column \"{}\" is GENERATED ALWAYS, and takes only DEFAULT", column.name))
-            .with_hint("An INSERT may say OVERRIDING SYSTEM VALUE."))
+        Err(SqlError::new(
+            "428C9",
+            format!("column \"{}\" is GENERATED ALWAYS, and takes only DEFAULT", column.name),
+        )
+        .with_hint("An INSERT may say OVERRIDING SYSTEM VALUE."))
     }
 
     fn index_of(&self, name: &str) -> Result<usize> {
         let index = self.table.columns.iter().position(|column| column.name == name);
         index.ok_or_else(|| {
-            SqlError::new("42703", format!("column \"{name}\" of relation \"{}\" does not exist", self.table.name))
+            SqlError::new(
+                "42703",
+                format!("column \"{name}\" of relation \"{}\" does not exist", self.table.name),
+            )
         })
     }
 
-    fn indexes_of<'a>(&self, names: impl Iterator<Item = &'a String>, code: &'static str) -> Result<Vec<usize>> {
+    fn indexes_of<'a>(
+        &self,
+        names: impl Iterator<Item = &'a String>,
+        code: &'static str,
+    ) -> Result<Vec<usize>> {
         let mut indexes = Vec::new();
         for name in names {
             let index = self.index_of(name)?;
@@ -86,7 +100,10 @@ impl Binder<'_> {
             let Origin::Table(table) = scan.origin.clone() else {
                 return fail(
                     "42809",
-                    format!("\"{}\" shows the daemon's state, and cannot be written to", write.table),
+                    format!(
+                        "\"{}\" shows the daemon's state, and cannot be written to",
+                        write.table
+                    ),
                 );
             };
             if let Some(alias) = &write.alias {
@@ -103,7 +120,9 @@ impl Binder<'_> {
                 is_overriding: false,
             };
             let (plan, scope) = binder.action(&write.action, scan, relation, &mut change)?;
-            let returning = |binder: &mut Self| binder.scalar_only("RETURNING", |binder| binder.targets(&write.returning));
+            let returning = |binder: &mut Self| {
+                binder.scalar_only("RETURNING", |binder| binder.targets(&write.returning))
+            };
             let (outputs, _) = binder.within(scope, returning)?;
             Ok((Bound { plan, outputs }, change))
         })
@@ -121,7 +140,8 @@ impl Binder<'_> {
                 change.is_overriding = *is_overriding;
                 let plan = self.bind_insert(change, columns, rows.as_deref())?;
                 change.is_overriding = false;
-                change.conflict = conflict.as_ref().map(|it| self.conflict(change, it, &relation)).transpose()?;
+                change.conflict =
+                    conflict.as_ref().map(|it| self.conflict(change, it, &relation)).transpose()?;
                 Ok((plan, relation.into()))
             }
             Action::Change { assignments, from, filter } => {
@@ -155,14 +175,23 @@ impl Binder<'_> {
 
     fn coerce_to_column(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
         self.coerce(expr, to, Coercion::Assignment, &|from| {
-            SqlError::new("42804", format!("column \"{name}\" is of type {} but expression is of type {from}", to.0))
-                .with_hint("You will need to rewrite or cast the expression.")
+            SqlError::new(
+                "42804",
+                format!("column \"{name}\" is of type {} but expression is of type {from}", to.0),
+            )
+            .with_hint("You will need to rewrite or cast the expression.")
         })
     }
 
-    pub fn default_of(&mut self, name: &str, to: (Type, i32), default: Option<&str>) -> Result<Expr> {
+    pub fn default_of(
+        &mut self,
+        name: &str,
+        to: (Type, i32),
+        default: Option<&str>,
+    ) -> Result<Expr> {
         fn reads_outside(expr: &Expr) -> bool {
-            matches!(expr.op, Op::Subquery(..) | Op::Parameter(_)) || expr.args.iter().any(reads_outside)
+            matches!(expr.op, Op::Subquery(..) | Op::Parameter(_))
+                || expr.args.iter().any(reads_outside)
         }
         let Some(default) = default else { return Ok(Expr::constant(to.0, Value::Null)) };
         let term = parse_expression(default, self.depth_left)?;
@@ -179,7 +208,11 @@ impl Binder<'_> {
         if matches!(term, Term::Default) {
             return match Sequence::of(&change.table, index) {
                 Some(sequence) => Ok(Expr::new(Op::NextVal(sequence), column.ty, [])),
-                None => self.default_of(&defined.name, (column.ty, column.modifier), defined.default.as_deref()),
+                None => self.default_of(
+                    &defined.name,
+                    (column.ty, column.modifier),
+                    defined.default.as_deref(),
+                ),
             };
         }
         change.check_accepts_value(index)?;
@@ -188,9 +221,17 @@ impl Binder<'_> {
     }
 
     /// Returns the row after the assignments, or an empty row if there are none.
-    fn assigned_row(&mut self, change: &Change, assignments: &[(String, Term)]) -> Result<Vec<Expr>> {
-        let mut row: Vec<Expr> =
-            change.columns.iter().filter(|_| !assignments.is_empty()).map(|it| (*it).into()).collect();
+    fn assigned_row(
+        &mut self,
+        change: &Change,
+        assignments: &[(String, Term)],
+    ) -> Result<Vec<Expr>> {
+        let mut row: Vec<Expr> = change
+            .columns
+            .iter()
+            .filter(|_| !assignments.is_empty())
+            .map(|it| (*it).into())
+            .collect();
         let indexes = change.indexes_of(assignments.iter().map(|(name, _)| name), "42601")?;
         for (index, (_, term)) in indexes.into_iter().zip(assignments) {
             row[index] = self.value_for(change, index, term)?;
@@ -198,14 +239,24 @@ impl Binder<'_> {
         Ok(row)
     }
 
-    fn bind_insert(&mut self, change: &mut Change, names: &[String], query: Option<&Query>) -> Result<Plan> {
+    fn bind_insert(
+        &mut self,
+        change: &mut Change,
+        names: &[String],
+        query: Option<&Query>,
+    ) -> Result<Plan> {
         let indexes = match names {
             [] => (0..change.columns.len()).collect(),
             _ => change.indexes_of(names.iter(), "42701")?,
         };
-        let check_width = |width: usize| match width == indexes.len() || (width < indexes.len() && names.is_empty()) {
+        let check_width = |width: usize| match width == indexes.len()
+            || (width < indexes.len() && names.is_empty())
+        {
             true => Ok(()),
-            false => fail("42601", format!("INSERT has {width} expressions for {} target columns", indexes.len())),
+            false => fail(
+                "42601",
+                format!("INSERT has {width} expressions for {} target columns", indexes.len()),
+            ),
         };
         let Bound { plan, outputs } = match query.map(|query| (query, &query.body)) {
             None => Bound { plan: Plan::one_row(), outputs: Vec::new() },
@@ -216,12 +267,17 @@ impl Binder<'_> {
             Some((query, _)) => {
                 let bound = self.query(query)?;
                 check_width(bound.outputs.len())?;
-                indexes[..bound.outputs.len()].iter().try_for_each(|index| change.check_accepts_value(*index))?;
+                indexes[..bound.outputs.len()]
+                    .iter()
+                    .try_for_each(|index| change.check_accepts_value(*index))?;
                 bound
             }
         };
         for (index, column) in change.columns.clone().into_iter().enumerate() {
-            let given = indexes.iter().position(|it| *it == index).and_then(|position| outputs.get(position));
+            let given = indexes
+                .iter()
+                .position(|it| *it == index)
+                .and_then(|position| outputs.get(position));
             let (name, to) = (&change.table.columns[index].name, (column.ty, column.modifier));
             let value = match given {
                 Some(output) => self.coerce_to_column(name, to, output.expr.clone())?,
@@ -232,35 +288,64 @@ impl Binder<'_> {
         Ok(plan)
     }
 
-    /// Binds the `VALUES` of an `INSERT`. Unlike in a query, each value is cast to its column's type individually.
-    fn insert_values(&mut self, change: &Change, indexes: &[usize], rows: &[Vec<Term>]) -> Result<Bound> {
+    /// Binds the `VALUES` of an `INSERT`. Unlike in a query, each value is cast to its column's
+    /// type individually.
+    fn insert_values(
+        &mut self,
+        change: &Change,
+        indexes: &[usize],
+        rows: &[Vec<Term>],
+    ) -> Result<Bound> {
         if rows.iter().any(|row| row.len() != indexes.len()) {
             return fail("42601", "VALUES lists must all be the same length");
         }
-        let bind =
-            |row: &Vec<Term>| indexes.iter().zip(row).map(|(at, term)| self.value_for(change, *at, term)).collect();
+        let bind = |row: &Vec<Term>| {
+            indexes.iter().zip(row).map(|(at, term)| self.value_for(change, *at, term)).collect()
+        };
         let rows = rows.iter().map(bind).collect::<Result<_>>()?;
-        let columns: Vec<_> = indexes.iter().map(|at| Column { id: self.new_id(), ..change.columns[*at] }).collect();
+        let columns: Vec<_> =
+            indexes.iter().map(|at| Column { id: self.new_id(), ..change.columns[*at] }).collect();
         let outputs = columns.iter().map(|column| Output::new("", *column)).collect();
         Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
     }
 
-    fn conflict(&mut self, change: &Change, conflict: &Conflict, target: &Relation) -> Result<OnConflict> {
+    fn conflict(
+        &mut self,
+        change: &Change,
+        conflict: &Conflict,
+        target: &Relation,
+    ) -> Result<OnConflict> {
         let table = &change.table;
-        let key: Vec<_> = (0..table.columns.len()).filter(|index| table.columns[*index].key).collect();
+        let key: Vec<_> =
+            (0..table.columns.len()).filter(|index| table.columns[*index].key).collect();
         let mut named = change.indexes_of(conflict.columns.iter(), "42701")?;
         named.sort_unstable();
         if !named.is_empty() && named != key {
-            return fail("42P10", "there is no unique or exclusion constraint matching the ON CONFLICT specification");
+            return fail(
+                "42P10",
+                "there is no unique or exclusion constraint matching the ON CONFLICT specification",
+            );
         }
-        if let Some(name) =
-            conflict.constraint.as_ref().filter(|it| key.is_empty() || **it != format!("{}_pkey", table.name))
+        if let Some(name) = conflict
+            .constraint
+            .as_ref()
+            .filter(|it| key.is_empty() || **it != format!("{}_pkey", table.name))
         {
-            return fail("42704", format!("constraint \"{name}\" for table \"{}\" does not exist", table.name));
+            return fail(
+                "42704",
+                format!("constraint \"{name}\" for table \"{}\" does not exist", table.name),
+            );
         }
-        let excluded: Vec<_> = change.columns.iter().map(|column| Column { id: self.new_id(), ..*column }).collect();
-        let outputs = target.columns.iter().zip(&excluded).map(|(own, column)| Output::new(&own.name, *column)).collect();
-        let scope = Scope::from(target.clone()).concat(Relation::new("excluded", outputs).into())?;
+        let excluded: Vec<_> =
+            change.columns.iter().map(|column| Column { id: self.new_id(), ..*column }).collect();
+        let outputs = target
+            .columns
+            .iter()
+            .zip(&excluded)
+            .map(|(own, column)| Output::new(&own.name, *column))
+            .collect();
+        let scope =
+            Scope::from(target.clone()).concat(Relation::new("excluded", outputs).into())?;
         let ((values, conditions), _) = self.within(scope, |binder| {
             Ok((
                 binder.assigned_row(change, &conflict.assignments)?,

@@ -1,4 +1,5 @@
-//! Name resolution for relations, and an emulation of PostgreSQL 15's `pg_catalog` and `information_schema`.
+//! Name resolution for relations, and an emulation of PostgreSQL 15's `pg_catalog` and
+//! `information_schema`.
 
 mod rows;
 mod standard;
@@ -8,7 +9,9 @@ use super::errors::fail;
 use super::sequence::Numbering;
 use super::syntax::keywords::quoted;
 use super::syntax::{Name, parse_name, parse_type};
-use super::types::{FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form};
+use super::types::{
+    FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
+};
 use crate::console::database::{Table, TableColumn};
 use crate::console::engine::{Context, View};
 use crate::console::error::{Result, SqlError};
@@ -23,7 +26,8 @@ const VIEWS: &str = "untorn";
 const USER_OID: i64 = 10;
 /// The OID of the first type that is defined at a source.
 const FOREIGN_OID: i64 = 1 << 14;
-/// The functions that `regproc` columns refer to, with their OIDs. Clients recognize array types by them.
+/// The functions that `regproc` columns refer to, with their OIDs. Clients recognize array types by
+/// them.
 const PROCEDURES: [(i64, &str); 2] = [(750, "array_in"), (2_400, "array_recv")];
 
 /// Where the rows of a relation come from.
@@ -81,7 +85,8 @@ impl Origin {
 
     pub fn attributes(&self) -> Vec<Attribute> {
         let table_attribute = |table: &Table, column: &TableColumn| {
-            let identity = Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
+            let identity =
+                Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
             let (ty, modifier) = modifier::parse_column_type(&column.type_name);
             Attribute {
                 is_key: column.key,
@@ -93,22 +98,30 @@ impl Origin {
             }
         };
         match self {
-            Self::Table(table) => table.columns.iter().map(|column| table_attribute(table, column)).collect(),
-            Self::View(view) => {
-                view.fields().iter().map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier)).collect()
+            Self::Table(table) => {
+                table.columns.iter().map(|column| table_attribute(table, column)).collect()
             }
-            Self::System(system) => system.columns().map(|(name, ty, _)| Attribute::plain(name, ty, -1)).collect(),
+            Self::View(view) => view
+                .fields()
+                .iter()
+                .map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier))
+                .collect(),
+            Self::System(system) => {
+                system.columns().map(|(name, ty, _)| Attribute::plain(name, ty, -1)).collect()
+            }
         }
     }
 }
 
-/// Returns the schemas in which an unqualified name is looked up. The local schema is always included, because new tables are created there.
+/// Returns the schemas in which an unqualified name is looked up. The local schema is always
+/// included, because new tables are created there.
 pub fn search_path(context: &dyn Context) -> Vec<String> {
     let setting = context.setting("search_path").unwrap_or_else(|| "public".into());
-    let named = setting.split(',').filter_map(|part| parse_name(part).ok()).map(|name| match name.last() {
-        "$user" => context.user(),
-        schema => schema.to_owned(),
-    });
+    let named =
+        setting.split(',').filter_map(|part| parse_name(part).ok()).map(|name| match name.last() {
+            "$user" => context.user(),
+            schema => schema.to_owned(),
+        });
     let mut path = vec![PG_CATALOG.to_owned()];
     for schema in named.chain(context.database().ok().map(|database| database.local_schema())) {
         if !path.contains(&schema) {
@@ -122,21 +135,26 @@ pub fn missing_relation(name: &Name) -> SqlError {
     SqlError::new("42P01", format!("relation \"{name}\" does not exist"))
 }
 
-/// Resolves a relation name. The database is consulted only if necessary, because on a standby that fails with an error that explains why.
+/// Resolves a relation name. The database is consulted only if necessary, because on a standby that
+/// fails with an error that explains why.
 pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
-    let schemas = name.qualifier().map_or_else(|| search_path(context), |schema| vec![schema.to_owned()]);
+    let schemas =
+        name.qualifier().map_or_else(|| search_path(context), |schema| vec![schema.to_owned()]);
     let mut database = None;
     for schema in &schemas {
         let found = match schema.as_str() {
-            PG_CATALOG | INFORMATION_SCHEMA => {
-                System::all().find(|it| it.name == name.last() && it.schema() == schema).map(Origin::System)
-            }
+            PG_CATALOG | INFORMATION_SCHEMA => System::all()
+                .find(|it| it.name == name.last() && it.schema() == schema)
+                .map(Origin::System),
             _ => {
                 let views = if schema == VIEWS { context.views() } else { Vec::new() };
-                views.into_iter().find(|view| view.name() == name.last()).map(Origin::View).or_else(|| {
-                    let database = database.get_or_insert_with(|| context.database()).as_ref().ok()?;
-                    database.table(schema, name.last()).map(Origin::Table)
-                })
+                views.into_iter().find(|view| view.name() == name.last()).map(Origin::View).or_else(
+                    || {
+                        let database =
+                            database.get_or_insert_with(|| context.database()).as_ref().ok()?;
+                        database.table(schema, name.last()).map(Origin::Table)
+                    },
+                )
             }
         };
         if let Some(origin) = found {
@@ -147,7 +165,8 @@ pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
 }
 
 pub struct Relation {
-    /// The three OIDs after this one are reserved: one for its index, one for its constraint, and a spare.
+    /// The three OIDs after this one are reserved: one for its index, one for its constraint, and a
+    /// spare.
     pub oid: i64,
     pub origin: Origin,
     attributes: Vec<Attribute>,
@@ -176,7 +195,8 @@ impl Relation {
     }
 
     fn is_view(&self) -> bool {
-        matches!(self.origin, Origin::View(_)) || matches!(self.origin, Origin::System(system) if system.oid == 0)
+        matches!(self.origin, Origin::View(_))
+            || matches!(self.origin, Origin::System(system) if system.oid == 0)
     }
 
     pub fn full_name(&self) -> String {
@@ -185,7 +205,11 @@ impl Relation {
 
     pub fn index_definition(&self, table: &str) -> String {
         let columns: Vec<_> = self.key().map(|(_, column)| quoted(&column.name)).collect();
-        format!("CREATE UNIQUE INDEX {} ON {table} USING btree ({})", quoted(&self.key_name()), columns.join(", "))
+        format!(
+            "CREATE UNIQUE INDEX {} ON {table} USING btree ({})",
+            quoted(&self.key_name()),
+            columns.join(", ")
+        )
     }
 }
 
@@ -197,7 +221,8 @@ pub struct Catalog {
     foreign_types: Vec<String>,
 }
 
-/// Chooses the OID for a name. Clients cache OIDs across statements, so an OID is derived from the name, not from which other objects exist.
+/// Chooses the OID for a name. Clients cache OIDs across statements, so an OID is derived from the
+/// name, not from which other objects exist.
 fn oid_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
     let first = (1 << 20) + i64::from(crc32fast::hash(name.as_bytes()) >> 4) * 4;
     (first..).step_by(4).find(|oid| !is_taken(*oid)).unwrap_or(first)
@@ -207,25 +232,32 @@ impl Catalog {
     pub fn new(context: Arc<dyn Context>) -> Self {
         let database = context.database().ok();
         let tables = database.iter().flat_map(|database| database.tables()).map(Origin::Table);
-        let origins = System::all().map(Origin::System).chain(context.views().into_iter().map(Origin::View));
+        let origins =
+            System::all().map(Origin::System).chain(context.views().into_iter().map(Origin::View));
         let mut relations = BTreeMap::new();
         for origin in origins.chain(tables) {
             let oid = match origin {
                 Origin::System(system) if system.oid != 0 => system.oid,
-                _ => oid_for(&format!("{}.{}", origin.schema(), origin.name()), |it| relations.contains_key(&it)),
+                _ => oid_for(&format!("{}.{}", origin.schema(), origin.name()), |it| {
+                    relations.contains_key(&it)
+                }),
             };
             relations.insert(oid, Relation { oid, attributes: origin.attributes(), origin });
         }
-        let mut schemas = BTreeMap::from([(PG_CATALOG.to_owned(), 11), ("public".to_owned(), 2_200)]);
+        let mut schemas =
+            BTreeMap::from([(PG_CATALOG.to_owned(), 11), ("public".to_owned(), 2_200)]);
         let used = relations.values().map(|relation| relation.origin.schema().to_owned());
         for schema in used.chain(database.map(|database| database.local_schema())) {
             if !schemas.contains_key(&schema) {
-                let oid = oid_for(&schema, |candidate| schemas.values().any(|taken| *taken == candidate));
+                let oid =
+                    oid_for(&schema, |candidate| schemas.values().any(|taken| *taken == candidate));
                 schemas.insert(schema, oid);
             }
         }
-        let foreign = relations.values().flat_map(|it| &it.attributes).filter_map(|it| it.foreign.clone());
-        let foreign_types = foreign.collect::<std::collections::BTreeSet<_>>().into_iter().collect();
+        let foreign =
+            relations.values().flat_map(|it| &it.attributes).filter_map(|it| it.foreign.clone());
+        let foreign_types =
+            foreign.collect::<std::collections::BTreeSet<_>>().into_iter().collect();
         Self { context, relations, schemas, foreign_types }
     }
 
@@ -242,33 +274,46 @@ impl Catalog {
     }
 
     fn type_oid(&self, attribute: &Attribute) -> i64 {
-        let foreign = attribute.foreign.as_ref().and_then(|name| self.foreign_types.binary_search(name).ok());
+        let foreign =
+            attribute.foreign.as_ref().and_then(|name| self.foreign_types.binary_search(name).ok());
         foreign.map_or(attribute.ty.0.into(), |index| FOREIGN_OID + index as i64)
     }
 
     /// Returns the schemas of the search path that exist.
     pub fn path(&self) -> Vec<String> {
-        search_path(&*self.context).into_iter().filter(|schema| self.schemas.contains_key(schema)).collect()
+        search_path(&*self.context)
+            .into_iter()
+            .filter(|schema| self.schemas.contains_key(schema))
+            .collect()
     }
 
     fn lookup(&self, schemas: &[String], name: &str) -> Option<&Relation> {
-        let named: Vec<_> = self.relations.values().filter(|relation| relation.origin.name() == name).collect();
-        schemas.iter().find_map(|schema| named.iter().find(|relation| relation.origin.schema() == schema).copied())
+        let named: Vec<_> =
+            self.relations.values().filter(|relation| relation.origin.name() == name).collect();
+        schemas.iter().find_map(|schema| {
+            named.iter().find(|relation| relation.origin.schema() == schema).copied()
+        })
     }
 
     /// Returns the relation with this OID, or the table whose index has this OID.
     fn owner(&self, oid: i64) -> Option<&Relation> {
-        self.relation(oid).or_else(|| self.relation(oid - 1).filter(|table| table.key().next().is_some()))
+        self.relation(oid)
+            .or_else(|| self.relation(oid - 1).filter(|table| table.key().next().is_some()))
     }
 
     pub fn is_visible(&self, oid: i64) -> Option<bool> {
         let relation = self.owner(oid)?;
-        Some(self.lookup(&self.path(), relation.origin.name()).is_some_and(|found| found.oid == relation.oid))
+        Some(
+            self.lookup(&self.path(), relation.origin.name())
+                .is_some_and(|found| found.oid == relation.oid),
+        )
     }
 
     pub fn type_name(&self, oid: i64, modifier: i32) -> String {
         match usize::try_from(oid - FOREIGN_OID) {
-            Ok(index) => self.foreign_types.get(index).map_or("???".to_owned(), |name| quoted(name)),
+            Ok(index) => {
+                self.foreign_types.get(index).map_or("???".to_owned(), |name| quoted(name))
+            }
             Err(_) if oid == 0 => "-".to_owned(),
             Err(_) => modifier::format_type(Type(oid as u32), modifier),
         }
@@ -280,14 +325,25 @@ impl Catalog {
             _ if oid == 0 => Some("-".to_owned()),
             REGTYPE => Some(self.type_name(oid, -1)),
             REGCLASS => self.owner(oid).map(|relation| {
-                let name =
-                    if relation.oid == oid { quoted(relation.origin.name()) } else { quoted(&relation.key_name()) };
-                let schema = (self.is_visible(oid) != Some(true)).then(|| quoted(relation.origin.schema()) + ".");
+                let name = if relation.oid == oid {
+                    quoted(relation.origin.name())
+                } else {
+                    quoted(&relation.key_name())
+                };
+                let schema = (self.is_visible(oid) != Some(true))
+                    .then(|| quoted(relation.origin.schema()) + ".");
                 schema.unwrap_or_default() + &name
             }),
-            REGNAMESPACE => self.schemas.iter().find(|(_, number)| **number == oid).map(|(name, _)| quoted(name)),
+            REGNAMESPACE => self
+                .schemas
+                .iter()
+                .find(|(_, number)| **number == oid)
+                .map(|(name, _)| quoted(name)),
             REGROLE => Some(quoted(&self.context.user())),
-            _ => PROCEDURES.iter().find(|(number, _)| *number == oid).map(|(_, name)| (*name).to_owned()),
+            _ => PROCEDURES
+                .iter()
+                .find(|(number, _)| *number == oid)
+                .map(|(_, name)| (*name).to_owned()),
         };
         name.unwrap_or_else(|| oid.to_string())
     }
@@ -304,15 +360,22 @@ impl Catalog {
         let missing = |code, what| SqlError::new(code, format!("{what} \"{name}\" does not exist"));
         match ty {
             REGCLASS => {
-                let schemas = name.qualifier().map_or_else(|| self.path(), |schema| vec![schema.to_owned()]);
-                self.lookup(&schemas, name.last()).map(|relation| relation.oid).ok_or_else(|| missing_relation(&name))
+                let schemas =
+                    name.qualifier().map_or_else(|| self.path(), |schema| vec![schema.to_owned()]);
+                self.lookup(&schemas, name.last())
+                    .map(|relation| relation.oid)
+                    .ok_or_else(|| missing_relation(&name))
             }
-            REGNAMESPACE => self.schemas.get(name.last()).copied().ok_or_else(|| missing("3F000", "schema")),
+            REGNAMESPACE => {
+                self.schemas.get(name.last()).copied().ok_or_else(|| missing("3F000", "schema"))
+            }
             REGPROC => {
                 let found = PROCEDURES.iter().find(|(_, known)| *known == name.last());
                 found.map(|(number, _)| *number).ok_or_else(|| missing("42883", "function"))
             }
-            _ => (name.last() == self.context.user()).then_some(USER_OID).ok_or_else(|| missing("42704", "role")),
+            _ => (name.last() == self.context.user())
+                .then_some(USER_OID)
+                .ok_or_else(|| missing("42704", "role")),
         }
     }
 }

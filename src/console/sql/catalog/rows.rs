@@ -75,18 +75,30 @@ pub(super) fn attributes(catalog: &Catalog) -> Vec<Row> {
     };
     let mut rows = Vec::new();
     for relation in catalog.relations.values() {
-        rows.extend(relation.numbered().map(|(number, it)| describe(relation.oid, number, it, false)));
         rows.extend(
-            (1..).zip(relation.key()).map(|(number, (_, it))| describe(relation.index_oid(), number, it, true)),
+            relation.numbered().map(|(number, it)| describe(relation.oid, number, it, false)),
+        );
+        rows.extend(
+            (1..)
+                .zip(relation.key())
+                .map(|(number, (_, it))| describe(relation.index_oid(), number, it, true)),
         );
     }
     rows
 }
 
 pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
-    let columns = catalog.relations.values().flat_map(|table| table.numbered().map(move |column| (table, column)));
-    let defaults = columns.filter_map(|(table, (number, column))| Some((table.oid, number, column.default.as_ref()?)));
-    (FOREIGN_OID * 2..).zip(defaults).map(|(oid, it)| row![oid: oid, adrelid: it.0, adnum: it.1, adbin: it.2]).collect()
+    let columns = catalog
+        .relations
+        .values()
+        .flat_map(|table| table.numbered().map(move |column| (table, column)));
+    let defaults = columns.filter_map(|(table, (number, column))| {
+        Some((table.oid, number, column.default.as_ref()?))
+    });
+    (FOREIGN_OID * 2..)
+        .zip(defaults)
+        .map(|(oid, it)| row![oid: oid, adrelid: it.0, adnum: it.1, adbin: it.2])
+        .collect()
 }
 
 pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
@@ -107,11 +119,21 @@ pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
     });
     let public = catalog.schemas.get("public").copied().unwrap_or_default();
     let foreign = (FOREIGN_OID..).zip(&catalog.foreign_types);
-    builtin.chain(foreign.map(|(oid, name)| row![oid: oid, typname: name, typnamespace: public])).collect()
+    builtin
+        .chain(foreign.map(|(oid, name)| row![oid: oid, typname: name, typnamespace: public]))
+        .collect()
 }
 
-fn join_key_columns(table: &Relation, separator: &str, value: fn(usize, &Attribute) -> i64) -> String {
-    table.key().map(|(number, column)| value(number, column).to_string()).collect::<Vec<_>>().join(separator)
+fn join_key_columns(
+    table: &Relation,
+    separator: &str,
+    value: fn(usize, &Attribute) -> i64,
+) -> String {
+    table
+        .key()
+        .map(|(number, column)| value(number, column).to_string())
+        .collect::<Vec<_>>()
+        .join(separator)
 }
 
 pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
@@ -142,7 +164,10 @@ pub(super) fn database(catalog: &Catalog) -> Vec<Row> {
 }
 
 pub(super) fn methods(_: &Catalog) -> Vec<Row> {
-    vec![row![oid: HEAP, amname: "heap", amtype: "t"], row![oid: BTREE, amname: "btree", amtype: "i"]]
+    vec![
+        row![oid: HEAP, amname: "heap", amtype: "t"],
+        row![oid: BTREE, amname: "btree", amtype: "i"],
+    ]
 }
 
 pub(super) fn collations(_: &Catalog) -> Vec<Row> {
@@ -158,7 +183,10 @@ pub(super) fn role(catalog: &Catalog) -> Vec<Row> {
 
 pub(super) fn settings(catalog: &Catalog) -> Vec<Row> {
     let settings = catalog.context.settings();
-    settings.iter().map(|(name, value)| row![name: name, setting: value, boot_val: value, reset_val: value]).collect()
+    settings
+        .iter()
+        .map(|(name, value)| row![name: name, setting: value, boot_val: value, reset_val: value])
+        .collect()
 }
 
 pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
@@ -172,7 +200,8 @@ pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
 }
 
 pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
-    let views = catalog.relations.values().filter(|relation| relation.is_view()).map(|view| &view.origin);
+    let views =
+        catalog.relations.values().filter(|relation| relation.is_view()).map(|view| &view.origin);
     views
         .map(|view| row![schemaname: view.schema(), viewname: view.name(), viewowner: catalog.context.user()])
         .collect()
@@ -190,6 +219,9 @@ pub(super) fn index_definitions(catalog: &Catalog) -> Vec<Row> {
 
 /// Lists the tables, without any counts: no statistics are collected.
 pub(super) fn statistics(catalog: &Catalog) -> Vec<Row> {
-    let tables = catalog.relations.values().filter(|relation| matches!(relation.origin, Origin::Table(_)));
-    tables.map(|it| row![relid: it.oid, schemaname: it.origin.schema(), relname: it.origin.name()]).collect()
+    let tables =
+        catalog.relations.values().filter(|relation| matches!(relation.origin, Origin::Table(_)));
+    tables
+        .map(|it| row![relid: it.oid, schemaname: it.origin.schema(), relname: it.origin.name()])
+        .collect()
 }

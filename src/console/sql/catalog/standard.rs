@@ -5,7 +5,8 @@ use super::{Attribute, Catalog, Origin, PG_CATALOG, Relation};
 use crate::console::sql::sequence::Numbering;
 use crate::console::sql::types::modifier::precision_and_scale;
 use crate::console::sql::types::{
-    BPCHAR, DATE, FLOAT4, FLOAT8, INT2, INT4, INT8, INTERVAL, NUMERIC, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, VARCHAR,
+    BPCHAR, DATE, FLOAT4, FLOAT8, INT2, INT4, INT8, INTERVAL, NUMERIC, TEXT, TIME, TIMESTAMP,
+    TIMESTAMPTZ, VARCHAR,
 };
 
 fn yes_or_no(value: bool) -> &'static str {
@@ -29,25 +30,39 @@ fn relation_row(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
 
 pub(super) fn schemata(catalog: &Catalog) -> Vec<Row> {
     let (database, user) = (catalog.context.database_name(), catalog.context.user());
-    catalog.schemas.keys().map(|name| row![catalog_name: database, schema_name: name, schema_owner: user]).collect()
+    catalog
+        .schemas
+        .keys()
+        .map(|name| row![catalog_name: database, schema_name: name, schema_owner: user])
+        .collect()
 }
 
 pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
     let kind = |relation: &Relation| if relation.is_view() { "VIEW" } else { "BASE TABLE" };
-    let table = |it| relation_row(catalog, it, row![table_type: kind(it), is_insertable_into: is_writable(it)]);
+    let table = |it| {
+        relation_row(catalog, it, row![table_type: kind(it), is_insertable_into: is_writable(it)])
+    };
     catalog.relations.values().map(table).collect()
 }
 
 pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
-    catalog.relations.values().filter(|it| it.is_view()).map(|view| relation_row(catalog, view, Row::new())).collect()
+    catalog
+        .relations
+        .values()
+        .filter(|it| it.is_view())
+        .map(|view| relation_row(catalog, view, Row::new()))
+        .collect()
 }
 
 pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
-    let columns = catalog.relations.values().flat_map(|it| it.numbered().map(move |column| (it, column)));
+    let columns =
+        catalog.relations.values().flat_map(|it| it.numbered().map(move |column| (it, column)));
     let describe = |(relation, (number, column)): (&Relation, (usize, &Attribute))| {
         let (data_type, schema, name) = match &column.foreign {
             Some(name) => ("USER-DEFINED".to_owned(), "public", name.as_str()),
-            None if column.ty.element().is_some() => ("ARRAY".to_owned(), PG_CATALOG, column.ty.name()),
+            None if column.ty.element().is_some() => {
+                ("ARRAY".to_owned(), PG_CATALOG, column.ty.name())
+            }
             None => (column.ty.to_string(), PG_CATALOG, column.ty.name()),
         };
         let mut row = row![
@@ -55,9 +70,18 @@ pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
             data_type: data_type, udt_catalog: catalog.context.database_name(), udt_schema: schema, udt_name: name,
             is_updatable: is_writable(relation),
         ];
-        row.extend(column.default.iter().flat_map(|default| row![column_default: default]).chain(sizes(column)));
-        let generation = column.identity.map(|it| if it == Numbering::Always { "ALWAYS" } else { "BY DEFAULT" });
-        row.extend(generation.into_iter().flat_map(|it| row![is_identity: "YES", identity_generation: it]));
+        row.extend(
+            column
+                .default
+                .iter()
+                .flat_map(|default| row![column_default: default])
+                .chain(sizes(column)),
+        );
+        let generation =
+            column.identity.map(|it| if it == Numbering::Always { "ALWAYS" } else { "BY DEFAULT" });
+        row.extend(
+            generation.into_iter().flat_map(|it| row![is_identity: "YES", identity_generation: it]),
+        );
         relation_row(catalog, relation, row)
     };
     columns.map(describe).collect()
@@ -88,12 +112,19 @@ fn sizes(column: &Attribute) -> Row {
 }
 
 pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
-    catalog.relations_with_key().map(|table| relation_row(catalog, table, row![constraint_type: "PRIMARY KEY"])).collect()
+    catalog
+        .relations_with_key()
+        .map(|table| relation_row(catalog, table, row![constraint_type: "PRIMARY KEY"]))
+        .collect()
 }
 
 pub(super) fn key_columns(catalog: &Catalog) -> Vec<Row> {
-    let columns = catalog.relations_with_key().flat_map(|table| (1..).zip(table.key()).map(move |column| (table, column)));
+    let columns = catalog
+        .relations_with_key()
+        .flat_map(|table| (1..).zip(table.key()).map(move |column| (table, column)));
     columns
-        .map(|(table, (position, (_, it)))| relation_row(catalog, table, row![column_name: it.name, ordinal_position: position]))
+        .map(|(table, (position, (_, it)))| {
+            relation_row(catalog, table, row![column_name: it.name, ordinal_position: position])
+        })
         .collect()
 }

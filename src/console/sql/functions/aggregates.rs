@@ -17,7 +17,8 @@ pub enum AggregateKind {
     Strings,
     Array,
     Json,
-    /// The arguments are the fraction and the expression that `WITHIN TRANSACTIONS_PER_SYNC` orders by.
+    /// The arguments are the fraction and the expression that `WITHIN TRANSACTIONS_PER_SYNC` orders
+    /// by.
     Percentile {
         is_continuous: bool,
     },
@@ -37,21 +38,41 @@ pub enum WindowFunction {
     Last,
 }
 
-const SUMS: &str = "int2>int8 int4>int8 int8>numeric numeric>numeric float4>float4 float8>float8 interval>interval";
-const STATISTICS: &str = "int2>numeric int4>numeric int8>numeric numeric>numeric float4>float8 float8>float8";
-const EXTREMES: &str = "int2>int2 int4>int4 int8>int8 oid>oid numeric>numeric float4>float4 float8>float8 text>text \
-    bpchar>bpchar date>date time>time timestamp>timestamp timestamptz>timestamptz interval>interval anyarray>anyarray";
-const NEIGHBORS: &str = "anyelement>anyelement anyelement,int4>anyelement anyelement,int4,anyelement>anyelement";
+const SUMS: &str = "int2>int8 int4>int8 int8>numeric numeric>numeric float4>float4 float8>float8 \
+     interval>interval";
+const STATISTICS: &str =
+    "int2>numeric int4>numeric int8>numeric numeric>numeric float4>float8 float8>float8";
+const EXTREMES: &str = "int2>int2 int4>int4 int8>int8 oid>oid numeric>numeric float4>float4 \
+     float8>float8 text>text bpchar>bpchar date>date time>time timestamp>timestamp \
+     timestamptz>timestamptz interval>interval anyarray>anyarray";
+const NEIGHBORS: &str =
+    "anyelement>anyelement anyelement,int4>anyelement anyelement,int4,anyelement>anyelement";
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("count", ">int8 any>int8", Aggregate(AggregateKind::Count)),
     ("sum", SUMS, Aggregate(AggregateKind::Sum)),
     ("avg", STATISTICS, Aggregate(AggregateKind::Average)),
     ("avg", "interval>interval", Aggregate(AggregateKind::Average)),
-    ("variance var_samp", STATISTICS, Aggregate(AggregateKind::Variance { is_sample: true, is_stddev: false })),
-    ("var_pop", STATISTICS, Aggregate(AggregateKind::Variance { is_sample: false, is_stddev: false })),
-    ("stddev stddev_samp", STATISTICS, Aggregate(AggregateKind::Variance { is_sample: true, is_stddev: true })),
-    ("stddev_pop", STATISTICS, Aggregate(AggregateKind::Variance { is_sample: false, is_stddev: true })),
+    (
+        "variance var_samp",
+        STATISTICS,
+        Aggregate(AggregateKind::Variance { is_sample: true, is_stddev: false }),
+    ),
+    (
+        "var_pop",
+        STATISTICS,
+        Aggregate(AggregateKind::Variance { is_sample: false, is_stddev: false }),
+    ),
+    (
+        "stddev stddev_samp",
+        STATISTICS,
+        Aggregate(AggregateKind::Variance { is_sample: true, is_stddev: true }),
+    ),
+    (
+        "stddev_pop",
+        STATISTICS,
+        Aggregate(AggregateKind::Variance { is_sample: false, is_stddev: true }),
+    ),
     ("min", EXTREMES, Aggregate(AggregateKind::Extreme(Ordering::Less))),
     ("max", EXTREMES, Aggregate(AggregateKind::Extreme(Ordering::Greater))),
     ("bool_and every", "bool>bool", Aggregate(AggregateKind::Extreme(Ordering::Less))),
@@ -60,8 +81,16 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("array_agg", "anyelement>anyarray", Aggregate(AggregateKind::Array)),
     ("json_agg", "any>json", Aggregate(AggregateKind::Json)),
     ("jsonb_agg", "any>jsonb", Aggregate(AggregateKind::Json)),
-    ("percentile_cont", "float8,float8>float8", Aggregate(AggregateKind::Percentile { is_continuous: true })),
-    ("percentile_disc", "float8,anyelement>anyelement", Aggregate(AggregateKind::Percentile { is_continuous: false })),
+    (
+        "percentile_cont",
+        "float8,float8>float8",
+        Aggregate(AggregateKind::Percentile { is_continuous: true }),
+    ),
+    (
+        "percentile_disc",
+        "float8,anyelement>anyelement",
+        Aggregate(AggregateKind::Percentile { is_continuous: false }),
+    ),
     ("row_number", ">int8", Window(WindowFunction::RowNumber)),
     ("rank", ">int8", Window(WindowFunction::Rank)),
     ("dense_rank", ">int8", Window(WindowFunction::DenseRank)),

@@ -1,6 +1,6 @@
 //! Arithmetic operators and mathematical functions. A result that overflows its type is an error.
 
-use super::Body::{Unsupported, Set, Strict, Volatile};
+use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
 use crate::console::error::Result;
 use crate::console::sql::errors::{division_by_zero, fail};
@@ -10,7 +10,8 @@ use crate::console::sql::types::text_form::checked_integer;
 use crate::console::sql::types::{INT4, Value};
 
 const INTEGERS: &str = "int2,int2>int2 int4,int4>int4 int8,int8>int8";
-const FLOATS: &str = "float4,float4>float4 float8,float8>float8 float4,float8>float8 float8,float4>float8";
+const FLOATS: &str =
+    "float4,float4>float4 float8,float8>float8 float4,float8>float8 float8,float4>float8";
 const NUMERICS: &str = "numeric,numeric>numeric";
 const INTEGER: &str = "int2>int2 int4>int4 int8>int8";
 const FLOAT: &str = "float8>float8";
@@ -29,19 +30,35 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("|", INTEGERS, Strict(|call| ok(call[0].int() | call[1].int()))),
     ("#", INTEGERS, Strict(|call| ok(call[0].int() ^ call[1].int()))),
     ("~", INTEGER, Strict(|call| ok(!call[0].int()))),
-    ("<<", "int4,int4>int4 int8,int4>int8", Strict(|call| shift(call, i32::wrapping_shl, i64::wrapping_shl))),
-    (">>", "int4,int4>int4 int8,int4>int8", Strict(|call| shift(call, i32::wrapping_shr, i64::wrapping_shr))),
+    (
+        "<<",
+        "int4,int4>int4 int8,int4>int8",
+        Strict(|call| shift(call, i32::wrapping_shl, i64::wrapping_shl)),
+    ),
+    (
+        ">>",
+        "int4,int4>int4 int8,int4>int8",
+        Strict(|call| shift(call, i32::wrapping_shr, i64::wrapping_shr)),
+    ),
     ("<< >>", "int2,int4>int2", Unsupported),
     ("+", FLOATS, Strict(|call| float(call, call[0].float() + call[1].float(), false))),
     ("-", FLOATS, Strict(|call| float(call, call[0].float() - call[1].float(), false))),
-    ("*", FLOATS, Strict(|call| float(call, call[0].float() * call[1].float(), call[1].float() != 0.0))),
+    (
+        "*",
+        FLOATS,
+        Strict(|call| float(call, call[0].float() * call[1].float(), call[1].float() != 0.0)),
+    ),
     ("/", FLOATS, Strict(divide_floats)),
     ("+", NUMERICS, Strict(|call| ok(call[0].numeric().plus(call[1].numeric())?))),
     ("-", NUMERICS, Strict(|call| ok(call[0].numeric().plus(&call[1].numeric().negated())?))),
     ("*", NUMERICS, Strict(|call| ok(call[0].numeric().times(call[1].numeric())?))),
     ("/", NUMERICS, Strict(|call| ok(call[0].numeric().divided(call[1].numeric())?))),
     ("% mod", NUMERICS, Strict(|call| ok(call[0].numeric().remainder(call[1].numeric())?))),
-    ("div", NUMERICS, Strict(|call| ok(call[0].numeric().divided_to(call[1].numeric(), 0, Rounding::ToZero)?))),
+    (
+        "div",
+        NUMERICS,
+        Strict(|call| ok(call[0].numeric().divided_to(call[1].numeric(), 0, Rounding::ToZero)?)),
+    ),
     ("+", NUMBER, Strict(|call| ok(call[0].clone()))),
     ("-", NUMBER, Strict(negate)),
     ("abs @", NUMBER, Strict(absolute)),
@@ -53,7 +70,13 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("trunc", FLOAT, Strict(|call| ok(call[0].float().trunc()))),
     ("floor", FLOAT, Strict(|call| ok(call[0].float().floor()))),
     ("ceil ceiling", FLOAT, Strict(|call| ok(call[0].float().ceil()))),
-    ("sign", FLOAT, Strict(|call| ok(call[0].float().partial_cmp(&0.0).map_or(0.0, |sign| f64::from(sign as i8))))),
+    (
+        "sign",
+        FLOAT,
+        Strict(|call| {
+            ok(call[0].float().partial_cmp(&0.0).map_or(0.0, |sign| f64::from(sign as i8)))
+        }),
+    ),
     ("sign", NUMERIC, Strict(sign)),
     ("scale", "numeric>int4", Strict(|call| ok(call[0].numeric().scale().map(i64::from)))),
     ("trim_scale", NUMERIC, Strict(|call| ok(call[0].numeric().trimmed()?))),
@@ -68,7 +91,11 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("pi", ">float8", Strict(|_| ok(std::f64::consts::PI))),
     ("random", ">float8", Volatile(|_| ok(fraction(super::system::random_bits())))),
     ("generate_series", SERIES, Set(series)),
-    ("generate_series", "numeric,numeric>numeric numeric,numeric,numeric>numeric", Set(numeric_series)),
+    (
+        "generate_series",
+        "numeric,numeric>numeric numeric,numeric,numeric>numeric",
+        Set(numeric_series),
+    ),
 ];
 
 fn integer(call: &Call<'_>, result: Option<i64>) -> Result<Value> {
@@ -141,7 +168,9 @@ fn power(call: &Call<'_>) -> Result<Value> {
 
 fn positive(call: &Call<'_>) -> Result<f64> {
     match call[0].float() {
-        number if number <= 0.0 => fail("2201E", "cannot take logarithm of zero or a negative number"),
+        number if number <= 0.0 => {
+            fail("2201E", "cannot take logarithm of zero or a negative number")
+        }
         number => Ok(number),
     }
 }
@@ -159,7 +188,8 @@ fn series(call: &Call<'_>) -> Result<Rows> {
     if step == 0 {
         return zero_step();
     }
-    let numbers = std::iter::successors(Some(call[0].int()), move |number| number.checked_add(step));
+    let numbers =
+        std::iter::successors(Some(call[0].int()), move |number| number.checked_add(step));
     let numbers = numbers.take_while(move |number| number.cmp(&end) != step.cmp(&0));
     Ok(Box::new(numbers.map(|number| Ok(vec![number.into()]))))
 }
@@ -173,7 +203,9 @@ fn numeric_series(call: &Call<'_>) -> Result<Rows> {
     if sign == 0 {
         return zero_step();
     }
-    let numbers = std::iter::successors(Some(call[0].numeric().clone()), move |number| number.plus(&step).ok());
+    let numbers = std::iter::successors(Some(call[0].numeric().clone()), move |number| {
+        number.plus(&step).ok()
+    });
     let numbers = numbers.take_while(move |number| number.compare(&end) as i64 != sign);
     Ok(Box::new(numbers.map(|number| Ok(vec![number.into()]))))
 }

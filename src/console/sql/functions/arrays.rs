@@ -16,7 +16,11 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("[]", "anyarray,int4>anyelement", Strict(element)),
     ("array_lower", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.lower)))),
     ("array_upper", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.upper())))),
-    ("array_length", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.values.len() as i64)))),
+    (
+        "array_length",
+        BOUND,
+        Strict(|call| ok(dimension(call)?.map(|array| array.values.len() as i64))),
+    ),
     ("cardinality", "anyarray>int4", Strict(|call| ok(array(call, 0)?.values.len() as i64))),
     ("|| array_cat", "anyarray,anyarray>anyarray", NonStrict(concatenate)),
     ("|| array_append", "anyarray,anyelement>anyarray", NonStrict(|call| insert(call, 0))),
@@ -43,7 +47,10 @@ fn dimension(call: &Call<'_>) -> Result<Option<Array>> {
 
 fn element(call: &Call<'_>) -> Result<Value> {
     let array = array(call, 0)?;
-    ok(usize::try_from(call[1].int() - array.lower).ok().and_then(|index| array.values.get(index)).cloned())
+    ok(usize::try_from(call[1].int() - array.lower)
+        .ok()
+        .and_then(|index| array.values.get(index))
+        .cloned())
 }
 
 fn concatenate(call: &Call<'_>) -> Result<Value> {
@@ -66,10 +73,14 @@ fn keys(array: &Array) -> Result<Vec<Value>> {
     array.values.iter().map(|value| order::key(array.element, value)).collect()
 }
 
-/// Returns, for each element of the argument at `each`, whether the argument at `within` contains it.
+/// Returns, for each element of the argument at `each`, whether the argument at `within` contains
+/// it.
 fn containment(call: &Call<'_>, each: usize, within: usize) -> Result<Vec<bool>> {
     let within: HashSet<_> = keys(&array(call, within)?)?.into_iter().collect();
-    Ok(keys(&array(call, each)?)?.iter().map(|key| !key.is_null() && within.contains(key)).collect())
+    Ok(keys(&array(call, each)?)?
+        .iter()
+        .map(|key| !key.is_null() && within.contains(key))
+        .collect())
 }
 
 fn position(call: &Call<'_>) -> Result<Value> {
@@ -85,7 +96,10 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
     let array = array(call, 0)?;
     joined(
         call,
-        array.values.iter().map(|it| if it.is_null() { (TEXT, &call[2]) } else { (array.element, it) }),
+        array
+            .values
+            .iter()
+            .map(|it| if it.is_null() { (TEXT, &call[2]) } else { (array.element, it) }),
         call[1].text(),
     )
 }
@@ -105,9 +119,21 @@ fn from_string(call: &Call<'_>) -> Result<Value> {
 }
 
 fn subscripts(call: &Call<'_>) -> Result<Rows> {
-    Ok(rows_of(dimension(call)?.iter().flat_map(|array| array.lower..=array.upper()).map(Value::Int).collect()))
+    Ok(rows_of(
+        dimension(call)?
+            .iter()
+            .flat_map(|array| array.lower..=array.upper())
+            .map(Value::Int)
+            .collect(),
+    ))
 }
 
 fn expand_array(call: &Call<'_>) -> Result<Rows> {
-    Ok(Box::new(array(call, 0)?.values.into_iter().zip(1..).map(|(value, number)| Ok(vec![value, Value::Int(number)]))))
+    Ok(Box::new(
+        array(call, 0)?
+            .values
+            .into_iter()
+            .zip(1..)
+            .map(|(value, number)| Ok(vec![value, Value::Int(number)])),
+    ))
 }

@@ -1,6 +1,6 @@
 //! `to_char` for timestamps.
 
-use super::Body::{Unsupported, Strict};
+use super::Body::{Strict, Unsupported};
 use super::time::date_field;
 use super::{Call, Entry, ok};
 use crate::console::error::Result;
@@ -10,17 +10,24 @@ use crate::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_off
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("to_char", "timestamp,text>text timestamptz,text>text", Strict(to_char)),
-    ("to_char", "interval,text>text numeric,text>text int4,text>text int8,text>text float8,text>text", Unsupported),
+    (
+        "to_char",
+        "interval,text>text numeric,text>text int4,text>text int8,text>text float8,text>text",
+        Unsupported,
+    ),
 ];
 
-const MONTHS: &str = "January February March April May June July August September October November December";
+const MONTHS: &str =
+    "January February March April May June July August September October November December";
 const DAYS: &str = "Sunday Monday Tuesday Wednesday Thursday Friday Saturday";
 /// The length of the longest month or day name.
 const NAME_WIDTH: usize = 9;
 
-/// All of PostgreSQL's patterns, each listed before its own prefixes, so that an unsupported pattern is not mistaken for shorter ones.
-const PATTERNS: &str = "A.D. A.M. AD AM B.C. BC CC DAY DDD DD DY D FF1 FF2 FF3 FF4 FF5 FF6 FX HH24 HH12 HH IDDD ID IW IYYY IYY IY I J \
-    MI MM MONTH MON MS OF P.M. PM Q RM SSSSS SSSS SS TM TZH TZM TZ US WW W Y,YYY YYYY YYY YY Y";
+/// All of PostgreSQL's patterns, each listed before its own prefixes, so that an unsupported
+/// pattern is not mistaken for shorter ones.
+const PATTERNS: &str = "A.D. A.M. AD AM B.C. BC CC DAY DDD DD DY D FF1 FF2 FF3 FF4 FF5 FF6 FX \
+     HH24 HH12 HH IDDD ID IW IYYY IYY IY I J MI MM MONTH MON MS OF P.M. PM Q RM SSSSS SSSS SS TM \
+     TZH TZM TZ US WW W Y,YYY YYYY YYY YY Y";
 
 enum Field {
     /// A number, and the width to which it is zero-padded.
@@ -62,10 +69,12 @@ fn field(pattern: &str, local: i64, utc_offset: i64) -> Option<Field> {
     })
 }
 
-/// Returns the pattern at the start of `text`, and its spelling there: uppercase, lowercase or capitalized.
+/// Returns the pattern at the start of `text`, and its spelling there: uppercase, lowercase or
+/// capitalized.
 fn pattern(text: &str) -> Option<(&'static str, &str)> {
     PATTERNS.split(' ').find_map(|pattern| {
-        let spelling = text.get(..pattern.len()).filter(|written| written.eq_ignore_ascii_case(pattern))?;
+        let spelling =
+            text.get(..pattern.len()).filter(|written| written.eq_ignore_ascii_case(pattern))?;
         let has_valid_case = spelling == pattern
             || !spelling.contains(|c: char| c.is_ascii_uppercase())
             || ["Month", "Mon", "Day", "Dy"].contains(&spelling);
@@ -78,15 +87,21 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
     if is_infinite(timestamp) || rest.is_empty() {
         return Ok(Value::Null);
     }
-    let (utc_offset, mut out, mut is_quoted) = (call.zone_of(0).utc_offset(timestamp), String::new(), false);
+    let (utc_offset, mut out, mut is_quoted) =
+        (call.zone_of(0).utc_offset(timestamp), String::new(), false);
     while !rest.is_empty() {
-        let after_fm = ["FM", "fm"].into_iter().find_map(|prefix| rest.strip_prefix(prefix)).filter(|_| !is_quoted);
+        let after_fm = ["FM", "fm"]
+            .into_iter()
+            .find_map(|prefix| rest.strip_prefix(prefix))
+            .filter(|_| !is_quoted);
         rest = after_fm.unwrap_or(rest);
         let Some((pattern, spelling)) = pattern(rest).filter(|_| !is_quoted) else {
             let mut chars = rest.chars();
             match chars.next() {
                 Some('"') => is_quoted = !is_quoted,
-                Some('\\') if is_quoted || rest.starts_with("\\\"") => out.extend(chars.next().or(Some('\\'))),
+                Some('\\') if is_quoted || rest.starts_with("\\\"") => {
+                    out.extend(chars.next().or(Some('\\')))
+                }
                 c => out.extend(c),
             }
             rest = chars.as_str();
@@ -94,15 +109,21 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
         };
         rest = &rest[spelling.len()..];
         let width = |width| if after_fm.is_some() { 0 } else { width };
-        match field(pattern, timestamp + utc_offset, utc_offset)
-            .filter(|_| !rest.starts_with("TH") && !rest.starts_with("th") && !rest.starts_with("SP"))
-        {
-            Some(Field::Number(number, digits)) => out += &format!("{number:0width$}", width = width(digits)),
+        match field(pattern, timestamp + utc_offset, utc_offset).filter(|_| {
+            !rest.starts_with("TH") && !rest.starts_with("th") && !rest.starts_with("SP")
+        }) {
+            Some(Field::Number(number, digits)) => {
+                out += &format!("{number:0width$}", width = width(digits))
+            }
             Some(Field::Name(name, length)) => {
                 out += &format!("{:width$}", in_case(name, spelling), width = width(length))
             }
             Some(Field::Text(text)) if after_fm.is_none() => out += &text,
-            _ => return unsupported(format_args!("the pattern {spelling} of to_char as it is used here")),
+            _ => {
+                return unsupported(format_args!(
+                    "the pattern {spelling} of to_char as it is used here"
+                ));
+            }
         }
     }
     ok(out)

@@ -42,7 +42,8 @@ fn child<'a>(document: &'a str, name: Option<&str>, index: Option<i64>) -> Resul
     let raw = match (json::open(document)?, name, index) {
         (Json::Object(members), Some(name), _) => members.get(name).copied(),
         (Json::Array(elements), _, Some(index)) => {
-            let index = usize::try_from(if index < 0 { index + elements.len() as i64 } else { index });
+            let index =
+                usize::try_from(if index < 0 { index + elements.len() as i64 } else { index });
             index.ok().and_then(|index| elements.get(index)).copied()
         }
         _ => None,
@@ -54,7 +55,9 @@ fn step(call: &Call<'_>) -> Result<Value> {
     let document = call[0].text();
     match &call[1] {
         // `jsonb` stores a top-level scalar as a one-element array.
-        Value::Int(0 | -1) if call.type_of(0).name() == "jsonb" && !document.starts_with(['[', '{']) => {
+        Value::Int(0 | -1)
+            if call.type_of(0).name() == "jsonb" && !document.starts_with(['[', '{']) =>
+        {
             result(call, Some(document))
         }
         Value::Int(index) => result(call, child(document, None, Some(*index))?),
@@ -74,7 +77,9 @@ fn path(call: &Call<'_>) -> Result<Value> {
 fn has(call: &Call<'_>) -> Result<Value> {
     ok(match json::open(call[0].text())? {
         Json::Object(members) => members.contains_key(call[1].text()),
-        Json::Array(elements) => elements.iter().any(|element| element.get() == json::string(call[1].text())),
+        Json::Array(elements) => {
+            elements.iter().any(|element| element.get() == json::string(call[1].text()))
+        }
         Json::String(text) => text == call[1].text(),
         Json::Plain(_) => false,
     })
@@ -99,7 +104,11 @@ fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
 }
 
 fn each(call: &Call<'_>) -> Result<Rows> {
-    elements(call)?.into_iter().map(|element| result(call, Some(element))).collect::<Result<_>>().map(rows_of)
+    elements(call)?
+        .into_iter()
+        .map(|element| result(call, Some(element)))
+        .collect::<Result<_>>()
+        .map(rows_of)
 }
 
 fn convert(call: &Call<'_>) -> Result<Value> {
@@ -110,7 +119,10 @@ fn object(call: &Call<'_>) -> Result<Value> {
     let (mut arguments, mut members) = (call.typed_values(), Vec::new());
     while let Some((name_type, name)) = arguments.next() {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
-            return fail("22023", "the arguments must be pairs of a key that is not NULL and a value");
+            return fail(
+                "22023",
+                "the arguments must be pairs of a key that is not NULL and a value",
+            );
         };
         let name = json::from_value(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };

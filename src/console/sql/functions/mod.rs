@@ -1,4 +1,5 @@
-//! All functions and operators that the console supports. Anything not listed here is rejected, so that nothing silently differs from PostgreSQL.
+//! All functions and operators that the console supports. Anything not listed here is rejected, so
+//! that nothing silently differs from PostgreSQL.
 
 mod aggregates;
 mod arithmetic;
@@ -105,11 +106,13 @@ pub enum Body {
     Set(fn(&Call<'_>) -> Result<Rows>),
     Aggregate(AggregateKind),
     Window(WindowFunction),
-    /// An overload that PostgreSQL has but the console does not. It is listed so that a call is not cast to another overload, whose result would differ.
+    /// An overload that PostgreSQL has but the console does not. It is listed so that a call is not
+    /// cast to another overload, whose result would differ.
     Unsupported,
 }
 
-/// Space-separated names, space-separated signatures, and the implementation. A signature looks like `int4,text>bool`; `any...` is variadic, and `name:type,…` lists result columns.
+/// Space-separated names, space-separated signatures, and the implementation. A signature looks
+/// like `int4,text>bool`; `any...` is variadic, and `name:type,…` lists result columns.
 type Entry = (&'static str, &'static str, Body);
 
 const ENTRIES: [&[Entry]; 10] = [

@@ -1,4 +1,5 @@
-//! `LIKE`, and the regular expressions that have the same meaning in PostgreSQL and in the `regex` crate.
+//! `LIKE`, and the regular expressions that have the same meaning in PostgreSQL and in the `regex`
+//! crate.
 
 use super::Body::Strict;
 use super::strings::{check_size, lower};
@@ -19,7 +20,11 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("~~", MATCH, Strict(|call| ok(like(call, call[0].text(), call[1].text())?))),
     ("!~~", MATCH, Strict(|call| ok(!like(call, call[0].text(), call[1].text())?))),
     ("~~*", MATCH, Strict(|call| ok(like(call, &lower(call[0].text()), &lower(call[1].text()))?))),
-    ("!~~*", MATCH, Strict(|call| ok(!like(call, &lower(call[0].text()), &lower(call[1].text()))?))),
+    (
+        "!~~*",
+        MATCH,
+        Strict(|call| ok(!like(call, &lower(call[0].text()), &lower(call[1].text()))?)),
+    ),
     ("like_escape", "text,text>text", Strict(with_escape)),
     ("~", MATCH, Strict(|call| ok(compiled(call, false)?.is_match(call[0].text())))),
     ("!~", MATCH, Strict(|call| ok(!compiled(call, false)?.is_match(call[0].text())))),
@@ -34,7 +39,8 @@ pub(super) struct RegexCache(Mutex<HashMap<(String, bool), Arc<Regex>>>);
 
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
     let (mut text, mut pattern) = (text.chars(), pattern.chars());
-    // The backtracking point of the last `%`, which consumes one more character whenever the rest of the pattern does not match.
+    // The backtracking point of the last `%`, which consumes one more character whenever the rest
+    // of the pattern does not match.
     let mut retry = None;
     for step in 1_u64.. {
         let is_match = match pattern.next() {
@@ -45,7 +51,9 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             }
             Some('_') => text.next().is_some(),
             Some('\\') => match (text.next(), pattern.next()) {
-                (Some(_), None) => return fail("22025", "LIKE pattern must not end with escape character"),
+                (Some(_), None) => {
+                    return fail("22025", "LIKE pattern must not end with escape character");
+                }
                 (c, expected) => c.is_some() && c == expected,
             },
             None if text.as_str().is_empty() => return Ok(true),
@@ -67,8 +75,11 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
 
 /// Rewrites a pattern so that backslash is its escape character.
 fn with_escape(call: &Call<'_>) -> Result<Value> {
-    let (mut out, mut chars, mut escapes) = (String::new(), call[0].text().chars(), call[1].text().chars());
-    let (escape, None) = (escapes.next(), escapes.next()) else { return fail("22025", "invalid escape string") };
+    let (mut out, mut chars, mut escapes) =
+        (String::new(), call[0].text().chars(), call[1].text().chars());
+    let (escape, None) = (escapes.next(), escapes.next()) else {
+        return fail("22025", "invalid escape string");
+    };
     while let Some(c) = chars.next() {
         match c {
             _ if Some(c) == escape => out.extend(['\\'].into_iter().chain(chars.next())),
@@ -80,7 +91,8 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
 }
 
 fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
-    let (key, mut cache) = ((call[1].text().to_owned(), ignores_case), call.caller.patterns.0.lock());
+    let (key, mut cache) =
+        ((call[1].text().to_owned(), ignores_case), call.caller.patterns.0.lock());
     if let Some(regex) = cache.get(&key) {
         return Ok(regex.clone());
     }
@@ -90,7 +102,9 @@ fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
     let mut builder = RegexBuilder::new(&translate_regex(&key.0)?);
     let regex = builder.case_insensitive(ignores_case).dot_matches_new_line(true).build();
     let regex =
-        Arc::new(regex.map_err(|error| SqlError::new("2201B", format!("invalid regular expression: {error}")))?);
+        Arc::new(regex.map_err(|error| {
+            SqlError::new("2201B", format!("invalid regular expression: {error}"))
+        })?);
     if cache.len() >= SQL_PATTERNS_MAX {
         cache.clear();
     }
@@ -118,7 +132,9 @@ fn translate_regex(pattern: &str) -> Result<String> {
                 class_start = None;
             }
             ('[' | ']' | '&' | '~', Some(_)) => out.extend(['\\', c]),
-            ('-', Some(_)) if out.ends_with('-') => return unsupported("two hyphens in a class of a pattern"),
+            ('-', Some(_)) if out.ends_with('-') => {
+                return unsupported("two hyphens in a class of a pattern");
+            }
             ('{', None) if !chars.peek().is_some_and(char::is_ascii_digit) => out.push_str("\\{"),
             _ => out.push(c),
         }
@@ -131,30 +147,45 @@ fn translate_escape(c: Option<char>) -> Result<String> {
         Some('d') => "[0-9]".into(),
         Some('D') => "[^0-9]".into(),
         Some(c @ ('s' | 'S' | 'w' | 'W' | 'n' | 'r' | 't')) => format!("\\{c}"),
-        Some(c) if c.is_alphanumeric() => return unsupported(format_args!("\\{c} in regular expressions")),
+        Some(c) if c.is_alphanumeric() => {
+            return unsupported(format_args!("\\{c} in regular expressions"));
+        }
         Some(c) => regex::escape(&c.to_string()),
         None => return fail("2201B", "invalid regular expression: it ends with a backslash"),
     })
 }
 
-/// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the longest match and `regex` the first: they agree on whether there is a match, but not always on its extent.
+/// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the
+/// longest match and `regex` the first: they agree on whether there is a match, but not always on
+/// its extent.
 fn compile_for_extents(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
-    if ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"].iter().any(|it| call[1].text().contains(it)) {
-        return unsupported("alternatives, repeated groups and lazy repeats where a match's extent counts");
+    if ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"]
+        .iter()
+        .any(|it| call[1].text().contains(it))
+    {
+        return unsupported(
+            "alternatives, repeated groups and lazy repeats where a match's extent counts",
+        );
     }
     compiled(call, ignores_case)
 }
 
 fn substring(call: &Call<'_>) -> Result<Value> {
     let found = compile_for_extents(call, false)?.captures(call[0].text());
-    ok(found.and_then(|groups| groups.get(usize::from(groups.len() > 1))).map(|group| group.as_str()))
+    ok(found
+        .and_then(|groups| groups.get(usize::from(groups.len() > 1)))
+        .map(|group| group.as_str()))
 }
 
 fn replace(call: &Call<'_>) -> Result<Value> {
     let (text, flags) = (call[0].text(), call[3].text());
     let regex = compile_for_extents(call, flags.contains('i'))?;
-    if flags.contains(|flag| flag != 'g' && flag != 'i') || (flags.contains('g') && regex.is_match("")) {
-        return unsupported("flags of regexp_replace but g and i, and g with a pattern that matches nothing");
+    if flags.contains(|flag| flag != 'g' && flag != 'i')
+        || (flags.contains('g') && regex.is_match(""))
+    {
+        return unsupported(
+            "flags of regexp_replace but g and i, and g with a pattern that matches nothing",
+        );
     }
     let (mut out, mut end) = (String::new(), 0);
     for groups in regex.captures_iter(text).take(if flags.contains('g') { usize::MAX } else { 1 }) {
@@ -165,7 +196,9 @@ fn replace(call: &Call<'_>) -> Result<Value> {
         while let Some(c) = chars.next() {
             match chars.next_if(|next| c == '\\' && matches!(next, '1'..='9' | '&' | '\\')) {
                 None | Some('\\') => out.push(c),
-                Some(name) => out.extend(groups.get(name.to_digit(10).unwrap_or(0) as usize).map(|it| it.as_str())),
+                Some(name) => out.extend(
+                    groups.get(name.to_digit(10).unwrap_or(0) as usize).map(|it| it.as_str()),
+                ),
             }
             check_size(out.len())?;
         }

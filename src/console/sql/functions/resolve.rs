@@ -4,7 +4,9 @@ use super::{Body, ENTRIES, Overload};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::unsupported;
 use crate::console::sql::types::cast::{common, is_implicit};
-use crate::console::sql::types::{ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN};
+use crate::console::sql::types::{
+    ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN,
+};
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;
 
@@ -12,7 +14,9 @@ static OVERLOADS: LazyLock<FxHashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
     let mut overloads = FxHashMap::<_, Vec<_>>::default();
     for (names, signatures, body) in ENTRIES.into_iter().flatten() {
         for name in names.split(' ') {
-            let parsed = signatures.split_ascii_whitespace().map(|signature| overload(name, signature, *body));
+            let parsed = signatures
+                .split_ascii_whitespace()
+                .map(|signature| overload(name, signature, *body));
             overloads.entry(name).or_default().extend(parsed);
         }
     }
@@ -46,7 +50,9 @@ impl Overload {
     }
 
     fn try_match(&'static self, given: &[Type]) -> Option<Resolved> {
-        if given.len() != self.parameters.len() && !(self.is_variadic && given.len() > self.parameters.len()) {
+        if given.len() != self.parameters.len()
+            && !(self.is_variadic && given.len() > self.parameters.len())
+        {
             return None;
         }
         let pairs = || given.iter().enumerate().map(|(index, ty)| (*ty, self.declared(index)));
@@ -56,7 +62,8 @@ impl Overload {
             _ => Some(UNKNOWN),
         });
         let element = common(elements.collect::<Option<Vec<_>>>()?).ok()?;
-        let concrete = |declared| if declared == ANYARRAY { element.array() } else { Some(element) };
+        let concrete =
+            |declared| if declared == ANYARRAY { element.array() } else { Some(element) };
         let parameters = pairs().map(|(ty, declared)| match declared {
             ANY => Some(if ty == UNKNOWN { TEXT } else { ty }),
             ANYNONARRAY => ty.element().is_none().then_some(TEXT),
@@ -67,7 +74,8 @@ impl Overload {
             ANYARRAY | ANYELEMENT => Some((*name, concrete(*ty)?)),
             ty => Some((*name, ty)),
         });
-        let (parameters, results) = (parameters.collect::<Option<_>>()?, results.collect::<Option<_>>()?);
+        let (parameters, results) =
+            (parameters.collect::<Option<_>>()?, results.collect::<Option<_>>()?);
         Some(Resolved { overload: self, parameters, results })
     }
 }
@@ -77,17 +85,27 @@ pub fn is_known(name: &str) -> bool {
 }
 
 /// Keeps the candidates that have the most parameters that satisfy `predicate`.
-fn keep_best(candidates: &mut Vec<Resolved>, given: &[Type], predicate: &dyn Fn(usize, Type, Type) -> bool) {
-    let score = |it: &Resolved| (0..given.len()).filter(|index| predicate(*index, given[*index], it.overload.declared(*index))).count();
+fn keep_best(
+    candidates: &mut Vec<Resolved>,
+    given: &[Type],
+    predicate: &dyn Fn(usize, Type, Type) -> bool,
+) {
+    let score = |it: &Resolved| {
+        (0..given.len())
+            .filter(|index| predicate(*index, given[*index], it.overload.declared(*index)))
+            .count()
+    };
     let best = candidates.iter().map(score).max();
     candidates.retain(|candidate| Some(score(candidate)) == best);
 }
 
 pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
     let is_operator = !name.contains(char::is_alphabetic);
-    let mut candidates: Vec<_> = OVERLOADS.get(name).into_iter().flatten().filter_map(|it| it.try_match(given)).collect();
+    let mut candidates: Vec<_> =
+        OVERLOADS.get(name).into_iter().flatten().filter_map(|it| it.try_match(given)).collect();
     let known = given.iter().copied().find(|ty| *ty != UNKNOWN);
-    let has_only_known_type = |it: &Resolved| it.overload.parameters.iter().all(|ty| Some(*ty) == known);
+    let has_only_known_type =
+        |it: &Resolved| it.overload.parameters.iter().all(|ty| Some(*ty) == known);
     if is_operator && given.contains(&UNKNOWN) && candidates.iter().any(has_only_known_type) {
         candidates.retain(has_only_known_type);
     }
@@ -101,9 +119,12 @@ pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
         all.next().filter(|first| all.all(|other| other == *first))
     };
     let categories: Vec<_> = (0..given.len()).map(category).collect();
-    keep_best(&mut candidates, given, &|at, ty, it| ty == UNKNOWN && it.is_preferred() && categories[at].is_some());
+    keep_best(&mut candidates, given, &|at, ty, it| {
+        ty == UNKNOWN && it.is_preferred() && categories[at].is_some()
+    });
     if let (Some(known), true) = (known, candidates.len() > 1) {
-        let assumed: Vec<_> = given.iter().map(|ty| if *ty == UNKNOWN { known } else { *ty }).collect();
+        let assumed: Vec<_> =
+            given.iter().map(|ty| if *ty == UNKNOWN { known } else { *ty }).collect();
         if candidates.iter().any(|it| it.overload.try_match(&assumed).is_some()) {
             candidates.retain(|it| it.overload.try_match(&assumed).is_some());
         }
@@ -111,7 +132,12 @@ pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
     unique_candidate(candidates, name, given, is_operator)
 }
 
-fn unique_candidate(mut candidates: Vec<Resolved>, name: &str, given: &[Type], is_operator: bool) -> Result<Resolved> {
+fn unique_candidate(
+    mut candidates: Vec<Resolved>,
+    name: &str,
+    given: &[Type],
+    is_operator: bool,
+) -> Result<Resolved> {
     let types = || given.iter().map(Type::to_string).collect::<Vec<_>>();
     let (code, problem) = match (candidates.pop(), candidates.is_empty()) {
         (Some(Resolved { overload: Overload { body: Body::Unsupported, .. }, .. }), true) => {
@@ -126,7 +152,8 @@ fn unique_candidate(mut candidates: Vec<Resolved>, name: &str, given: &[Type], i
         (true, _) => format!("operator {problem}: {}", types().join(&format!(" {name} "))),
         (false, _) => format!("function {name}({}) {problem}", types().join(", ")),
     };
-    Err(SqlError::new(code, message).with_hint("Add casts. docs/sql.md lists the functions that the console has."))
+    Err(SqlError::new(code, message)
+        .with_hint("Add casts. docs/sql.md lists the functions that the console has."))
 }
 
 #[cfg(test)]
@@ -136,7 +163,8 @@ mod tests {
     #[test]
     fn every_signature_names_types_that_exist() {
         for overload in OVERLOADS.values().flatten() {
-            let mut types = overload.parameters.iter().chain(overload.results.iter().map(|(_, ty)| ty));
+            let mut types =
+                overload.parameters.iter().chain(overload.results.iter().map(|(_, ty)| ty));
             assert!(types.all(|ty| *ty != FOREIGN), "{}", overload.name);
         }
     }

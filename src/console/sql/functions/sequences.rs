@@ -6,8 +6,8 @@ use crate::console::error::{Result, SqlError};
 use crate::console::sql::catalog::{self, Origin};
 use crate::console::sql::errors::fail;
 use crate::console::sql::sequence::Sequence;
-use crate::console::sql::syntax::parse_name;
 use crate::console::sql::syntax::keywords::quoted;
+use crate::console::sql::syntax::parse_name;
 use crate::console::sql::types::Value;
 
 pub(super) const ENTRIES: &[Entry] = &[
@@ -18,8 +18,10 @@ pub(super) const ENTRIES: &[Entry] = &[
 
 impl Caller {
     pub fn next_value(&self, sequence: &Sequence) -> Result<Value> {
-        let (database, taken) =
-            (self.context.database()?, self.nextval_calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+        let (database, taken) = (
+            self.context.database()?,
+            self.nextval_calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed),
+        );
         ok(self.worker.block_on_runtime(self.sequences.next(&*database, sequence, taken))?)
     }
 }
@@ -34,11 +36,15 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
     let name = parse_name(call[0].text())?;
     let mut tables = context.database()?.tables();
     tables.retain(|table| name.qualifier().is_none_or(|schema| schema == table.schema));
-    let mut found = tables.iter().flat_map(Sequence::all_of).filter(|sequence| sequence.name() == name.last());
+    let mut found =
+        tables.iter().flat_map(Sequence::all_of).filter(|sequence| sequence.name() == name.last());
     match (found.next(), found.next()) {
         (Some(sequence), None) => Ok(sequence),
         (None, _) => Err(catalog::missing_relation(&name)),
-        _ => fail("42P09", format!("two columns have a sequence \"{name}\"; rename a table or a column")),
+        _ => fail(
+            "42P09",
+            format!("two columns have a sequence \"{name}\"; rename a table or a column"),
+        ),
     }
 }
 
@@ -50,18 +56,34 @@ fn set(call: &Call<'_>) -> Result<Value> {
     if call.values.iter().any(Value::is_null) {
         return Ok(Value::Null);
     }
-    let (Caller { context, worker, sequences, .. }, sequence) = (call.caller, named_sequence(call)?);
+    let (Caller { context, worker, sequences, .. }, sequence) =
+        (call.caller, named_sequence(call)?);
     let is_called = call[2].is_null() || call[2].is_true();
-    worker.block_on_runtime(sequences.set(&*context.database()?, &sequence, call[1].int(), is_called))?;
+    worker.block_on_runtime(sequences.set(
+        &*context.database()?,
+        &sequence,
+        call[1].int(),
+        is_called,
+    ))?;
     Ok(call[1].clone())
 }
 
 fn name_of(call: &Call<'_>) -> Result<Value> {
-    let Origin::Table(table) = catalog::find(&*call.caller.context, &parse_name(call[0].text())?)? else {
+    let Origin::Table(table) = catalog::find(&*call.caller.context, &parse_name(call[0].text())?)?
+    else {
         return Ok(Value::Null);
     };
-    let column = table.columns.iter().position(|column| column.name == call[1].text()).ok_or_else(|| {
-        SqlError::new("42703", format!("column \"{}\" of relation \"{}\" does not exist", call[1].text(), table.name))
-    })?;
-    ok(Sequence::of(&table, column).map(|sequence| format!("{}.{}", quoted(&table.schema), quoted(&sequence.name()))))
+    let column =
+        table.columns.iter().position(|column| column.name == call[1].text()).ok_or_else(|| {
+            SqlError::new(
+                "42703",
+                format!(
+                    "column \"{}\" of relation \"{}\" does not exist",
+                    call[1].text(),
+                    table.name
+                ),
+            )
+        })?;
+    ok(Sequence::of(&table, column)
+        .map(|sequence| format!("{}.{}", quoted(&table.schema), quoted(&sequence.name()))))
 }

@@ -1,6 +1,6 @@
 //! String functions. Positions are in characters, starting at 1.
 
-use super::Body::{NonStrict, Unsupported, Strict};
+use super::Body::{NonStrict, Strict, Unsupported};
 use super::{Call, Entry, ok};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, unsupported};
@@ -14,13 +14,21 @@ const TRIMMED: &str = "text>text text,text>text";
 const PADDED: &str = "text,int4>text text,int4,text>text";
 
 pub(super) const ENTRIES: &[Entry] = &[
-    ("||", "text,text>text anynonarray,text>text text,anynonarray>text", Strict(|call| joined(call, call.typed_values(), ""))),
+    (
+        "||",
+        "text,text>text anynonarray,text>text text,anynonarray>text",
+        Strict(|call| joined(call, call.typed_values(), "")),
+    ),
     (
         "||",
         "bytea,bytea>bytea",
         Strict(|call| ok(call[0].text().to_owned() + call[1].text().trim_start_matches("\\x"))),
     ),
-    ("||", "jsonb,jsonb>jsonb varbit,varbit>varbit tsvector,tsvector>tsvector tsquery,tsquery>tsquery", Unsupported),
+    (
+        "||",
+        "jsonb,jsonb>jsonb varbit,varbit>varbit tsvector,tsvector>tsvector tsquery,tsquery>tsquery",
+        Unsupported,
+    ),
     ("concat", "any...>text", NonStrict(|call| joined(call, call.typed_values(), ""))),
     ("concat_ws", "text,any...>text", NonStrict(with_separator)),
     ("length char_length character_length", "text>int4", Strict(|call| ok(length(call[0].text())))),
@@ -30,20 +38,36 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("upper", "text>text", Strict(|call| ok(upper(call[0].text())))),
     ("substring substr", "text,int4>text text,int4,int4>text", Strict(substring)),
     ("left", "text,int4>text", Strict(|call| ok(cut(call, call[1].int()).0))),
-    ("right", "text,int4>text", Strict(|call| ok(if call[1].int() == 0 { "" } else { cut(call, -call[1].int()).1 }))),
+    (
+        "right",
+        "text,int4>text",
+        Strict(|call| ok(if call[1].int() == 0 { "" } else { cut(call, -call[1].int()).1 })),
+    ),
     ("btrim", TRIMMED, Strict(|call| ok(call[0].text().trim_matches(trimmed(call))))),
     ("ltrim", TRIMMED, Strict(|call| ok(call[0].text().trim_start_matches(trimmed(call))))),
     ("rtrim", TRIMMED, Strict(|call| ok(call[0].text().trim_end_matches(trimmed(call))))),
     ("lpad", PADDED, Strict(|call| padded(call).and_then(|(text, padding)| ok(padding + text)))),
-    ("rpad", PADDED, Strict(|call| padded(call).and_then(|(text, padding)| ok(text.to_owned() + &padding)))),
+    (
+        "rpad",
+        PADDED,
+        Strict(|call| padded(call).and_then(|(text, padding)| ok(text.to_owned() + &padding))),
+    ),
     ("position strpos", "text,text>int4", Strict(position)),
-    ("starts_with", "text,text>bool", Strict(|call| ok(call[0].text().starts_with(call[1].text())))),
+    (
+        "starts_with",
+        "text,text>bool",
+        Strict(|call| ok(call[0].text().starts_with(call[1].text()))),
+    ),
     ("replace", "text,text,text>text", Strict(replace)),
     ("translate", "text,text,text>text", Strict(translate)),
     ("split_part", "text,text,int4>text", Strict(split_part)),
     ("repeat", "text,int4>text", Strict(repeat)),
     ("reverse", "text>text", Strict(|call| ok(call[0].text().chars().rev().collect::<String>()))),
-    ("ascii", "text>int4", Strict(|call| ok(call[0].text().chars().next().map_or(0, |first| first as i64)))),
+    (
+        "ascii",
+        "text>int4",
+        Strict(|call| ok(call[0].text().chars().next().map_or(0, |first| first as i64))),
+    ),
     ("chr", "int4>text", Strict(character)),
     ("md5", "text>text", Strict(|call| ok(hex(&Md5::digest(call[0].text()))))),
     ("quote_ident", "text>text", Strict(|call| ok(quoted(call[0].text())))),
@@ -51,10 +75,14 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("format", "text>text text,any...>text", NonStrict(format)),
 ];
 
-/// Checks the size limit. Call this before building a string that may be much longer than the arguments.
+/// Checks the size limit. Call this before building a string that may be much longer than the
+/// arguments.
 pub(super) fn check_size(bytes: usize) -> Result {
     if bytes > SQL_VALUE_BYTES_MAX {
-        return fail("54000", format!("a computed value has more than {SQL_VALUE_BYTES_MAX} bytes"));
+        return fail(
+            "54000",
+            format!("a computed value has more than {SQL_VALUE_BYTES_MAX} bytes"),
+        );
     }
     Ok(())
 }
@@ -69,7 +97,8 @@ pub(super) fn lower(text: &str) -> String {
 }
 
 fn upper(text: &str) -> String {
-    let single = |c: char| Some(c.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next());
+    let single =
+        |c: char| Some(c.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next());
     text.chars().map(|c| single(c).unwrap_or(c)).collect()
 }
 
@@ -78,18 +107,26 @@ pub(super) fn joined<'a>(
     values: impl Iterator<Item = (Type, &'a Value)>,
     separator: &str,
 ) -> Result<Value> {
-    let parts = values.filter(|(_, value)| !value.is_null()).map(|(ty, value)| call.caller.zone.print(ty, value));
+    let parts = values
+        .filter(|(_, value)| !value.is_null())
+        .map(|(ty, value)| call.caller.zone.print(ty, value));
     let parts = parts.collect::<Result<Vec<_>>>()?;
     check_size(parts.iter().map(|part| part.len() + separator.len()).sum())?;
     ok(parts.join(separator))
 }
 
 fn with_separator(call: &Call<'_>) -> Result<Value> {
-    if call[0].is_null() { Ok(Value::Null) } else { joined(call, call.typed_values().skip(1), call[0].text()) }
+    if call[0].is_null() {
+        Ok(Value::Null)
+    } else {
+        joined(call, call.typed_values().skip(1), call[0].text())
+    }
 }
 
 fn split_after(text: &str, count: i64) -> (&str, &str) {
-    text.split_at(text.char_indices().nth(count.max(0) as usize).map_or(text.len(), |(offset, _)| offset))
+    text.split_at(
+        text.char_indices().nth(count.max(0) as usize).map_or(text.len(), |(offset, _)| offset),
+    )
 }
 
 /// Splits the first argument after `count` characters. A negative count is taken from the end.
@@ -123,7 +160,10 @@ fn padded<'a>(call: &'a Call<'_>) -> Result<(&'a str, String)> {
 }
 
 fn position(call: &Call<'_>) -> Result<Value> {
-    ok(call[0].text().find(call[1].text()).map_or(0, |offset| length(&call[0].text()[..offset]) + 1))
+    ok(call[0]
+        .text()
+        .find(call[1].text())
+        .map_or(0, |offset| length(&call[0].text()[..offset]) + 1))
 }
 
 fn replace(call: &Call<'_>) -> Result<Value> {
@@ -170,11 +210,16 @@ fn character(call: &Call<'_>) -> Result<Value> {
 }
 
 fn literal(text: &str) -> String {
-    format!("{}'{}'", if text.contains('\\') { "E" } else { "" }, text.replace('\\', "\\\\").replace('\'', "''"))
+    format!(
+        "{}'{}'",
+        if text.contains('\\') { "E" } else { "" },
+        text.replace('\\', "\\\\").replace('\'', "''")
+    )
 }
 
 fn format(call: &Call<'_>) -> Result<Value> {
-    let (mut out, mut chars, mut arguments) = (String::new(), call[0].text().chars(), call.typed_values().skip(1));
+    let (mut out, mut chars, mut arguments) =
+        (String::new(), call[0].text().chars(), call.typed_values().skip(1));
     while let Some(c) = chars.next() {
         let kind = if c == '%' { chars.next() } else { Some('%') };
         if kind == Some('%') {
@@ -184,7 +229,9 @@ fn format(call: &Call<'_>) -> Result<Value> {
         out += &match (kind, arguments.next()) {
             (_, None) => return fail("22023", "too few arguments for format()"),
             (Some('s'), Some((ty, value))) => call.caller.zone.print(ty, value)?.into_owned(),
-            (Some('I'), Some((_, Value::Null))) => return fail("22004", "NULL cannot be formatted as an identifier"),
+            (Some('I'), Some((_, Value::Null))) => {
+                return fail("22004", "NULL cannot be formatted as an identifier");
+            }
             (Some('I'), Some((ty, value))) => quoted(&call.caller.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
             (Some('L'), Some((ty, value))) => literal(&call.caller.zone.print(ty, value)?),

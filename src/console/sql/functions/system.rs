@@ -5,8 +5,8 @@ use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::catalog::{Origin, Relation};
 use crate::console::sql::errors::fail;
+use crate::console::sql::syntax::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
 use crate::console::sql::syntax::parse_name;
-use crate::console::sql::syntax::keywords::{RESERVED, COLUMN_NAME_KEYWORDS, quoted};
 use crate::console::sql::types::array::Array;
 use crate::console::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
 use crate::pg_text::scalar::print_uuid;
@@ -14,36 +14,67 @@ use rand::{Rng, SeedableRng};
 use std::cell::RefCell;
 
 const PRIVILEGES: &str = "text,text>bool oid,text>bool name,text,text>bool name,oid,text>bool";
-const COLUMN_PRIVILEGES: &str = "text,text,text>bool oid,text,text>bool oid,int2,text>bool name,text,text,text>bool";
-const VISIBLE: &str = "pg_type_is_visible pg_function_is_visible pg_collation_is_visible pg_opclass_is_visible";
-/// Functions that return the definitions of objects that the console does not have or does not know.
-const DEFINITIONS: &str = "pg_get_viewdef pg_get_partkeydef pg_get_triggerdef pg_get_ruledef pg_get_functiondef \
-    pg_get_function_result pg_get_function_arguments pg_get_function_identity_arguments pg_get_statisticsobjdef \
-    pg_get_statisticsobjdef_columns";
+const COLUMN_PRIVILEGES: &str =
+    "text,text,text>bool oid,text,text>bool oid,int2,text>bool name,text,text,text>bool";
+const VISIBLE: &str =
+    "pg_type_is_visible pg_function_is_visible pg_collation_is_visible pg_opclass_is_visible";
+/// Functions that return the definitions of objects that the console does not have or does not
+/// know.
+const DEFINITIONS: &str = "pg_get_viewdef pg_get_partkeydef pg_get_triggerdef pg_get_ruledef \
+     pg_get_functiondef pg_get_function_result pg_get_function_arguments \
+     pg_get_function_identity_arguments pg_get_statisticsobjdef pg_get_statisticsobjdef_columns";
 const SIZES: &str = "pg_relation_size pg_table_size pg_indexes_size pg_total_relation_size";
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("version", ">text", Strict(version)),
-    ("current_user current_role session_user user", ">name", Strict(|call| ok(call.caller.context.user()))),
+    (
+        "current_user current_role session_user user",
+        ">name",
+        Strict(|call| ok(call.caller.context.user())),
+    ),
     ("pg_get_userbyid", "oid>name", Strict(|call| ok(call.caller.context.user()))),
-    ("current_database current_catalog", ">name", Strict(|call| ok(call.caller.context.database_name()))),
+    (
+        "current_database current_catalog",
+        ">name",
+        Strict(|call| ok(call.caller.context.database_name())),
+    ),
     ("current_schema", ">name", Strict(|call| ok(call.caller.catalog().path().get(1).cloned()))),
     ("current_schemas", "bool>_name", Strict(schemas)),
     ("pg_backend_pid", ">int4", Strict(|call| ok(i64::from(call.caller.context.backend_pid())))),
     ("current_setting", "text>text text,bool>text", Strict(setting)),
     ("set_config", "text,text,bool>text", Volatile(set)),
     ("pg_is_in_recovery", ">bool", Strict(is_standby)),
-    ("pg_encoding_to_char", "int4>name", Strict(|call| ok(if call[0].int() == 6 { "UTF8" } else { "" }))),
+    (
+        "pg_encoding_to_char",
+        "int4>name",
+        Strict(|call| ok(if call[0].int() == 6 { "UTF8" } else { "" })),
+    ),
     ("pg_client_encoding getdatabaseencoding", ">name", Strict(|_| ok("UTF8"))),
     ("pg_my_temp_schema", ">oid", Strict(|_| ok(0))),
     ("pg_is_other_temp_schema pg_relation_is_publishable", "oid>bool", Strict(|_| ok(false))),
     ("pg_typeof", "any>regtype", NonStrict(|call| ok(i64::from(call.type_of(0).client_oid())))),
     ("format_type", "oid,int4>text", NonStrict(format_type)),
-    ("to_regclass", "text>regclass", Strict(|call| ok(call.caller.catalog().parse_reference(REGCLASS, call[0].text()).ok()))),
-    ("to_regtype", "text>regtype", Strict(|call| ok(call.caller.catalog().parse_reference(REGTYPE, call[0].text()).ok()))),
-    ("pg_table_is_visible", "oid>bool", Strict(|call| ok(call.caller.catalog().is_visible(call[0].int())))),
+    (
+        "to_regclass",
+        "text>regclass",
+        Strict(|call| ok(call.caller.catalog().parse_reference(REGCLASS, call[0].text()).ok())),
+    ),
+    (
+        "to_regtype",
+        "text>regtype",
+        Strict(|call| ok(call.caller.catalog().parse_reference(REGTYPE, call[0].text()).ok())),
+    ),
+    (
+        "pg_table_is_visible",
+        "oid>bool",
+        Strict(|call| ok(call.caller.catalog().is_visible(call[0].int()))),
+    ),
     (VISIBLE, "oid>bool", Strict(|_| ok(true))),
-    ("pg_get_expr", "pg_node_tree,oid>text pg_node_tree,oid,bool>text", Strict(|call| ok(call[0].clone()))),
+    (
+        "pg_get_expr",
+        "pg_node_tree,oid>text pg_node_tree,oid,bool>text",
+        Strict(|call| ok(call[0].clone())),
+    ),
     ("pg_get_indexdef", "oid>text oid,int4,bool>text", Strict(index_definition)),
     ("pg_get_constraintdef", "oid>text oid,bool>text", Strict(constraint_definition)),
     (DEFINITIONS, "oid>text oid,bool>text", Strict(null)),
@@ -54,8 +85,16 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("pg_database_size", "name>int8 oid>int8", Strict(null)),
     ("pg_stat_get_numscans", "oid>int8", Strict(null)),
     ("pg_size_pretty", "int8>text", Strict(pretty_size)),
-    ("has_table_privilege has_any_column_privilege", PRIVILEGES, Strict(|call| has_privilege(call, call.values.len() - 2))),
-    ("has_column_privilege", COLUMN_PRIVILEGES, Strict(|call| has_privilege(call, call.values.len() - 3))),
+    (
+        "has_table_privilege has_any_column_privilege",
+        PRIVILEGES,
+        Strict(|call| has_privilege(call, call.values.len() - 2)),
+    ),
+    (
+        "has_column_privilege",
+        COLUMN_PRIVILEGES,
+        Strict(|call| has_privilege(call, call.values.len() - 3)),
+    ),
     ("has_schema_privilege has_database_privilege pg_has_role", PRIVILEGES, Strict(|_| ok(true))),
     ("pg_partition_ancestors", "regclass>relid:regclass", Set(|_| Ok(rows_of(Vec::new())))),
     ("parse_ident", "text>_text", Strict(identifiers)),
@@ -119,16 +158,25 @@ fn key_names(table: &Relation) -> Vec<String> {
 
 fn index_definition(call: &Call<'_>) -> Result<Value> {
     let catalog = call.caller.catalog();
-    let Some(table) = catalog.relations_with_key().find(|table| table.index_oid() == call[0].int()) else { return null(call) };
+    let Some(table) = catalog.relations_with_key().find(|table| table.index_oid() == call[0].int())
+    else {
+        return null(call);
+    };
     ok(match usize::try_from(call[1].int() - 1) {
         Ok(index) => key_names(table).get(index).cloned().unwrap_or_default(),
-        Err(_) if call[2].is_true() => table.index_definition(&catalog.format_reference(REGCLASS, table.oid)),
+        Err(_) if call[2].is_true() => {
+            table.index_definition(&catalog.format_reference(REGCLASS, table.oid))
+        }
         Err(_) => table.index_definition(&table.full_name()),
     })
 }
 
 fn constraint_definition(call: &Call<'_>) -> Result<Value> {
-    let table = call.caller.catalog().relations_with_key().find(|table| table.constraint_oid() == call[0].int());
+    let table = call
+        .caller
+        .catalog()
+        .relations_with_key()
+        .find(|table| table.constraint_oid() == call[0].int());
     ok(table.map(|table| format!("PRIMARY KEY ({})", key_names(table).join(", "))))
 }
 
@@ -143,24 +191,38 @@ fn pretty_size(call: &Call<'_>) -> Result<Value> {
     ok(format!("{} PB", (halves + halves.signum()) / 2))
 }
 
-/// Implements the `has_*_privilege` functions for tables and columns. Only local tables are writable.
+/// Implements the `has_*_privilege` functions for tables and columns. Only local tables are
+/// writable.
 fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
     let catalog = call.caller.catalog();
-    let oid =
-        if let Value::Text(name) = &call[table_index] { catalog.parse_reference(REGCLASS, name)? } else { call[table_index].int() };
+    let oid = if let Value::Text(name) = &call[table_index] {
+        catalog.parse_reference(REGCLASS, name)?
+    } else {
+        call[table_index].int()
+    };
     let reads = call[call.values.len() - 1].text().to_ascii_lowercase().contains("select");
     ok(catalog.relation(oid).map(|relation| match &relation.origin {
-        Origin::Table(table) => call.caller.context.check_read_privilege().is_ok() && (reads || table.is_local),
+        Origin::Table(table) => {
+            call.caller.context.check_read_privilege().is_ok() && (reads || table.is_local)
+        }
         _ => reads,
     }))
 }
 
 fn identifiers(call: &Call<'_>) -> Result<Value> {
-    let invalid = |_| SqlError::new("22023", format!("string is not a valid identifier: \"{}\"", call[0].text()));
-    ok(Array::new(TEXT, parse_name(call[0].text()).map_err(invalid)?.parts.into_iter().map(Value::from).collect()))
+    let invalid = |_| {
+        SqlError::new("22023", format!("string is not a valid identifier: \"{}\"", call[0].text()))
+    };
+    ok(Array::new(
+        TEXT,
+        parse_name(call[0].text()).map_err(invalid)?.parts.into_iter().map(Value::from).collect(),
+    ))
 }
 
 fn keywords(_: &Call<'_>) -> Result<Rows> {
-    let words = RESERVED.into_iter().map(|word| (word, "R")).chain(COLUMN_NAME_KEYWORDS.into_iter().map(|word| (word, "C")));
+    let words = RESERVED
+        .into_iter()
+        .map(|word| (word, "R"))
+        .chain(COLUMN_NAME_KEYWORDS.into_iter().map(|word| (word, "C")));
     Ok(Box::new(words.map(|(word, category)| Ok(vec![word.into(), category.into()]))))
 }

@@ -1,49 +1,80 @@
 //! Dates, times and intervals.
 
-use super::Body::{Unsupported, Set, Strict, Volatile};
+use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
 use crate::console::error::Result;
 use crate::console::sql::errors::{division_by_zero, fail, unsupported};
-use crate::console::sql::types::calendar::{self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow};
+use crate::console::sql::types::calendar::{
+    self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow,
+};
 use crate::console::sql::types::cast::cast;
 use crate::console::sql::types::interval::{Interval, micros_of, unit};
 use crate::console::sql::types::numeric::Numeric;
 use crate::console::sql::types::zone::Zone;
-use crate::console::sql::types::{DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value};
+use crate::console::sql::types::{
+    DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value,
+};
 
-const PLUS_INTERVAL: &str =
-    "timestamp,interval>timestamp timestamptz,interval>timestamptz date,interval>timestamp time,interval>time";
-const INTERVAL_PLUS: &str =
-    "interval,timestamp>timestamp interval,timestamptz>timestamptz interval,date>timestamp interval,time>time";
+const PLUS_INTERVAL: &str = "timestamp,interval>timestamp timestamptz,interval>timestamptz \
+     date,interval>timestamp time,interval>time";
+const INTERVAL_PLUS: &str = "interval,timestamp>timestamp interval,timestamptz>timestamptz \
+     interval,date>timestamp interval,time>time";
 const BETWEEN: &str = "timestamp,timestamp>interval timestamptz,timestamptz>interval";
-const EXTRACTED: &str =
-    "text,date>numeric text,time>numeric text,timestamp>numeric text,timestamptz>numeric text,interval>numeric";
-const PARTS: &str = "text,time>float8 text,timestamp>float8 text,timestamptz>float8 text,interval>float8";
-const BINS: &str = "interval,timestamp,timestamp>timestamp interval,timestamptz,timestamptz>timestamptz";
-const SERIES: &str = "timestamp,timestamp,interval>timestamp timestamptz,timestamptz,interval>timestamptz";
+const EXTRACTED: &str = "text,date>numeric text,time>numeric text,timestamp>numeric \
+     text,timestamptz>numeric text,interval>numeric";
+const PARTS: &str =
+    "text,time>float8 text,timestamp>float8 text,timestamptz>float8 text,interval>float8";
+const BINS: &str =
+    "interval,timestamp,timestamp>timestamp interval,timestamptz,timestamptz>timestamptz";
+const SERIES: &str =
+    "timestamp,timestamp,interval>timestamp timestamptz,timestamptz,interval>timestamptz";
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("+", "date,int4>date", Strict(|call| days_later(call[0].int(), call[1].int()))),
     ("+", "int4,date>date", Strict(|call| days_later(call[1].int(), call[0].int()))),
     ("-", "date,int4>date", Strict(|call| days_later(call[0].int(), -call[1].int()))),
     ("-", "date,date>int4", Strict(|call| ok(difference(call)?))),
-    ("+", "date,time>timestamp", Strict(|call| add_interval(call, 0, Interval::new(0, 0, call[1].int().into())?))),
+    (
+        "+",
+        "date,time>timestamp",
+        Strict(|call| add_interval(call, 0, Interval::new(0, 0, call[1].int().into())?)),
+    ),
     ("+", PLUS_INTERVAL, Strict(|call| add_interval(call, 0, call[1].interval()))),
     ("+", INTERVAL_PLUS, Strict(|call| add_interval(call, 1, call[0].interval()))),
     ("-", PLUS_INTERVAL, Strict(|call| add_interval(call, 0, call[1].interval().negated()?))),
     ("-", BETWEEN, Strict(|call| difference(call).and_then(in_days))),
     ("-", "time,time>interval", Strict(|call| ok(Interval::new(0, 0, difference(call)?.into())?))),
-    ("+", "interval,interval>interval", Strict(|call| ok(call[0].interval().plus(call[1].interval())?))),
-    ("-", "interval,interval>interval", Strict(|call| ok(call[0].interval().plus(call[1].interval().negated()?)?))),
+    (
+        "+",
+        "interval,interval>interval",
+        Strict(|call| ok(call[0].interval().plus(call[1].interval())?)),
+    ),
+    (
+        "-",
+        "interval,interval>interval",
+        Strict(|call| ok(call[0].interval().plus(call[1].interval().negated()?)?)),
+    ),
     ("-", "interval>interval", Strict(|call| ok(call[0].interval().negated()?))),
-    ("*", "interval,float8>interval", Strict(|call| ok(call[0].interval().scaled(|it| it * call[1].float())?))),
-    ("*", "float8,interval>interval", Strict(|call| ok(call[1].interval().scaled(|it| it * call[0].float())?))),
+    (
+        "*",
+        "interval,float8>interval",
+        Strict(|call| ok(call[0].interval().scaled(|it| it * call[1].float())?)),
+    ),
+    (
+        "*",
+        "float8,interval>interval",
+        Strict(|call| ok(call[1].interval().scaled(|it| it * call[0].float())?)),
+    ),
     ("/", "interval,float8>interval", Strict(divide)),
     ("now current_timestamp transaction_timestamp", ">timestamptz", Strict(|call| ok(now(call)))),
     ("localtimestamp", ">timestamp", Strict(|call| ok(local_now(call)))),
     ("current_date", ">date", Strict(|call| ok(local_now(call).div_euclid(DAY)))),
     ("localtime", ">time", Strict(|call| ok(local_now(call).rem_euclid(DAY)))),
-    ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.caller.started_at_micros)))),
+    (
+        "statement_timestamp",
+        ">timestamptz",
+        Strict(|call| ok(since_2000(call.caller.started_at_micros))),
+    ),
     ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(crate::console::now_micros())))),
     ("extract", EXTRACTED, Strict(extract)),
     ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8, Zone::default()))),
@@ -55,7 +86,11 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("timezone", "text,timestamp>timestamptz text,timestamptz>timestamp", Strict(at_zone)),
     ("to_timestamp", "float8>timestamptz", Strict(from_epoch)),
     ("make_date", "int4,int4,int4>date", Strict(make_date)),
-    ("isfinite", "date>bool timestamp>bool timestamptz>bool", Strict(|call| ok(!is_infinite(call[0].int())))),
+    (
+        "isfinite",
+        "date>bool timestamp>bool timestamptz>bool",
+        Strict(|call| ok(!is_infinite(call[0].int()))),
+    ),
     ("age", BETWEEN, Strict(age)),
     ("generate_series", SERIES, Set(series)),
 ];
@@ -90,27 +125,41 @@ fn in_days(micros: i64) -> Result<Value> {
 fn add_interval(call: &Call<'_>, index: usize, interval: Interval) -> Result<Value> {
     match call.type_of(index) {
         TIME => ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY)),
-        ty => ok(call.zone_of(index).add_interval(cast(&call[index], ty, call.ty, Zone::default())?.int(), interval)?),
+        ty => ok(call
+            .zone_of(index)
+            .add_interval(cast(&call[index], ty, call.ty, Zone::default())?.int(), interval)?),
     }
 }
 
 fn divide(call: &Call<'_>) -> Result<Value> {
     let divisor = call[1].float();
-    if divisor == 0.0 { division_by_zero() } else { ok(call[0].interval().scaled(|part| part / divisor)?) }
+    if divisor == 0.0 {
+        division_by_zero()
+    } else {
+        ok(call[0].interval().scaled(|part| part / divisor)?)
+    }
 }
 
 fn extract(call: &Call<'_>) -> Result<Value> {
     let (unit, utc_offset) = (unit(call[0].text()), call.zone_of(1).utc_offset(call[1].int()));
     match (call.type_of(1), unit.as_str()) {
-        (TIMESTAMPTZ, "timezone") => ok((!is_infinite(call[1].int())).then(|| Numeric::integer(utc_offset / SECOND))),
-        (TIMESTAMPTZ, unit) if unit != "epoch" => field(unit, TIMESTAMPTZ, &(call[1].int() + utc_offset).into()),
+        (TIMESTAMPTZ, "timezone") => {
+            ok((!is_infinite(call[1].int())).then(|| Numeric::integer(utc_offset / SECOND)))
+        }
+        (TIMESTAMPTZ, unit) if unit != "epoch" => {
+            field(unit, TIMESTAMPTZ, &(call[1].int() + utc_offset).into())
+        }
         (ty, unit) => field(unit, ty, &call[1]),
     }
 }
 
 fn date_part(call: &Call<'_>) -> Result<Value> {
     cast(
-        &field(&unit(call[0].text()), TIMESTAMP, &cast(&call[1], DATE, TIMESTAMP, Zone::default())?)?,
+        &field(
+            &unit(call[0].text()),
+            TIMESTAMP,
+            &cast(&call[1], DATE, TIMESTAMP, Zone::default())?,
+        )?,
         NUMERIC,
         FLOAT8,
         Zone::default(),
@@ -121,8 +170,13 @@ fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
     let time = value.int();
     if is_infinite(time) {
         field(unit, ty, &Value::Int(0))?;
-        let is_monotonic = matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
-        return ok(is_monotonic.then_some(if time > 0 { Numeric::Infinity } else { Numeric::NegativeInfinity }));
+        let is_monotonic =
+            matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
+        return ok(is_monotonic.then_some(if time > 0 {
+            Numeric::Infinity
+        } else {
+            Numeric::NegativeInfinity
+        }));
     }
     let number = match (value, ty, unit) {
         (Value::Interval(interval), _, _) => interval_field(unit, *interval),
@@ -130,8 +184,11 @@ fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
         (_, DATE, _) => date_field(unit, time).map(Numeric::integer),
         (_, TIME, "epoch") => Some(Numeric::scaled(time.into(), 6)),
         (_, TIME, _) => clock_field(unit, time),
-        (_, _, "epoch") => Some(Numeric::scaled(i128::from(time) - i128::from(UNIX_EPOCH * DAY), 6)),
-        _ => clock_field(unit, time.rem_euclid(DAY)).or(date_field(unit, time.div_euclid(DAY)).map(Numeric::integer)),
+        (_, _, "epoch") => {
+            Some(Numeric::scaled(i128::from(time) - i128::from(UNIX_EPOCH * DAY), 6))
+        }
+        _ => clock_field(unit, time.rem_euclid(DAY))
+            .or(date_field(unit, time.div_euclid(DAY)).map(Numeric::integer)),
     };
     number.map_or_else(|| unsupported(format_args!("the unit \"{unit}\" for type {ty}")), ok)
 }
@@ -177,9 +234,10 @@ fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
         "month" => Some(Numeric::integer(interval.months % 12)),
         "day" => Some(Numeric::integer(interval.days)),
         // Here a year has 365.25 days, not twelve times 30.
-        "epoch" => {
-            Some(Numeric::scaled(interval.length() + i128::from(interval.months / 12) * i128::from(126 * HOUR), 6))
-        }
+        "epoch" => Some(Numeric::scaled(
+            interval.length() + i128::from(interval.months / 12) * i128::from(126 * HOUR),
+            6,
+        )),
         _ => clock_field(unit, interval.micros),
     }
 }
@@ -213,26 +271,39 @@ fn bin(call: &Call<'_>) -> Result<Value> {
         return ok(time);
     }
     if stride.months != 0 {
-        return fail("0A000", "timestamps cannot be binned into intervals containing months or years");
+        return fail(
+            "0A000",
+            "timestamps cannot be binned into intervals containing months or years",
+        );
     }
     if stride.length() <= 0 || is_infinite(origin) {
         return fail("22008", "the stride must be greater than zero, and the origin finite");
     }
-    let start = i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());
+    let start =
+        i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());
     ok(calendar::timestamp(0, start.try_into().map_err(|_| overflow("timestamp"))?)?)
 }
 
 fn at_zone(call: &Call<'_>) -> Result<Value> {
     let zone = Zone::named(call[0].text())?;
-    ok(if call.ty == TIMESTAMP { zone.to_local(call[1].int()) } else { zone.to_utc(call[1].int())? })
+    ok(if call.ty == TIMESTAMP {
+        zone.to_local(call[1].int())
+    } else {
+        zone.to_utc(call[1].int())?
+    })
 }
 
 fn from_epoch(call: &Call<'_>) -> Result<Value> {
-    let micros = ((call[0].float() + (UNIX_EPOCH * 86_400) as f64) * SECOND as f64).round_ties_even();
+    let micros =
+        ((call[0].float() + (UNIX_EPOCH * 86_400) as f64) * SECOND as f64).round_ties_even();
     if micros.is_nan() {
         return fail("22008", "timestamp cannot be NaN");
     }
-    ok(if call[0].float().is_infinite() { micros as i64 } else { calendar::timestamp(0, micros as i64)? })
+    ok(if call[0].float().is_infinite() {
+        micros as i64
+    } else {
+        calendar::timestamp(0, micros as i64)?
+    })
 }
 
 fn make_date(call: &Call<'_>) -> Result<Value> {
@@ -246,13 +317,19 @@ fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
     let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
     let (early, late) = (call.zone_of(0).to_local(early), call.zone_of(0).to_local(late));
-    let (from, to) = (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
+    let (from, to) =
+        (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
-    let (mut months, mut days) = ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
+    let (mut months, mut days) =
+        ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
     while days < 0 {
         (months, days) = (months - 1, days + calendar::days_in_month(from.0, from.1));
     }
-    ok(Interval::new((months * sign).into(), (days * sign).into(), (micros.rem_euclid(DAY) * sign).into())?)
+    ok(Interval::new(
+        (months * sign).into(),
+        (days * sign).into(),
+        (micros.rem_euclid(DAY) * sign).into(),
+    )?)
 }
 
 fn series(call: &Call<'_>) -> Result<Rows> {
@@ -263,6 +340,7 @@ fn series(call: &Call<'_>) -> Result<Rows> {
     let times = std::iter::successors(Some(Ok(call[0].int())), move |it: &Result<i64>| {
         it.as_ref().ok().map(|time| zone.add_interval(*time, step))
     });
-    let times = times.take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
+    let times = times
+        .take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
     Ok(Box::new(times.map(|time| Ok(vec![time?.into()]))))
 }

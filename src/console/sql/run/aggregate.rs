@@ -21,7 +21,8 @@ use std::collections::HashSet;
 #[derive(Default)]
 pub struct State {
     count: i64,
-    /// The sum of integers and short decimals, as unscaled digits; `scale` of them are after the decimal point.
+    /// The sum of integers and short decimals, as unscaled digits; `scale` of them are after the
+    /// decimal point.
     digits: i128,
     scale: u32,
     /// The sum of other values, or the minimum or maximum.
@@ -41,10 +42,20 @@ struct ExtraState {
 
 fn compare_rows(order: &[SortKey], left: &[Value], right: &[Value]) -> Ordering {
     let compare = |(order, (left, right)): (&SortKey, (&Value, &Value))| {
-        let is_reversed = if left.is_null() || right.is_null() { order.nulls_first } else { order.descending };
-        if is_reversed { order::compare_keys(right, left) } else { order::compare_keys(left, right) }
+        let is_reversed =
+            if left.is_null() || right.is_null() { order.nulls_first } else { order.descending };
+        if is_reversed {
+            order::compare_keys(right, left)
+        } else {
+            order::compare_keys(left, right)
+        }
     };
-    order.iter().zip(left.iter().zip(right)).map(compare).find(|it| it.is_ne()).unwrap_or(Ordering::Equal)
+    order
+        .iter()
+        .zip(left.iter().zip(right))
+        .map(compare)
+        .find(|it| it.is_ne())
+        .unwrap_or(Ordering::Equal)
 }
 
 fn increase(sum: &mut Value, value: &Value, ty: Type) -> Result {
@@ -67,23 +78,32 @@ impl State {
     /// Adds a number to a sum or a count. Returns false if the digits would overflow.
     #[inline]
     pub fn add_short(&mut self, digits: i64, scale: u32) -> bool {
-        let widened =
-            |digits: i128, by: u32| if by == 0 { Some(digits) } else { digits.checked_mul(10_i128.checked_pow(by)?) };
+        let widened = |digits: i128, by: u32| {
+            if by == 0 { Some(digits) } else { digits.checked_mul(10_i128.checked_pow(by)?) }
+        };
         let wider = self.scale.max(scale);
-        let sum = widened(self.digits, wider - self.scale).zip(widened(digits.into(), wider - scale));
+        let sum =
+            widened(self.digits, wider - self.scale).zip(widened(digits.into(), wider - scale));
         let Some(sum) = sum.and_then(|(sum, digits)| sum.checked_add(digits)) else { return false };
         (self.digits, self.scale, self.count) = (sum, wider, self.count + 1);
         true
     }
 
     /// Adds a row. `ty` is the result type.
-    pub fn add(&mut self, aggregate: &Aggregate, ty: Type, row: Row<'_>, budget: &mut Budget) -> Result {
+    pub fn add(
+        &mut self,
+        aggregate: &Aggregate,
+        ty: Type,
+        row: Row<'_>,
+        budget: &mut Budget,
+    ) -> Result {
         if !row.satisfies(aggregate.filter.as_slice())? {
             return Ok(());
         }
         let (values, had_extra) = (row.values(&aggregate.args)?, self.extra.is_some());
         if aggregate.is_distinct {
-            let key = aggregate.args.iter().zip(&values).map(|(arg, value)| order::key(arg.ty, value));
+            let key =
+                aggregate.args.iter().zip(&values).map(|(arg, value)| order::key(arg.ty, value));
             let key = key.collect::<Result<Arguments>>()?;
             let bytes = key_bytes(&key);
             if !self.extra().seen.insert(key) {
@@ -94,39 +114,60 @@ impl State {
         let bytes = if aggregate.order.is_empty() {
             self.step(aggregate, ty, &values, row.zone())?
         } else {
-            let keys = aggregate.order.iter().map(|order| row.value(&order.key)).collect::<Result<Vec<_>>>()?;
+            let keys = aggregate
+                .order
+                .iter()
+                .map(|order| row.value(&order.key))
+                .collect::<Result<Vec<_>>>()?;
             let bytes = key_bytes(&values) + keys.iter().map(Value::bytes).sum::<usize>();
             self.extra().buffered.push((keys, values));
             bytes
         };
-        budget.add(bytes + if had_extra || self.extra.is_none() { 0 } else { size_of::<ExtraState>() })
+        budget.add(
+            bytes + if had_extra || self.extra.is_none() { 0 } else { size_of::<ExtraState>() },
+        )
     }
 
     /// Accumulates one row's arguments, and returns by how many bytes the state has grown.
-    fn step(&mut self, aggregate: &Aggregate, ty: Type, values: &[Value], zone: Zone) -> Result<usize> {
+    fn step(
+        &mut self,
+        aggregate: &Aggregate,
+        ty: Type,
+        values: &[Value],
+        zone: Zone,
+    ) -> Result<usize> {
         let Some(value) = values.first() else {
             self.count += 1;
             return Ok(0);
         };
-        if value.is_null() && !matches!(aggregate.kind, AggregateKind::Array | AggregateKind::Json) {
+        if value.is_null() && !matches!(aggregate.kind, AggregateKind::Array | AggregateKind::Json)
+        {
             return Ok(0);
         }
         self.count += 1;
         let (arg_type, before) = (aggregate.args[0].ty, self.value.bytes());
         match (aggregate.kind, value) {
             (AggregateKind::Count | AggregateKind::Percentile { .. }, _) => {}
-            (AggregateKind::Sum | AggregateKind::Average, Value::Int(number)) => self.digits += i128::from(*number),
-            (AggregateKind::Sum | AggregateKind::Average, _) => increase(&mut self.value, value, ty)?,
+            (AggregateKind::Sum | AggregateKind::Average, Value::Int(number)) => {
+                self.digits += i128::from(*number)
+            }
+            (AggregateKind::Sum | AggregateKind::Average, _) => {
+                increase(&mut self.value, value, ty)?
+            }
             (AggregateKind::Variance { .. }, _) => self.add_to_variance(value, ty)?,
             (AggregateKind::Extreme(ordering), _) => {
-                if self.value.is_null() || order::compare(arg_type, &self.value, value)? != ordering {
+                if self.value.is_null() || order::compare(arg_type, &self.value, value)? != ordering
+                {
                     self.value = value.clone();
                 }
             }
             (AggregateKind::Strings, _) => return self.append(values[1].text(), value.text()),
             (AggregateKind::Array, _) => return self.append(",", &print_element(arg_type, value)),
             (AggregateKind::Json, _) => {
-                return self.append(if arg_type.element().is_some() { ", \n " } else { ", " }, &json::from_value(arg_type, value, zone)?);
+                return self.append(
+                    if arg_type.element().is_some() { ", \n " } else { ", " },
+                    &json::from_value(arg_type, value, zone)?,
+                );
             }
         }
         Ok(self.value.bytes().saturating_sub(before))
@@ -138,18 +179,24 @@ impl State {
         let before = text.capacity();
         text.extend([separator, part]);
         if text.len() > SQL_VALUE_BYTES_MAX {
-            return fail("54000", format!("an aggregate's value has more than {SQL_VALUE_BYTES_MAX} bytes"));
+            return fail(
+                "54000",
+                format!("an aggregate's value has more than {SQL_VALUE_BYTES_MAX} bytes"),
+            );
         }
         Ok(text.capacity() - before)
     }
 
     fn add_to_variance(&mut self, value: &Value, ty: Type) -> Result {
-        let value = if let Value::Int(number) = value { &Numeric::integer(*number).into() } else { value };
+        let value =
+            if let Value::Int(number) = value { &Numeric::integer(*number).into() } else { value };
         increase(&mut self.value, value, ty)?;
         let (count, sum) = (self.count as f64, self.value.float());
         let square: Value = match value {
             // The Youngs-Cramer algorithm sums squared deviations, which loses less precision.
-            Value::Float(number) if count > 1.0 => ((number * count - sum).powi(2) / (count * (count - 1.0))).into(),
+            Value::Float(number) if count > 1.0 => {
+                ((number * count - sum).powi(2) / (count * (count - 1.0))).into()
+            }
             Value::Float(number) => if number.is_finite() { 0.0 } else { f64::NAN }.into(),
             number => number.numeric().times(number.numeric())?.into(),
         };
@@ -157,13 +204,19 @@ impl State {
     }
 
     pub fn finish(mut self, aggregate: &Aggregate, ty: Type, zone: Zone) -> Result<Value> {
-        let mut buffered = self.extra.as_mut().map(|extra| std::mem::take(&mut extra.buffered)).unwrap_or_default();
+        let mut buffered = self
+            .extra
+            .as_mut()
+            .map(|extra| std::mem::take(&mut extra.buffered))
+            .unwrap_or_default();
         buffered.sort_by(|left, right| compare_rows(&aggregate.order, &left.0, &right.0));
         if let AggregateKind::Percentile { is_continuous } = aggregate.kind {
             buffered.retain(|(_, values)| !values.iter().any(Value::is_null));
             return percentile(&buffered, is_continuous);
         }
-        buffered.iter().try_for_each(|(_, values)| self.step(aggregate, ty, values, zone).map(drop))?;
+        buffered
+            .iter()
+            .try_for_each(|(_, values)| self.step(aggregate, ty, values, zone).map(drop))?;
         self.current_value(aggregate.kind, ty)
     }
 
@@ -176,12 +229,18 @@ impl State {
         Ok(match (kind, &self.value) {
             (AggregateKind::Count, _) => self.count.into(),
             _ if self.count == 0 => Value::Null,
-            (AggregateKind::Sum, _) if ty == INT8 => checked_integer(ty, self.digits.try_into().ok())?.into(),
+            (AggregateKind::Sum, _) if ty == INT8 => {
+                checked_integer(ty, self.digits.try_into().ok())?.into()
+            }
             (AggregateKind::Sum, Value::Null | Value::Numeric(_)) => sum()?.into(),
             (AggregateKind::Average, Value::Float(sum)) => (sum / self.count as f64).into(),
-            (AggregateKind::Average, Value::Interval(sum)) => sum.scaled(|part| part / self.count as f64)?.into(),
+            (AggregateKind::Average, Value::Interval(sum)) => {
+                sum.scaled(|part| part / self.count as f64)?.into()
+            }
             (AggregateKind::Average, _) => sum()?.divided(&Numeric::integer(self.count))?.into(),
-            (AggregateKind::Variance { is_sample, is_stddev: is_root }, _) => self.variance(self.count - i64::from(is_sample), is_root)?,
+            (AggregateKind::Variance { is_sample, is_stddev: is_root }, _) => {
+                self.variance(self.count - i64::from(is_sample), is_root)?
+            }
             (AggregateKind::Strings, _) => text.into(),
             (AggregateKind::Array, _) => format!("{{{text}}}").into(),
             (AggregateKind::Json, _) => parse(ty, &format!("[{text}]"))?,
@@ -195,7 +254,8 @@ impl State {
             return Ok(Value::Null);
         }
         if let Value::Float(squares) = squares {
-            let variance = if self.value.float().is_finite() { squares / degrees as f64 } else { f64::NAN };
+            let variance =
+                if self.value.float().is_finite() { squares / degrees as f64 } else { f64::NAN };
             return Ok(if is_stddev { variance.sqrt() } else { variance }.into());
         }
         let (count, sum) = (Numeric::integer(self.count), self.value.numeric());
@@ -204,12 +264,19 @@ impl State {
             return Ok(numerator.scale().map_or(Numeric::NaN, |_| Numeric::integer(0)).into());
         }
         let variance = numerator.divided(&count.times(&Numeric::integer(degrees))?)?;
-        Ok(if is_stddev { variance.square_root_to(variance.scale().unwrap_or(0))? } else { variance }.into())
+        Ok(if is_stddev {
+            variance.square_root_to(variance.scale().unwrap_or(0))?
+        } else {
+            variance
+        }
+        .into())
     }
 }
 
 fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result<Value> {
-    let Some(fraction) = sorted.first().map(|(_, values)| values[0].float()) else { return Ok(Value::Null) };
+    let Some(fraction) = sorted.first().map(|(_, values)| values[0].float()) else {
+        return Ok(Value::Null);
+    };
     if !(0.0..=1.0).contains(&fraction) {
         return fail("22003", format!("percentile value {fraction} is not between 0 and 1"));
     }

@@ -9,7 +9,8 @@ use crate::console::sql::types::text_form::{print, read};
 use crate::console::sql::types::{Storage, Type, Value};
 use crate::limits::{SQL_CHUNK_BYTES, SQL_CHUNK_ROWS};
 use arrow::array::{
-    Array, ArrayRef, AsArray, BooleanBuilder, Float64Builder, Int64Builder, LargeStringBuilder, UInt32Array,
+    Array, ArrayRef, AsArray, BooleanBuilder, Float64Builder, Int64Builder, LargeStringBuilder,
+    UInt32Array,
 };
 use arrow::compute;
 use arrow::datatypes::{DataType, Float64Type, Int64Type};
@@ -41,28 +42,36 @@ pub fn value_at(ty: Type, array: &dyn Array, row: usize) -> Result<Value> {
     })
 }
 
-/// Builds a column from these values. Only text values can be large, so they are charged to the budget as they are appended.
+/// Builds a column from these values. Only text values can be large, so they are charged to the
+/// budget as they are appended.
 pub fn build(
     ty: Type,
     rows: usize,
     budget: &mut Budget,
     value: &mut dyn FnMut(usize) -> Result<Value>,
 ) -> Result<ArrayRef> {
-    let mut values = (0..rows).map(|row| value(row).map(|value| (!value.is_null()).then_some(value)));
+    let mut values =
+        (0..rows).map(|row| value(row).map(|value| (!value.is_null()).then_some(value)));
     Ok(match ty.storage() {
         Storage::Bool => {
             let mut column = BooleanBuilder::with_capacity(rows);
-            values.try_for_each(|value| value.map(|value| column.append_option(value.map(|it| it.is_true()))))?;
+            values.try_for_each(|value| {
+                value.map(|value| column.append_option(value.map(|it| it.is_true())))
+            })?;
             Arc::new(column.finish())
         }
         Storage::Int => {
             let mut column = Int64Builder::with_capacity(rows);
-            values.try_for_each(|value| value.map(|value| column.append_option(value.map(|it| it.int()))))?;
+            values.try_for_each(|value| {
+                value.map(|value| column.append_option(value.map(|it| it.int())))
+            })?;
             Arc::new(column.finish())
         }
         Storage::Float => {
             let mut column = Float64Builder::with_capacity(rows);
-            values.try_for_each(|value| value.map(|value| column.append_option(value.map(|it| it.float()))))?;
+            values.try_for_each(|value| {
+                value.map(|value| column.append_option(value.map(|it| it.float())))
+            })?;
             Arc::new(column.finish())
         }
         Storage::Text => {
@@ -87,7 +96,8 @@ impl Chunk {
         self.find(id).ok_or_else(|| internal("an operator lacks a column"))
     }
 
-    /// Appends columns. `value` receives this chunk, the index of the new column, and the row index.
+    /// Appends columns. `value` receives this chunk, the index of the new column, and the row
+    /// index.
     pub fn with_columns(
         mut self,
         columns: &[Column],
@@ -104,49 +114,70 @@ impl Chunk {
     pub fn project(&self, columns: &[Column]) -> Result<Self> {
         Ok(Self {
             rows: self.rows,
-            columns: columns.iter().map(|it| self.require(it.id).cloned()).collect::<Result<_>>()?,
+            columns: columns
+                .iter()
+                .map(|it| self.require(it.id).cloned())
+                .collect::<Result<_>>()?,
         })
     }
 
     pub fn take(&self, rows: Vec<u32>) -> Result<Self> {
         let rows = UInt32Array::from(rows);
-        let columns = self
-            .columns
-            .iter()
-            .map(|(column, array)| Ok((*column, compute::take(array, &rows, None).map_err(internal)?)));
+        let columns = self.columns.iter().map(|(column, array)| {
+            Ok((*column, compute::take(array, &rows, None).map_err(internal)?))
+        });
         Ok(Self { rows: rows.len(), columns: columns.collect::<Result<_>>()? })
     }
 
     pub fn slice(&self, start: usize, rows: usize) -> Self {
-        Self { rows, columns: self.columns.iter().map(|(column, array)| (*column, array.slice(start, rows))).collect() }
+        Self {
+            rows,
+            columns: self
+                .columns
+                .iter()
+                .map(|(column, array)| (*column, array.slice(start, rows)))
+                .collect(),
+        }
     }
 
     pub fn slices(self, rows: usize) -> impl Iterator<Item = Self> + Send {
-        (0..self.rows).step_by(rows).map(move |start| self.slice(start, rows.min(self.rows - start)))
+        (0..self.rows)
+            .step_by(rows)
+            .map(move |start| self.slice(start, rows.min(self.rows - start)))
     }
 
     /// Concatenates chunks that have the same columns.
     pub fn concat(chunks: &[Self]) -> Result<Self> {
-        let columns =
-            chunks.iter().take(1).flat_map(|first| first.columns.iter().enumerate()).map(|(index, (column, _))| {
+        let columns = chunks.iter().take(1).flat_map(|first| first.columns.iter().enumerate()).map(
+            |(index, (column, _))| {
                 let arrays: Vec<_> = chunks.iter().map(|chunk| &*chunk.columns[index].1).collect();
                 Ok((*column, compute::concat(&arrays).map_err(internal)?))
-            });
-        Ok(Self { rows: chunks.iter().map(|chunk| chunk.rows).sum(), columns: columns.collect::<Result<_>>()? })
+            },
+        );
+        Ok(Self {
+            rows: chunks.iter().map(|chunk| chunk.rows).sum(),
+            columns: columns.collect::<Result<_>>()?,
+        })
     }
 
     fn offsets(&self) -> impl Iterator<Item = &[i64]> {
-        self.columns.iter().filter_map(|(_, array)| array.as_string_opt::<i64>()).map(|texts| texts.value_offsets())
+        self.columns
+            .iter()
+            .filter_map(|(_, array)| array.as_string_opt::<i64>())
+            .map(|texts| texts.value_offsets())
     }
 
     pub fn bytes(&self) -> usize {
-        let texts: i64 = self.offsets().map(|offsets| offsets[offsets.len() - 1] - offsets[0]).sum();
+        let texts: i64 =
+            self.offsets().map(|offsets| offsets[offsets.len() - 1] - offsets[0]).sum();
         texts as usize + (self.rows * 8 + 256) * self.columns.len() + size_of::<Self>()
     }
 
     /// Returns an upper bound on the size of one row, in bytes.
     pub fn width(&self) -> usize {
-        let longest = |offsets: &[i64]| offsets.windows(2).map(|ends| ends[1] - ends[0]).max().unwrap_or(0) as usize;
+        let longest = |offsets: &[i64]| {
+            offsets.windows(2).map(|ends| ends[1] - ends[0]).max().unwrap_or(0) as usize
+        };
         self.offsets().map(longest).sum::<usize>() + 8 * self.columns.len()
     }
 
@@ -157,16 +188,19 @@ impl Chunk {
 
     /// Returns these columns as rows in text format, for the client.
     pub fn print(&self, columns: &[Column]) -> Result<Vec<Values>> {
-        let mut rows: Vec<_> = (0..self.rows).map(|_| Values::with_capacity(columns.len())).collect();
+        let mut rows: Vec<_> =
+            (0..self.rows).map(|_| Values::with_capacity(columns.len())).collect();
         for column in columns {
             let array = &self.require(column.id)?.1;
-            let texts = array
-                .as_string_opt::<i64>()
-                .map(|texts| (texts.value_offsets(), Bytes::from_owner(SharedBuffer(texts.values().clone()))));
+            let texts = array.as_string_opt::<i64>().map(|texts| {
+                (texts.value_offsets(), Bytes::from_owner(SharedBuffer(texts.values().clone())))
+            });
             for (index, row) in rows.iter_mut().enumerate() {
                 row.push(match &texts {
                     _ if array.is_null(index) => None,
-                    Some((offsets, bytes)) => Some(bytes.slice(offsets[index] as usize..offsets[index + 1] as usize)),
+                    Some((offsets, bytes)) => {
+                        Some(bytes.slice(offsets[index] as usize..offsets[index + 1] as usize))
+                    }
                     None => printed(column.ty, &value_at(column.ty, array, index)?),
                 });
             }

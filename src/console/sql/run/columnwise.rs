@@ -1,7 +1,8 @@
-//! Vectorized evaluation of the most common conditions and aggregates, which is several times faster than row by row.
+//! Vectorized evaluation of the most common conditions and aggregates, which is several times
+//! faster than row by row.
 
-use super::evaluate::Row;
 use super::aggregate::State;
+use super::evaluate::Row;
 use super::{Chunk, Env};
 use crate::console::error::Result;
 use crate::console::sql::expr::{Expr, Op};
@@ -12,12 +13,15 @@ use crate::console::sql::types::{NUMERIC, Value};
 use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::Int64Type;
 
-/// Returns an expression's values if it is one of the chunk's columns, possibly cast to a wider integer type.
+/// Returns an expression's values if it is one of the chunk's columns, possibly cast to a wider
+/// integer type.
 fn column<'a>(chunk: &'a Chunk, expr: &Expr) -> Option<&'a ArrayRef> {
     match (&expr.op, &expr.args[..]) {
         (Op::Column(id), _) => chunk.find(*id).map(|(_, array)| array),
         (Op::Cast { .. }, [inner])
-            if expr.ty.is_integer() && inner.ty.is_integer() && inner.ty.bytes() <= expr.ty.bytes() =>
+            if expr.ty.is_integer()
+                && inner.ty.is_integer()
+                && inner.ty.bytes() <= expr.ty.bytes() =>
         {
             column(chunk, inner)
         }
@@ -26,9 +30,15 @@ fn column<'a>(chunk: &'a Chunk, expr: &Expr) -> Option<&'a ArrayRef> {
 }
 
 /// Returns those of `rows` that satisfy a condition.
-pub fn filter_rows(env: &Env, chunk: &Chunk, condition: &Expr, mut rows: Vec<u32>) -> Result<Vec<u32>> {
+pub fn filter_rows(
+    env: &Env,
+    chunk: &Chunk,
+    condition: &Expr,
+    mut rows: Vec<u32>,
+) -> Result<Vec<u32>> {
     if let (Op::Compare(comparison), [left, right]) = (&condition.op, &condition.args[..])
-        && let Some(numbers) = column(chunk, left).and_then(|array| array.as_primitive_opt::<Int64Type>())
+        && let Some(numbers) =
+            column(chunk, left).and_then(|array| array.as_primitive_opt::<Int64Type>())
         && numbers.null_count() == 0
         && matches!(right.op, Op::Constant(_) | Op::Parameter(_))
         && let Value::Int(bound) = env.value(right)?
@@ -38,13 +48,20 @@ pub fn filter_rows(env: &Env, chunk: &Chunk, condition: &Expr, mut rows: Vec<u32
     }
     let mut passed = Vec::with_capacity(rows.len());
     for row in rows {
-        passed.extend(Row::new(env, chunk, row as usize).value(condition)?.is_true().then_some(row));
+        passed
+            .extend(Row::new(env, chunk, row as usize).value(condition)?.is_true().then_some(row));
     }
     Ok(passed)
 }
 
-/// Adds all rows to a count, or to a sum of a column of integers or short decimals. `state_of` maps a row to the index of its state. Returns the rows that must still be added one by one.
-pub fn accumulate(chunk: &Chunk, aggregate: &Aggregate, states: &mut [State], state_of: impl Fn(usize) -> usize) -> Vec<usize> {
+/// Adds all rows to a count, or to a sum of a column of integers or short decimals. `state_of` maps
+/// a row to the index of its state. Returns the rows that must still be added one by one.
+pub fn accumulate(
+    chunk: &Chunk,
+    aggregate: &Aggregate,
+    states: &mut [State],
+    state_of: impl Fn(usize) -> usize,
+) -> Vec<usize> {
     let (all, array) = (0..chunk.rows, aggregate.args.first().map(|arg| column(chunk, arg)));
     if aggregate.filter.is_some() || aggregate.is_distinct || !aggregate.order.is_empty() {
         return all.collect();
@@ -52,15 +69,22 @@ pub fn accumulate(chunk: &Chunk, aggregate: &Aggregate, states: &mut [State], st
     let nulls = array.flatten().and_then(|array| array.nulls());
     let rows = all.clone().filter(|row| nulls.is_none_or(|nulls| nulls.is_valid(*row)));
     match (aggregate.kind, array) {
-        (AggregateKind::Count, None | Some(Some(_))) => rows.filter(|row| !states[state_of(*row)].add_short(0, 0)).collect(),
-        (AggregateKind::Sum | AggregateKind::Average, Some(Some(array))) if aggregate.args[0].ty.is_integer() => {
+        (AggregateKind::Count, None | Some(Some(_))) => {
+            rows.filter(|row| !states[state_of(*row)].add_short(0, 0)).collect()
+        }
+        (AggregateKind::Sum | AggregateKind::Average, Some(Some(array)))
+            if aggregate.args[0].ty.is_integer() =>
+        {
             let numbers = array.as_primitive::<Int64Type>();
             rows.filter(|row| !states[state_of(*row)].add_short(numbers.value(*row), 0)).collect()
         }
-        (AggregateKind::Sum | AggregateKind::Average, Some(Some(array))) if aggregate.args[0].ty == NUMERIC => {
+        (AggregateKind::Sum | AggregateKind::Average, Some(Some(array)))
+            if aggregate.args[0].ty == NUMERIC =>
+        {
             let texts = array.as_string::<i64>();
             let mut add = |row| {
-                Numeric::parse_short(texts.value(row)).map(|(digits, scale)| states[state_of(row)].add_short(digits, scale))
+                Numeric::parse_short(texts.value(row))
+                    .map(|(digits, scale)| states[state_of(row)].add_short(digits, scale))
             };
             rows.filter(|row| add(*row) != Some(true)).collect()
         }

@@ -4,7 +4,7 @@ use super::chunk::value_at;
 use super::{Chunk, Env};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, internal};
-use crate::console::sql::expr::{Comparison, Expr, ColumnIds, Op, Subquery, SubqueryKind};
+use crate::console::sql::expr::{ColumnIds, Comparison, Expr, Op, Subquery, SubqueryKind};
 use crate::console::sql::functions::{Body, Call, Overload};
 use crate::console::sql::types::array::Array;
 use crate::console::sql::types::cast::cast;
@@ -37,7 +37,8 @@ fn is_among(key: &Value, keys: &HashSet<Value>) -> Value {
     }
 }
 
-/// Evaluates `AND` or `OR`. The first operand that equals `decisive` determines the result; otherwise any NULL operand makes it NULL.
+/// Evaluates `AND` or `OR`. The first operand that equals `decisive` determines the result;
+/// otherwise any NULL operand makes it NULL.
 fn and_or(decisive: bool, tests: &mut dyn Iterator<Item = Result<Value>>) -> Result<Value> {
     let mut result = Value::Bool(!decisive);
     for test in tests {
@@ -78,7 +79,9 @@ impl<'a> Row<'a> {
             if bytes > SQL_VALUE_BYTES_MAX {
                 return fail(
                     "54000",
-                    format!("the values of a call or a row have more than {SQL_VALUE_BYTES_MAX} bytes"),
+                    format!(
+                        "the values of a call or a row have more than {SQL_VALUE_BYTES_MAX} bytes"
+                    ),
                 );
             }
             let value = self.value(expr)?;
@@ -95,9 +98,13 @@ impl<'a> Row<'a> {
     pub fn value(&self, expr: &Expr) -> Result<Value> {
         let args = &*expr.args;
         match &expr.op {
-            Op::Column(id) => self.column(*id)?.ok_or_else(|| internal("an expression lacks a column")),
+            Op::Column(id) => {
+                self.column(*id)?.ok_or_else(|| internal("an expression lacks a column"))
+            }
             Op::Constant(value) => Ok(value.clone()),
-            Op::Parameter(index) => Ok(self.env.execution.parameters.get(*index).cloned().unwrap_or_default()),
+            Op::Parameter(index) => {
+                Ok(self.env.execution.parameters.get(*index).cloned().unwrap_or_default())
+            }
             Op::Call(overload) => self.call(overload, args, expr.ty),
             Op::NextVal(sequence) => self.env.execution.caller.next_value(sequence),
             Op::Cast { is_explicit } => {
@@ -105,8 +112,12 @@ impl<'a> Row<'a> {
             }
             Op::Key => order::key(args[0].ty, &self.value(&args[0])?),
             Op::Compare(comparison) => self.compare(*comparison, &args[0], &args[1]),
-            Op::And | Op::Or => and_or(expr.op == Op::Or, &mut args.iter().map(|arg| self.value(arg))),
-            Op::Not => self.value(&args[0]).map(|value| (!value.is_null()).then(|| !value.is_true()).into()),
+            Op::And | Op::Or => {
+                and_or(expr.op == Op::Or, &mut args.iter().map(|arg| self.value(arg)))
+            }
+            Op::Not => self
+                .value(&args[0])
+                .map(|value| (!value.is_null()).then(|| !value.is_true()).into()),
             Op::Is(truth) => self.value(&args[0]).map(|value| (value == (*truth).into()).into()),
             Op::Case => self.case(args),
             Op::Coalesce => {
@@ -114,7 +125,10 @@ impl<'a> Row<'a> {
                 values.find(|value| !matches!(value, Ok(Value::Null))).unwrap_or(Ok(Value::Null))
             }
             Op::Extreme(ordering) => self.extreme(*ordering, expr),
-            Op::Array => Ok(Array::new(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec()).into()),
+            Op::Array => {
+                Ok(Array::new(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec())
+                    .into())
+            }
             Op::Let => Row { let_value: &self.value(&args[0])?, ..*self }.value(&args[1]),
             Op::LetValue => Ok(self.let_value.clone()),
             Op::Item => Ok(self.item.clone()),
@@ -128,16 +142,23 @@ impl<'a> Row<'a> {
     }
 
     fn column(&self, id: u32) -> Result<Option<Value>> {
-        let find_in = |values: &[(u32, Value)]| values.iter().find(|(column_id, _)| *column_id == id).map(|(_, it)| it.clone());
+        let find_in = |values: &[(u32, Value)]| {
+            values.iter().find(|(column_id, _)| *column_id == id).map(|(_, it)| it.clone())
+        };
         match (find_in(self.overrides), self.chunk.find(id)) {
-            (None, Some((column, array))) => value_at(column.ty, array.as_ref(), self.index).map(Some),
+            (None, Some((column, array))) => {
+                value_at(column.ty, array.as_ref(), self.index).map(Some)
+            }
             (overridden, _) => Ok(overridden.or_else(|| find_in(&self.env.outer))),
         }
     }
 
-    /// Returns the environment for a plan that runs for this row. `outer_refs` may also contain the IDs of work tables, which are not columns.
+    /// Returns the environment for a plan that runs for this row. `outer_refs` may also contain the
+    /// IDs of work tables, which are not columns.
     pub fn inner_env(&self, outer_refs: &ColumnIds) -> Result<Env> {
-        let values = outer_refs.iter().filter_map(|id| self.column(*id).map(|value| Some((*id, value?))).transpose());
+        let values = outer_refs
+            .iter()
+            .filter_map(|id| self.column(*id).map(|value| Some((*id, value?))).transpose());
         Ok(Env { outer: values.collect::<Result<_>>()?, ..self.env.clone() })
     }
 
@@ -158,7 +179,9 @@ impl<'a> Row<'a> {
             Value::Int(oid) if expr.ty.is_reference() && to.is_string() => {
                 Ok(caller.catalog().format_reference(expr.ty, oid).into())
             }
-            Value::Text(name) if to.is_reference() => caller.catalog().parse_reference(to, &name).map(Value::Int),
+            Value::Text(name) if to.is_reference() => {
+                caller.catalog().parse_reference(to, &name).map(Value::Int)
+            }
             value => cast(&value, expr.ty, to, caller.zone),
         }
     }
@@ -168,7 +191,9 @@ impl<'a> Row<'a> {
             (Value::Null, other) | (other, Value::Null) => {
                 (comparison == Comparison::Distinct).then(|| !other.is_null()).into()
             }
-            (first, second) => comparison.is_satisfied_by(order::compare(left.ty, &first, &second)?).into(),
+            (first, second) => {
+                comparison.is_satisfied_by(order::compare(left.ty, &first, &second)?).into()
+            }
         })
     }
 
@@ -182,16 +207,28 @@ impl<'a> Row<'a> {
     }
 
     fn extreme(&self, ordering: Ordering, expr: &Expr) -> Result<Value> {
-        self.values(&expr.args)?.into_iter().filter(|value| !value.is_null()).try_fold(Value::Null, |best, value| {
-            Ok(if best.is_null() || order::compare(expr.ty, &value, &best)? == ordering { value } else { best })
-        })
+        self.values(&expr.args)?.into_iter().filter(|value| !value.is_null()).try_fold(
+            Value::Null,
+            |best, value| {
+                Ok(if best.is_null() || order::compare(expr.ty, &value, &best)? == ordering {
+                    value
+                } else {
+                    best
+                })
+            },
+        )
     }
 
     fn any(&self, all: bool, test: &Expr, items: &[Value]) -> Result<Value> {
         and_or(!all, &mut items.iter().map(|item| Row { item, ..*self }.value(test)))
     }
 
-    fn subquery(&self, kind: SubqueryKind, subquery: &Arc<Subquery>, args: &[Expr]) -> Result<Value> {
+    fn subquery(
+        &self,
+        kind: SubqueryKind,
+        subquery: &Arc<Subquery>,
+        args: &[Expr],
+    ) -> Result<Value> {
         let result = match subquery.outer_refs.is_empty() {
             true => self.env.run_subquery_cached(kind, subquery)?,
             false => Arc::new(self.inner_env(&subquery.outer_refs)?.run_subquery(kind, subquery)?),
@@ -203,7 +240,9 @@ impl<'a> Row<'a> {
             SubqueryKind::Scalar => Ok(result.values.first().cloned().unwrap_or_default()),
             SubqueryKind::Exists => Ok((!result.values.is_empty()).into()),
             SubqueryKind::Array => Ok(Array::new(subquery.output.ty, result.values.clone()).into()),
-            SubqueryKind::Any { all } => self.env.tick().and_then(|()| self.any(all, &args[0], &result.values)),
+            SubqueryKind::Any { all } => {
+                self.env.tick().and_then(|()| self.any(all, &args[0], &result.values))
+            }
             SubqueryKind::In => Ok(is_among(&self.value(&args[0])?, &result.keys)),
         }
     }

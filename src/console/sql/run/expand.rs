@@ -27,7 +27,11 @@ pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Co
         env: env.clone(),
         input,
         calls: calls.to_vec(),
-        columns: calls.iter().flat_map(|call| call.columns.iter().copied()).chain(ordinality).collect(),
+        columns: calls
+            .iter()
+            .flat_map(|call| call.columns.iter().copied())
+            .chain(ordinality)
+            .collect(),
         chunk: Chunk::default(),
         max_repeats: 1,
         next_row: 0,
@@ -40,11 +44,15 @@ pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Co
 fn start(env: &Env, row: Row<'_>, call: &SetCall) -> Result<Rows> {
     let ty = call.columns[0].ty;
     let Body::Set(run) = call.overload.body else {
-        return Ok(Box::new(std::iter::once(row.call(call.overload, &call.args, ty).map(|value| vec![value]))));
+        return Ok(Box::new(std::iter::once(
+            row.call(call.overload, &call.args, ty).map(|value| vec![value]),
+        )));
     };
     match row.values(&call.args)? {
         values if values.iter().any(Value::is_null) => Ok(Box::new(std::iter::empty())),
-        values => run(&Call { values: &values, args: &call.args, ty, caller: &env.execution.caller }),
+        values => {
+            run(&Call { values: &values, args: &call.args, ty, caller: &env.execution.caller })
+        }
     }
 }
 
@@ -62,18 +70,25 @@ impl Expansion {
                 sources.push(self.next_row as u32 - 1);
             } else if self.next_row < self.chunk.rows {
                 let row = Row::new(&self.env, &self.chunk, self.next_row);
-                self.running = self.calls.iter().map(|call| start(&self.env, row, call)).collect::<Result<_>>()?;
+                self.running = self
+                    .calls
+                    .iter()
+                    .map(|call| start(&self.env, row, call))
+                    .collect::<Result<_>>()?;
                 (self.next_row, self.ordinality) = (self.next_row + 1, 0);
             } else {
                 break;
             }
         }
         let width = values.len() / sources.len().max(1);
-        let mut value = |_: &Chunk, column: usize, row: usize| Ok(std::mem::take(&mut values[row * width + column]));
+        let mut value = |_: &Chunk, column: usize, row: usize| {
+            Ok(std::mem::take(&mut values[row * width + column]))
+        };
         self.chunk.take(sources)?.with_columns(&self.columns, &mut budget, &mut value).map(Some)
     }
 
-    /// Appends the next row of each call (NULL for exhausted calls) and the ordinality. Returns false, and appends nothing, if all calls are exhausted.
+    /// Appends the next row of each call (NULL for exhausted calls) and the ordinality. Returns
+    /// false, and appends nothing, if all calls are exhausted.
     fn advance(&mut self, values: &mut Vec<Value>) -> Result<bool> {
         let (before, mut has_row) = (values.len(), false);
         for (rows, call) in self.running.iter_mut().zip(&self.calls) {

@@ -1,7 +1,7 @@
 //! `TRANSACTIONS_PER_SYNC BY` and `DISTINCT`. DataFusion determines which group a row belongs to.
 
-use super::evaluate::Row;
 use super::aggregate::State;
+use super::evaluate::Row;
 use super::memory::{Budget, ChunkBuffer};
 use super::operators::schema;
 use super::{Chunk, Chunks, Env, columnwise};
@@ -24,7 +24,8 @@ struct Groups {
 struct GroupIndexes {
     values: Box<dyn GroupValues>,
     bytes: usize,
-    /// The index for each of DataFusion's group IDs, which need not be assigned in row order within a chunk.
+    /// The index for each of DataFusion's group IDs, which need not be assigned in row order within
+    /// a chunk.
     by_id: Vec<Option<u32>>,
     count: u32,
 }
@@ -36,9 +37,17 @@ pub fn group(
     aggregates: &[(Column, Aggregate)],
     needed: &[Column],
 ) -> Result<Chunks> {
-    let mut groups =
-        Groups { env: env.clone(), aggregates: aggregates.to_vec(), states: Vec::new(), budget: env.budget() };
-    let first_rows = if keys.is_empty() { groups.read_as_one(input)? } else { groups.read(input, keys, needed)? };
+    let mut groups = Groups {
+        env: env.clone(),
+        aggregates: aggregates.to_vec(),
+        states: Vec::new(),
+        budget: env.budget(),
+    };
+    let first_rows = if keys.is_empty() {
+        groups.read_as_one(input)?
+    } else {
+        groups.read(input, keys, needed)?
+    };
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
     let (mut done, zone) = (0, env.execution.caller.zone);
     Ok(Box::new(first_rows.map(move |chunk| {
@@ -46,7 +55,8 @@ pub fn group(
         done += chunk.rows;
         chunk.with_columns(&columns, &mut groups.env.budget(), &mut |_, index, row| {
             let (column, aggregate) = &groups.aggregates[index];
-            std::mem::take(&mut groups.states[(start + row) * columns.len() + index]).finish(aggregate, column.ty, zone)
+            std::mem::take(&mut groups.states[(start + row) * columns.len() + index])
+                .finish(aggregate, column.ty, zone)
         })
     })))
 }
@@ -62,10 +72,14 @@ impl Groups {
 
     /// Consumes the input, and returns the first row of each group.
     fn read(&mut self, input: Chunks, keys: &[Expr], needed: &[Column]) -> Result<Chunks> {
-        let values = new_group_values(schema(keys.iter().map(|key| key.ty)), &GroupOrdering::None).map_err(internal)?;
+        let values = new_group_values(schema(keys.iter().map(|key| key.ty)), &GroupOrdering::None)
+            .map_err(internal)?;
         let mut indexes = GroupIndexes { values, bytes: 0, by_id: Vec::new(), count: 0 };
-        let carried: Vec<_> =
-            needed.iter().filter(|it| self.aggregates.iter().all(|(column, _)| column != *it)).copied().collect();
+        let carried: Vec<_> = needed
+            .iter()
+            .filter(|it| self.aggregates.iter().all(|(column, _)| column != *it))
+            .copied()
+            .collect();
         let (mut first_rows, mut ids) = (ChunkBuffer::new(self.env.budget()), Vec::new());
         for chunk in input {
             let chunk = chunk?;
@@ -73,7 +87,8 @@ impl Groups {
             let new = indexes.assign(&mut ids, &mut self.budget)?;
             if !new.is_empty() {
                 self.budget.add(new.len() * self.aggregates.len() * size_of::<State>())?;
-                self.states.resize_with(indexes.count as usize * self.aggregates.len(), State::default);
+                self.states
+                    .resize_with(indexes.count as usize * self.aggregates.len(), State::default);
                 first_rows.push(chunk.project(&carried)?.take(new)?)?;
             }
             self.add(&chunk, |row| ids[row])?;
@@ -85,7 +100,12 @@ impl Groups {
         for (index, (column, aggregate)) in self.aggregates.iter().enumerate() {
             let state_of = |row| group_of(row) * self.aggregates.len() + index;
             for row in columnwise::accumulate(chunk, aggregate, &mut self.states, state_of) {
-                self.states[state_of(row)].add(aggregate, column.ty, Row::new(&self.env, chunk, row), &mut self.budget)?;
+                self.states[state_of(row)].add(
+                    aggregate,
+                    column.ty,
+                    Row::new(&self.env, chunk, row),
+                    &mut self.budget,
+                )?;
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use super::operators::{chunk_of, field, schema, wrap_error};
 use super::{Chunk, Chunks, Env, or_error};
 use crate::console::error::Result;
 use crate::console::sql::errors::internal;
-use crate::console::sql::expr::{Column, Expr, ColumnIds};
+use crate::console::sql::expr::{Column, ColumnIds, Expr};
 use crate::console::sql::plan::{Join, Plan};
 use crate::console::sql::syntax::JoinKind;
 use crate::console::sql::types::{BOOL, INT8, Value};
@@ -22,9 +22,11 @@ use datafusion_physical_plan::joins::{HashJoinExec, PartitionMode};
 use std::fmt;
 use std::sync::Arc;
 
-/// Reads both sides in step until one ends, because tables have no statistics. That side is the smaller one, and goes into the hash table.
+/// Reads both sides in step until one ends, because tables have no statistics. That side is the
+/// smaller one, and goes into the hash table.
 fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [ChunkBuffer; 2])> {
-    let (mut read, mut bytes) = ([ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())], [0, 0]);
+    let (mut read, mut bytes) =
+        ([ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())], [0, 0]);
     loop {
         let side = usize::from(bytes[1] <= bytes[0]);
         let Some(chunk) = sides[side].next().transpose()? else { return Ok((side, read)) };
@@ -36,11 +38,15 @@ fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [Chun
 pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
     let mut sides = [env.run(&plan.inputs[0])?, env.run(&plan.inputs[1])?];
     let (small, mut read) = find_smaller_side(env, &mut sides)?;
-    let is_wide = read.iter().flat_map(|buffer| &buffer.chunks).any(|chunk| chunk.max_repeats() < SQL_CHUNK_ROWS);
+    let is_wide = read
+        .iter()
+        .flat_map(|buffer| &buffer.chunks)
+        .any(|chunk| chunk.max_repeats() < SQL_CHUNK_ROWS);
     read.rotate_left(small);
     sides.rotate_left(small);
     let ([built, probed], [_, rest]) = (read, sides);
-    // Rows that only now turn out to be wide may be repeated as often as a chunk has rows, so check that this fits in memory.
+    // Rows that only now turn out to be wide may be repeated as often as a chunk has rows, so check
+    // that this fits in memory.
     let rest = env.map_chunks(rest, move |env, it| {
         env.budget().add(if is_wide { 0 } else { it.width() * SQL_CHUNK_ROWS }).map(|()| it)
     });
@@ -66,24 +72,40 @@ pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
         false,
     );
     let starts = [keys.len(), 2 * keys.len() + columns[0].len()];
-    let outputs = starts.into_iter().zip(columns).flat_map(|(start, columns)| (start..).zip(columns.iter().copied()));
+    let outputs = starts
+        .into_iter()
+        .zip(columns)
+        .flat_map(|(start, columns)| (start..).zip(columns.iter().copied()));
     let memory = &env.execution.memory;
-    env.drive(&operator.map_err(internal)?, if is_wide { &memory.task_by_row } else { &memory.task }, outputs.collect())
+    env.drive(
+        &operator.map_err(internal)?,
+        if is_wide { &memory.task_by_row } else { &memory.task },
+        outputs.collect(),
+    )
 }
 
-fn filter(env: &Env, conditions: &[Expr], keys: &[[Expr; 2]], sides: [&[Column]; 2]) -> Option<JoinFilter> {
+fn filter(
+    env: &Env,
+    conditions: &[Expr],
+    keys: &[[Expr; 2]],
+    sides: [&[Column]; 2],
+) -> Option<JoinFilter> {
     let mut reads = ColumnIds::new();
     conditions.first()?;
     conditions.iter().for_each(|condition| condition.add_reads(&mut reads));
     // A record batch needs at least one column, even if the conditions read none.
-    let (mut indexes, mut columns) = (vec![ColumnIndex { index: 0, side: JoinSide::Left }], Vec::new());
+    let (mut indexes, mut columns) =
+        (vec![ColumnIndex { index: 0, side: JoinSide::Left }], Vec::new());
     for (side, all) in [JoinSide::Left, JoinSide::Right].into_iter().zip(sides) {
-        for (index, column) in (keys.len()..).zip(all).filter(|(_, column)| reads.contains(&column.id)) {
+        for (index, column) in
+            (keys.len()..).zip(all).filter(|(_, column)| reads.contains(&column.id))
+        {
             columns.push((indexes.len(), *column));
             indexes.push(ColumnIndex { index, side });
         }
     }
-    let schema = schema([keys[0][0].ty].into_iter().chain(columns.iter().map(|(_, column)| column.ty)));
+    let schema =
+        schema([keys[0][0].ty].into_iter().chain(columns.iter().map(|(_, column)| column.ty)));
     Some(JoinFilter::new(
         Arc::new(Conditions { env: env.clone(), conditions: conditions.to_vec(), columns }),
         indexes,
@@ -109,8 +131,12 @@ impl PhysicalExpr for Conditions {
 
     fn evaluate(&self, batch: &RecordBatch) -> datafusion_common::Result<ColumnarValue> {
         let chunk = chunk_of(batch, &self.columns);
-        let mut test = |row| Row::new(&self.env, &chunk, row).satisfies(&self.conditions).map(Value::Bool);
-        let passed = self.env.tick().and_then(|()| build(BOOL, chunk.rows, &mut self.env.budget(), &mut test));
+        let mut test =
+            |row| Row::new(&self.env, &chunk, row).satisfies(&self.conditions).map(Value::Bool);
+        let passed = self
+            .env
+            .tick()
+            .and_then(|()| build(BOOL, chunk.rows, &mut self.env.budget(), &mut test));
         passed.map(ColumnarValue::Array).map_err(wrap_error)
     }
 
@@ -160,19 +186,32 @@ impl std::hash::Hash for Conditions {
 pub fn lateral(env: &Env, plan: &Plan, kind: JoinKind) -> Result<Chunks> {
     let (lefts, env, right) = (env.run(&plan.inputs[0])?, env.clone(), plan.inputs[1].clone());
     let outer_refs = right.outer_refs();
-    let rows = lefts.flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.slices(1).map(Ok)) as Chunks)));
-    Ok(Box::new(rows.flat_map(move |left| or_error(left.and_then(|left| join_row(&env, left, &right, &outer_refs, kind))))))
+    let rows = lefts
+        .flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.slices(1).map(Ok)) as Chunks)));
+    Ok(Box::new(rows.flat_map(move |left| {
+        or_error(left.and_then(|left| join_row(&env, left, &right, &outer_refs, kind)))
+    })))
 }
 
-fn join_row(env: &Env, left: Chunk, right: &Arc<Plan>, outer_refs: &ColumnIds, kind: JoinKind) -> Result<Chunks> {
+fn join_row(
+    env: &Env,
+    left: Chunk,
+    right: &Arc<Plan>,
+    outer_refs: &ColumnIds,
+    kind: JoinKind,
+) -> Result<Chunks> {
     let mut found = Row::new(env, &left, 0).inner_env(outer_refs)?.run(right)?.peekable();
     if kind == JoinKind::Left && found.peek().is_none() {
-        return Ok(Box::new(std::iter::once(
-            left.with_columns(&right.columns, &mut env.budget(), &mut |_, _, _| Ok(Value::Null)),
-        )));
+        return Ok(Box::new(std::iter::once(left.with_columns(
+            &right.columns,
+            &mut env.budget(),
+            &mut |_, _, _| Ok(Value::Null),
+        ))));
     }
     let max_repeats = left.max_repeats();
-    let slices = found.flat_map(move |chunk| or_error(chunk.map(|it| Box::new(it.slices(max_repeats).map(Ok)) as Chunks)));
+    let slices = found.flat_map(move |chunk| {
+        or_error(chunk.map(|it| Box::new(it.slices(max_repeats).map(Ok)) as Chunks))
+    });
     Ok(env.map_chunks(Box::new(slices), move |_, mut chunk| {
         chunk.columns.extend(left.take(vec![0; chunk.rows])?.columns);
         Ok(chunk)

@@ -15,7 +15,8 @@ pub struct Memory {
     bytes: usize,
     /// The task context for DataFusion's operators.
     pub(super) task: Arc<TaskContext>,
-    /// The task context for operators whose rows are so wide that they must be produced one at a time.
+    /// The task context for operators whose rows are so wide that they must be produced one at a
+    /// time.
     pub(super) task_by_row: Arc<TaskContext>,
 }
 
@@ -23,11 +24,15 @@ impl Memory {
     pub fn new(bytes: usize) -> Result<Self> {
         let no_disk = DiskManagerBuilder::default().with_mode(DiskManagerMode::Disabled);
         let pool = Arc::new(GreedyMemoryPool::new(bytes));
-        let runtime = RuntimeEnvBuilder::new().with_disk_manager_builder(no_disk).with_memory_pool(pool);
+        let runtime =
+            RuntimeEnvBuilder::new().with_disk_manager_builder(no_disk).with_memory_pool(pool);
         let runtime = runtime.build_arc().map_err(internal)?;
         let task = |rows| {
-            let config = SessionConfig::new().with_batch_size(rows).with_sort_spill_reservation_bytes(0);
-            Arc::new(TaskContext::default().with_session_config(config).with_runtime(runtime.clone()))
+            let config =
+                SessionConfig::new().with_batch_size(rows).with_sort_spill_reservation_bytes(0);
+            Arc::new(
+                TaskContext::default().with_session_config(config).with_runtime(runtime.clone()),
+            )
         };
         Ok(Self { bytes, task: task(SQL_CHUNK_ROWS), task_by_row: task(1) })
     }
@@ -35,9 +40,15 @@ impl Memory {
     pub(super) fn exhausted(&self) -> SqlError {
         SqlError::new(
             "53200",
-            format!("out of memory: the statements that run now may hold {} MiB together", self.bytes >> 20),
+            format!(
+                "out of memory: the statements that run now may hold {} MiB together",
+                self.bytes >> 20
+            ),
         )
-        .with_hint("Sort, join or group fewer rows, add a LIMIT, or give the console more memory in the configuration.")
+        .with_hint(
+            "Sort, join or group fewer rows, add a LIMIT, or give the console more memory in the \
+             configuration.",
+        )
     }
 }
 
@@ -60,11 +71,15 @@ impl Budget {
         }
         let register = || MemoryConsumer::new("statement").register(self.memory.task.memory_pool());
         let reservation = self.reservation.get_or_insert_with(register);
-        reservation.try_grow(std::mem::take(&mut self.uncounted)).map_err(|_| self.memory.exhausted())
+        reservation
+            .try_grow(std::mem::take(&mut self.uncounted))
+            .map_err(|_| self.memory.exhausted())
     }
 
     fn release(&mut self, bytes: usize) {
-        self.reservation.iter().for_each(|reservation| reservation.shrink(bytes.min(reservation.size())));
+        self.reservation
+            .iter()
+            .for_each(|reservation| reservation.shrink(bytes.min(reservation.size())));
     }
 }
 
@@ -83,7 +98,8 @@ impl ChunkBuffer {
         self.budget.add(chunk.bytes()).map(|()| self.chunks.push(chunk))
     }
 
-    /// Collects an entire input into one chunk, and returns it with the budget that accounts for it.
+    /// Collects an entire input into one chunk, and returns it with the budget that accounts for
+    /// it.
     pub fn collect(mut input: Chunks, budget: Budget) -> Result<(Chunk, Budget)> {
         let mut buffer = Self::new(budget);
         input.try_for_each(|chunk| buffer.push(chunk?))?;

@@ -1,10 +1,11 @@
-//! The executor, which runs a plan on its statement's thread. Operators pull chunks of rows from each other. DataFusion provides sorting, joins, group lookup and memory accounting.
+//! The executor, which runs a plan on its statement's thread. Operators pull chunks of rows from
+//! each other. DataFusion provides sorting, joins, group lookup and memory accounting.
 
+mod aggregate;
 mod chunk;
 mod columnwise;
 mod evaluate;
 mod expand;
-mod aggregate;
 mod group;
 mod join;
 mod memory;
@@ -54,8 +55,13 @@ pub struct Env {
 
 impl Env {
     pub fn new(caller: Caller, parameters: Vec<Value>, memory: Arc<Memory>) -> Self {
-        let execution =
-            Execution { caller, parameters, transaction: OnceLock::new(), memory, cache: Default::default() };
+        let execution = Execution {
+            caller,
+            parameters,
+            transaction: OnceLock::new(),
+            memory,
+            cache: Default::default(),
+        };
         Self { execution: Arc::new(execution), outer: Arc::new([]), work_tables: Arc::new([]) }
     }
 
@@ -88,15 +94,24 @@ impl Env {
             Node::Expand(calls, ordinality) => expand::expand(self, input()?, calls, *ordinality),
             Node::Join(join) if join.is_lateral => join::lateral(self, plan, join.kind)?,
             Node::Join(join) => join::hash_join(self, plan, join)?,
-            Node::Group(keys, aggregates) => group::group(self, input()?, keys, aggregates, &plan.columns)?,
+            Node::Group(keys, aggregates) => {
+                group::group(self, input()?, keys, aggregates, &plan.columns)?
+            }
             Node::Window(window) => window::window(self, input()?, window)?,
             Node::Sort(keys) => operators::sort(self, &plan.inputs[0], keys, max_rows)?,
             Node::Limit(bounds) => self.limit(&plan.inputs[0], bounds)?,
             Node::Union => {
                 let env = self.clone();
-                Box::new(plan.inputs.clone().into_iter().flat_map(move |input| or_error(env.run(&input))))
+                Box::new(
+                    plan.inputs
+                        .clone()
+                        .into_iter()
+                        .flat_map(move |input| or_error(env.run(&input))),
+                )
             }
-            Node::Recursive { work, columns, keys } => repeated::recursive(self, plan, *work, columns, keys.clone())?,
+            Node::Recursive { work, columns, keys } => {
+                repeated::recursive(self, plan, *work, columns, keys.clone())?
+            }
             Node::WorkTable(work, columns) => repeated::scan_work_table(self, *work, columns),
             Node::Index(keys) => repeated::look_up(self, plan, keys)?,
         };
@@ -105,7 +120,11 @@ impl Env {
         Ok(Box::new(projected.filter(|chunk| !chunk.as_ref().is_ok_and(|chunk| chunk.rows == 0))))
     }
 
-    fn map_chunks(&self, input: Chunks, step: impl Fn(&Self, Chunk) -> Result<Chunk> + Send + 'static) -> Chunks {
+    fn map_chunks(
+        &self,
+        input: Chunks,
+        step: impl Fn(&Self, Chunk) -> Result<Chunk> + Send + 'static,
+    ) -> Chunks {
         let env = self.clone();
         Box::new(input.map(move |chunk| env.tick().and_then(|()| step(&env, chunk?))))
     }
@@ -115,7 +134,9 @@ impl Env {
         Box::new((0..rows.len()).step_by(SQL_CHUNK_ROWS).map(move |start| {
             let rows = &rows[start..rows.len().min(start + SQL_CHUNK_ROWS)];
             let empty = Chunk { rows: rows.len(), columns: Vec::new() };
-            empty.with_columns(&columns, &mut env.budget(), &mut |_, column, row| env.value(&rows[row][column]))
+            empty.with_columns(&columns, &mut env.budget(), &mut |_, column, row| {
+                env.value(&rows[row][column])
+            })
         }))
     }
 

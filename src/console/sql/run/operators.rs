@@ -1,4 +1,5 @@
-//! Adapters to and from DataFusion's operators, and sorting with DataFusion. The operators treat values as opaque payload, next to keys that compare bytewise.
+//! Adapters to and from DataFusion's operators, and sorting with DataFusion. The operators treat
+//! values as opaque payload, next to keys that compare bytewise.
 
 use super::chunk::{build, data_type};
 use super::evaluate::Row;
@@ -24,7 +25,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 pub fn schema(types: impl Iterator<Item = Type>) -> SchemaRef {
-    let fields = types.enumerate().map(|(index, ty)| Field::new(index.to_string(), data_type(ty), true));
+    let fields =
+        types.enumerate().map(|(index, ty)| Field::new(index.to_string(), data_type(ty), true));
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
 }
 
@@ -62,8 +64,13 @@ impl PartitionStream for Feed {
             arrays.extend(chunk.columns.into_iter().map(|(_, array)| array));
             RecordBatch::try_new(schema.clone(), arrays).map_err(internal)
         };
-        let batches =
-            self.chunks.lock().take().into_iter().flatten().map(move |it| it.and_then(&batch).map_err(wrap_error));
+        let batches = self
+            .chunks
+            .lock()
+            .take()
+            .into_iter()
+            .flatten()
+            .map(move |it| it.and_then(&batch).map_err(wrap_error));
         Box::pin(RecordBatchStreamAdapter::new(self.schema.clone(), futures::stream::iter(batches)))
     }
 }
@@ -73,36 +80,55 @@ impl Env {
         let mut budget = self.budget();
         let array = |expr: &Expr| match expr.column().and_then(|column| chunk.find(column.id)) {
             Some((_, array)) => Ok(array.clone()),
-            None => build(expr.ty, chunk.rows, &mut budget, &mut |row| Row::new(self, chunk, row).value(expr)),
+            None => build(expr.ty, chunk.rows, &mut budget, &mut |row| {
+                Row::new(self, chunk, row).value(expr)
+            }),
         };
         exprs.iter().map(array).collect()
     }
 
     pub(super) fn unwrap_error(&self, error: DataFusionError) -> SqlError {
         match error.find_root() {
-            DataFusionError::External(inner) => inner.downcast_ref().cloned().unwrap_or_else(|| internal(inner)),
+            DataFusionError::External(inner) => {
+                inner.downcast_ref().cloned().unwrap_or_else(|| internal(inner))
+            }
             DataFusionError::ResourcesExhausted(_) => self.execution.memory.exhausted(),
             other => internal(other),
         }
     }
 
-    pub(super) fn feed(&self, chunks: Chunks, keys: Vec<Expr>, columns: &[Column]) -> Result<Arc<dyn ExecutionPlan>> {
-        let schema = schema(keys.iter().map(|key| key.ty).chain(columns.iter().map(|column| column.ty)));
-        let feed = Feed { env: self.clone(), schema: schema.clone(), keys, chunks: Mutex::new(Some(chunks)) };
+    pub(super) fn feed(
+        &self,
+        chunks: Chunks,
+        keys: Vec<Expr>,
+        columns: &[Column],
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let schema =
+            schema(keys.iter().map(|key| key.ty).chain(columns.iter().map(|column| column.ty)));
+        let feed = Feed {
+            env: self.clone(),
+            schema: schema.clone(),
+            keys,
+            chunks: Mutex::new(Some(chunks)),
+        };
         Ok(Arc::new(
-            StreamingTableExec::try_new(schema, vec![Arc::new(feed)], None, [], false, None).map_err(internal)?,
+            StreamingTableExec::try_new(schema, vec![Arc::new(feed)], None, [], false, None)
+                .map_err(internal)?,
         ))
     }
 
-    /// Runs an operator. `columns` has the index and description of each of its output columns to return.
+    /// Runs an operator. `columns` has the index and description of each of its output columns to
+    /// return.
     pub(super) fn drive(
         &self,
         operator: &dyn ExecutionPlan,
         task: &Arc<TaskContext>,
         columns: Vec<(usize, Column)>,
     ) -> Result<Chunks> {
-        let (env, mut batches) =
-            (self.clone(), operator.execute(0, task.clone()).map_err(|error| self.unwrap_error(error))?);
+        let (env, mut batches) = (
+            self.clone(),
+            operator.execute(0, task.clone()).map_err(|error| self.unwrap_error(error))?,
+        );
         Ok(Box::new(std::iter::from_fn(move || {
             let batch = env.execution.caller.worker.block_on(batches.next()).transpose()?;
             Some(
@@ -117,16 +143,36 @@ impl Env {
 pub fn chunk_of(batch: &RecordBatch, columns: &[(usize, Column)]) -> Chunk {
     Chunk {
         rows: batch.num_rows(),
-        columns: columns.iter().map(|(index, column)| (*column, batch.column(*index).clone())).collect(),
+        columns: columns
+            .iter()
+            .map(|(index, column)| (*column, batch.column(*index).clone()))
+            .collect(),
     }
 }
 
-pub fn sort(env: &Env, input: &Arc<Plan>, keys: &[SortKey], max_rows: Option<usize>) -> Result<Chunks> {
+pub fn sort(
+    env: &Env,
+    input: &Arc<Plan>,
+    keys: &[SortKey],
+    max_rows: Option<usize>,
+) -> Result<Chunks> {
     let order = keys.iter().enumerate().map(|(index, key)| {
-        PhysicalSortExpr::new(field(index), SortOptions { descending: key.descending, nulls_first: key.nulls_first })
+        PhysicalSortExpr::new(
+            field(index),
+            SortOptions { descending: key.descending, nulls_first: key.nulls_first },
+        )
     });
     let Some(order) = LexOrdering::new(order) else { return env.run(input) };
-    let feed = env.feed(env.run(input)?, keys.iter().map(|key| key.key.clone()).collect(), &input.columns)?;
-    let sort = SortExec::new(order, feed).with_fetch(max_rows.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
-    env.drive(&sort, &env.execution.memory.task, (keys.len()..).zip(input.columns.iter().copied()).collect())
+    let feed = env.feed(
+        env.run(input)?,
+        keys.iter().map(|key| key.key.clone()).collect(),
+        &input.columns,
+    )?;
+    let sort =
+        SortExec::new(order, feed).with_fetch(max_rows.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
+    env.drive(
+        &sort,
+        &env.execution.memory.task,
+        (keys.len()..).zip(input.columns.iter().copied()).collect(),
+    )
 }

@@ -1,4 +1,5 @@
-//! Work that recurs within one statement: subqueries, their indexes, and the iterations of recursive queries.
+//! Work that recurs within one statement: subqueries, their indexes, and the iterations of
+//! recursive queries.
 
 use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
@@ -13,7 +14,8 @@ use rustc_hash::FxHashMap;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Cached subquery results and indexes, keyed by the addresses of their plans, which outlive an execution.
+/// Cached subquery results and indexes, keyed by the addresses of their plans, which outlive an
+/// execution.
 #[derive(Default)]
 pub struct SubqueryCache {
     results: Mutex<FxHashMap<usize, Arc<SubqueryResult>>>,
@@ -39,20 +41,39 @@ pub fn key_bytes(key: &Arguments) -> usize {
     2 * size_of::<Arguments>() + key.iter().map(Value::bytes).sum::<usize>()
 }
 
-/// Returns a plan's cached value, building it if necessary. The lock is not held meanwhile, because building one value may need another.
-fn get_or_build<T>(cache: &Mutex<FxHashMap<usize, Arc<T>>>, plan: &Arc<Plan>, build: &dyn Fn() -> Result<T>) -> Result<Arc<T>> {
+/// Returns a plan's cached value, building it if necessary. The lock is not held meanwhile, because
+/// building one value may need another.
+fn get_or_build<T>(
+    cache: &Mutex<FxHashMap<usize, Arc<T>>>,
+    plan: &Arc<Plan>,
+    build: &dyn Fn() -> Result<T>,
+) -> Result<Arc<T>> {
     let address = Arc::as_ptr(plan).addr();
     let cached = cache.lock().get(&address).cloned();
-    cached.map_or_else(|| build().map(Arc::new).inspect(|built| _ = cache.lock().insert(address, built.clone())), Ok)
+    cached.map_or_else(
+        || build().map(Arc::new).inspect(|built| _ = cache.lock().insert(address, built.clone())),
+        Ok,
+    )
 }
 
 impl Env {
-    pub(super) fn run_subquery_cached(&self, kind: SubqueryKind, subquery: &Subquery) -> Result<Arc<SubqueryResult>> {
-        get_or_build(&self.execution.cache.results, &subquery.plan, &|| self.run_subquery(kind, subquery))
+    pub(super) fn run_subquery_cached(
+        &self,
+        kind: SubqueryKind,
+        subquery: &Subquery,
+    ) -> Result<Arc<SubqueryResult>> {
+        get_or_build(&self.execution.cache.results, &subquery.plan, &|| {
+            self.run_subquery(kind, subquery)
+        })
     }
 
-    pub(super) fn run_subquery(&self, kind: SubqueryKind, subquery: &Subquery) -> Result<SubqueryResult> {
-        let mut result = SubqueryResult { values: Vec::new(), keys: HashSet::new(), budget: self.budget() };
+    pub(super) fn run_subquery(
+        &self,
+        kind: SubqueryKind,
+        subquery: &Subquery,
+    ) -> Result<SubqueryResult> {
+        let mut result =
+            SubqueryResult { values: Vec::new(), keys: HashSet::new(), budget: self.budget() };
         for chunk in self.run(&subquery.plan)? {
             let chunk = chunk?;
             for index in 0..chunk.rows {
@@ -64,7 +85,10 @@ impl Env {
                     continue;
                 }
                 result.budget.add(bytes)?;
-                if matches!((kind, result.values.len()), (SubqueryKind::Exists, 1) | (SubqueryKind::Scalar, 2)) {
+                if matches!(
+                    (kind, result.values.len()),
+                    (SubqueryKind::Exists, 1) | (SubqueryKind::Scalar, 2)
+                ) {
                     return Ok(result);
                 }
             }
@@ -89,18 +113,22 @@ impl Env {
 }
 
 pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks> {
-    let index = get_or_build(&env.execution.cache.indexes, plan, &|| env.index(&plan.inputs[0], keys))?;
+    let index =
+        get_or_build(&env.execution.cache.indexes, plan, &|| env.index(&plan.inputs[0], keys))?;
     let key: Arguments = keys.iter().map(|[_, outer]| env.value(outer)).collect::<Result<_>>()?;
     let count = index.by_key.get(&key).map_or(0, Vec::len);
-    Ok(Box::new(
-        (0..count)
-            .step_by(SQL_CHUNK_ROWS)
-            .map(move |start| index.rows.take(index.by_key[&key][start..count.min(start + SQL_CHUNK_ROWS)].to_vec())),
-    ))
+    Ok(Box::new((0..count).step_by(SQL_CHUNK_ROWS).map(move |start| {
+        index.rows.take(index.by_key[&key][start..count.min(start + SQL_CHUNK_ROWS)].to_vec())
+    })))
 }
 
 pub fn scan_work_table(env: &Env, work: u32, columns: &[Column]) -> Chunks {
-    let chunks = env.work_tables.iter().rfind(|(id, _)| *id == work).into_iter().flat_map(|(_, buffer)| &buffer.chunks);
+    let chunks = env
+        .work_tables
+        .iter()
+        .rfind(|(id, _)| *id == work)
+        .into_iter()
+        .flat_map(|(_, buffer)| &buffer.chunks);
     let renamed = |chunk: &Chunk| {
         let arrays = chunk.columns.iter().map(|(_, array)| array.clone());
         Ok(Chunk { rows: chunk.rows, columns: columns.iter().copied().zip(arrays).collect() })
@@ -120,7 +148,13 @@ struct Recursion {
     budget: Budget,
 }
 
-pub fn recursive(env: &Env, plan: &Plan, work: u32, columns: &[Column], keys: Option<Vec<Expr>>) -> Result<Chunks> {
+pub fn recursive(
+    env: &Env,
+    plan: &Plan,
+    work: u32,
+    columns: &[Column],
+    keys: Option<Vec<Expr>>,
+) -> Result<Chunks> {
     let mut recursion = Recursion {
         env: env.clone(),
         step: plan.inputs[1].clone(),
@@ -148,8 +182,12 @@ impl Recursion {
             if self.produced.chunks.is_empty() {
                 return Ok(None);
             }
-            let last = Arc::new(std::mem::replace(&mut self.produced, ChunkBuffer::new(self.env.budget())));
-            let work_tables = self.env.work_tables.iter().cloned().chain([(self.work, last)]).collect();
+            let last = Arc::new(std::mem::replace(
+                &mut self.produced,
+                ChunkBuffer::new(self.env.budget()),
+            ));
+            let work_tables =
+                self.env.work_tables.iter().cloned().chain([(self.work, last)]).collect();
             self.current = Env { work_tables, ..self.env.clone() }.run(&self.step)?;
         }
     }

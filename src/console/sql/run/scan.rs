@@ -32,8 +32,10 @@ impl Env {
 pub fn key_of(table: &Table, columns: &[Column], values: &[Value]) -> Option<Vec<Bytes>> {
     let key = columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key).zip(values);
     key.map(|((column, _), value)| {
-        let is_in_range = !column.ty.is_integer() || checked_integer(column.ty, Some(value.int())).is_ok();
-        let is_unchanged = modifier::apply(column.ty, column.modifier, value.clone(), true).is_ok_and(|coerced| coerced == *value);
+        let is_in_range =
+            !column.ty.is_integer() || checked_integer(column.ty, Some(value.int())).is_ok();
+        let is_unchanged = modifier::apply(column.ty, column.modifier, value.clone(), true)
+            .is_ok_and(|coerced| coerced == *value);
         printed(column.ty, value).filter(|_| is_in_range && is_unchanged)
     })
     .collect()
@@ -54,7 +56,9 @@ fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) 
 }
 
 fn project(rows: &[Values], indexes: &[usize]) -> Page {
-    let rows = rows.iter().map(|row| indexes.iter().map(|at| row.get(*at).and_then(Option::as_deref)).collect());
+    let rows = rows
+        .iter()
+        .map(|row| indexes.iter().map(|at| row.get(*at).and_then(Option::as_deref)).collect());
     page_of(rows, indexes.len())
 }
 
@@ -66,15 +70,22 @@ pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
         (Origin::Table(table), None) => return full_scan(env, table, &indexes, columns, row_key),
         (Origin::Table(table), Some(key)) => {
             let values = key.iter().map(|value| env.value(value)).collect::<Result<Vec<_>>>()?;
-            let Some(key) = key_of(table, &scan.columns, &values) else { return Ok(Box::new(std::iter::empty())) };
-            let (keys, rows): (_, Vec<_>) = caller.worker.block_on_runtime(env.transaction()?.get(table, &key))?.into_iter().unzip();
+            let Some(key) = key_of(table, &scan.columns, &values) else {
+                return Ok(Box::new(std::iter::empty()));
+            };
+            let (keys, rows): (_, Vec<_>) = caller
+                .worker
+                .block_on_runtime(env.transaction()?.get(table, &key))?
+                .into_iter()
+                .unzip();
             Page { keys, ..project(&rows, &indexes) }
         }
         (Origin::View(view), _) => project(&caller.worker.block_on_runtime(view.rows())?, &indexes),
         (Origin::System(system), _) => {
             let rows = system.read(caller.catalog(), &indexes);
             page_of(
-                rows.iter().map(|row| row.iter().map(|it| it.as_deref().map(str::as_bytes)).collect()),
+                rows.iter()
+                    .map(|row| row.iter().map(|it| it.as_deref().map(str::as_bytes)).collect()),
                 indexes.len(),
             )
         }
@@ -82,9 +93,16 @@ pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
     Ok(Box::new(std::iter::once(chunk_of(&env, page, &columns, row_key))))
 }
 
-fn full_scan(env: Env, table: &Table, indexes: &[usize], columns: Vec<Column>, key: Option<Column>) -> Result<Chunks> {
+fn full_scan(
+    env: Env,
+    table: &Table,
+    indexes: &[usize],
+    columns: Vec<Column>,
+    key: Option<Column>,
+) -> Result<Chunks> {
     let worker = env.execution.caller.worker.clone();
-    let mut pages = worker.block_on_runtime(async { env.transaction()?.scan(table, indexes, key.is_some()) })?;
+    let mut pages = worker
+        .block_on_runtime(async { env.transaction()?.scan(table, indexes, key.is_some()) })?;
     Ok(Box::new(std::iter::from_fn(move || {
         let page = worker.block_on_runtime(async { pages.next().await.transpose() }).transpose()?;
         Some(page.and_then(|page| chunk_of(&env, page, &columns, key)))
@@ -92,7 +110,10 @@ fn full_scan(env: Env, table: &Table, indexes: &[usize], columns: Vec<Column>, k
 }
 
 fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) -> Result<Chunk> {
-    let arrays = columns.iter().zip(page.columns).map(|(column, texts)| Ok((*column, array_of(env, *column, texts)?)));
+    let arrays = columns
+        .iter()
+        .zip(page.columns)
+        .map(|(column, texts)| Ok((*column, array_of(env, *column, texts)?)));
     let chunk = Chunk { rows: page.rows, columns: arrays.collect::<Result<_>>()? };
     chunk.with_columns(row_key.as_slice(), &mut env.budget(), &mut |_, _, row| {
         Ok(page.keys.get(row).map(|key| hex(&key.0)).into())
@@ -100,11 +121,18 @@ fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) 
 }
 
 fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
-    let nulls = texts.is_null.contains(&true).then(|| texts.is_null.iter().map(|it| !it).collect::<NullBuffer>());
+    let nulls = texts
+        .is_null
+        .contains(&true)
+        .then(|| texts.is_null.iter().map(|it| !it).collect::<NullBuffer>());
     if column.ty.storage() == Storage::Text {
-        let offsets = OffsetBuffer::new([0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect());
+        let offsets = OffsetBuffer::new(
+            [0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect(),
+        );
         let array = LargeStringArray::try_new(offsets, texts.text.into(), nulls);
-        return Ok(Arc::new(array.map_err(|_| SqlError::new("22021", "a value of the table is not UTF-8"))?));
+        return Ok(Arc::new(
+            array.map_err(|_| SqlError::new("22021", "a value of the table is not UTF-8"))?,
+        ));
     }
     let text = utf8(&texts.text)?;
     let value = |row: usize| {

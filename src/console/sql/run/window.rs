@@ -1,7 +1,7 @@
 //! Window functions, over rows that are sorted by their partition and order keys.
 
-use super::evaluate::{Arguments, Row};
 use super::aggregate::State;
+use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
 use crate::console::error::Result;
@@ -43,9 +43,11 @@ pub fn window(env: &Env, input: Chunks, window: &Window) -> Result<Chunks> {
     };
     Ok(Box::new(rows.slices(SQL_CHUNK_ROWS).enumerate().map(move |(index, slice)| {
         let _held_until_last_slice = &budget;
-        slice.with_columns(&[evaluator.window.column], &mut evaluator.env.budget(), &mut |_, _, row| {
-            evaluator.value(index * SQL_CHUNK_ROWS + row)
-        })
+        slice.with_columns(
+            &[evaluator.window.column],
+            &mut evaluator.env.budget(),
+            &mut |_, _, row| evaluator.value(index * SQL_CHUNK_ROWS + row),
+        )
     })))
 }
 
@@ -68,10 +70,12 @@ impl WindowEvaluator {
     /// Returns the window function's value for a row. Rows must be requested in order.
     fn value(&mut self, index: usize) -> Result<Value> {
         if index == self.partition.end {
-            (self.partition, self.peer_groups) = (self.equal_range(index, self.rows.rows, &self.window.partition)?, 0);
+            (self.partition, self.peer_groups) =
+                (self.equal_range(index, self.rows.rows, &self.window.partition)?, 0);
         }
         if index == self.peers.end {
-            (self.peers, self.peer_groups) = (self.equal_range(index, self.partition.end, &self.order)?, self.peer_groups + 1);
+            (self.peers, self.peer_groups) =
+                (self.equal_range(index, self.partition.end, &self.order)?, self.peer_groups + 1);
         }
         match self.window.function {
             Some(function) => self.evaluate(function, index),
@@ -82,8 +86,9 @@ impl WindowEvaluator {
     fn frame(&self, index: usize) -> Range<usize> {
         let (frame, partition) = (self.window.frame, &self.partition);
         let current = if frame.with_peers { self.peers.clone() } else { index..index + 1 };
-        let moved =
-            |from: usize, by: i64| from.saturating_add_signed(by as isize).clamp(partition.start, partition.end);
+        let moved = |from: usize, by: i64| {
+            from.saturating_add_signed(by as isize).clamp(partition.start, partition.end)
+        };
         let start = frame.start.map_or(partition.start, |by| moved(current.start, by));
         start..frame.end.map_or(partition.end, |by| moved(current.end, by)).max(start)
     }
@@ -91,7 +96,8 @@ impl WindowEvaluator {
     fn aggregate(&mut self, frame: Range<usize>) -> Result<Value> {
         if frame.start != self.accumulated.start || frame.end < self.accumulated.end {
             self.env.tick()?;
-            (self.state, self.accumulated) = ((State::default(), self.env.budget()), frame.start..frame.start);
+            (self.state, self.accumulated) =
+                ((State::default(), self.env.budget()), frame.start..frame.start);
         }
         let (Window { call, column, .. }, (state, budget)) = (&self.window, &mut self.state);
         for index in self.accumulated.end..frame.end {
@@ -102,26 +108,36 @@ impl WindowEvaluator {
     }
 
     fn evaluate(&self, rank: WindowFunction, index: usize) -> Result<Value> {
-        let (args, start, size) = (&self.window.call.args, self.partition.start, self.partition.len());
-        let argument =
-            |position: usize, row: usize| args.get(position).map_or(Ok(Value::Null), |arg| self.row(row).value(arg));
+        let (args, start, size) =
+            (&self.window.call.args, self.partition.start, self.partition.len());
+        let argument = |position: usize, row: usize| {
+            args.get(position).map_or(Ok(Value::Null), |arg| self.row(row).value(arg))
+        };
         let first_at = |row: Option<usize>| row.map_or(Ok(Value::Null), |row| argument(0, row));
         match rank {
             WindowFunction::RowNumber => Ok(((index - start + 1) as i64).into()),
             WindowFunction::Rank => Ok(((self.peers.start - start + 1) as i64).into()),
             WindowFunction::DenseRank => Ok(self.peer_groups.into()),
-            WindowFunction::PercentRank => Ok(((self.peers.start - start) as f64 / (size - 1).max(1) as f64).into()),
+            WindowFunction::PercentRank => {
+                Ok(((self.peers.start - start) as f64 / (size - 1).max(1) as f64).into())
+            }
             WindowFunction::CumeDist => Ok(((self.peers.end - start) as f64 / size as f64).into()),
-            WindowFunction::Ntile => ntile(&argument(0, start)?, (index - start) as i64, size as i64),
+            WindowFunction::Ntile => {
+                ntile(&argument(0, start)?, (index - start) as i64, size as i64)
+            }
             WindowFunction::First => first_at(self.frame(index).next()),
             WindowFunction::Last => first_at(self.frame(index).next_back()),
-            WindowFunction::Neighbor(direction) => match if args.len() > 1 { argument(1, index)? } else { Value::Int(1) } {
-                Value::Null => Ok(Value::Null),
-                distance => match index.checked_add_signed((distance.int() * direction) as isize) {
-                    Some(other) if self.partition.contains(&other) => argument(0, other),
-                    _ => argument(2, index),
-                },
-            },
+            WindowFunction::Neighbor(direction) => {
+                match if args.len() > 1 { argument(1, index)? } else { Value::Int(1) } {
+                    Value::Null => Ok(Value::Null),
+                    distance => {
+                        match index.checked_add_signed((distance.int() * direction) as isize) {
+                            Some(other) if self.partition.contains(&other) => argument(0, other),
+                            _ => argument(2, index),
+                        }
+                    }
+                }
+            }
         }
     }
 }
@@ -132,7 +148,12 @@ fn ntile(tiles: &Value, row: i64, rows: i64) -> Result<Value> {
         Value::Int(..=0) => fail("22014", "argument of ntile must be greater than zero"),
         Value::Int(tiles) => {
             let (size, larger) = (rows / tiles, rows % tiles);
-            Ok((1 + if row < larger * (size + 1) { row / (size + 1) } else { (row - larger) / size }).into())
+            Ok((1 + if row < larger * (size + 1) {
+                row / (size + 1)
+            } else {
+                (row - larger) / size
+            })
+            .into())
         }
         _ => Ok(Value::Null),
     }

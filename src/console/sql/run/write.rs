@@ -1,4 +1,5 @@
-//! Turns a plan's rows into writes. All changes are computed before the first is written, so a statement never reads its own writes.
+//! Turns a plan's rows into writes. All changes are computed before the first is written, so a
+//! statement never reads its own writes.
 
 use super::Env;
 use super::chunk::printed;
@@ -29,7 +30,12 @@ struct Writer<'a> {
 }
 
 /// Runs a write, and returns the command tag and the rows of `RETURNING`.
-pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -> Result<(String, Vec<Values>)> {
+pub fn write(
+    env: &Env,
+    plan: &Arc<Plan>,
+    change: &Change,
+    returning: &[Expr],
+) -> Result<(String, Vec<Values>)> {
     let (worker, transaction) = (&env.execution.caller.worker, env.transaction()?);
     if !change.table.is_local {
         // Let the database report why the table is not writable, even if no row matches.
@@ -44,9 +50,16 @@ pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -
             writer.budget.add(key_bytes(&values))?;
             changes.push(row_change);
             if !returning.is_empty() {
-                let values = row.with_overrides(&by_column_id(&change.columns, values)).values(returning)?;
+                let values =
+                    row.with_overrides(&by_column_id(&change.columns, values)).values(returning)?;
                 writer.budget.add(key_bytes(&values))?;
-                returned.push(returning.iter().zip(&values).map(|(expr, value)| printed(expr.ty, value)).collect());
+                returned.push(
+                    returning
+                        .iter()
+                        .zip(&values)
+                        .map(|(expr, value)| printed(expr.ty, value))
+                        .collect(),
+                );
             }
         }
     }
@@ -66,7 +79,12 @@ fn by_column_id(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {
 
 impl Writer<'_> {
     fn texts(&self, values: &[Value]) -> Values {
-        self.change.columns.iter().zip(values).map(|(column, value)| printed(column.ty, value)).collect()
+        self.change
+            .columns
+            .iter()
+            .zip(values)
+            .map(|(column, value)| printed(column.ty, value))
+            .collect()
     }
 
     /// Records a key, and returns whether it is new.
@@ -91,19 +109,39 @@ impl Writer<'_> {
     fn insert(&mut self, row: Row<'_>) -> Result<RowWrite> {
         let Change { table, columns, values, conflict, .. } = self.change;
         let values = row.values(values)?;
-        let key: Vec<_> =
-            (0..columns.len()).filter(|index| table.columns[*index].key).map(|at| (columns[at].ty, &values[at])).collect();
+        let key: Vec<_> = (0..columns.len())
+            .filter(|index| table.columns[*index].key)
+            .map(|at| (columns[at].ty, &values[at]))
+            .collect();
         let text = key.iter().map(|(ty, value)| printed(*ty, value)).collect::<Option<Vec<_>>>();
         if let (Some(conflict), Some(text)) = (conflict, text.filter(|text| !text.is_empty())) {
-            let key = key.iter().map(|(ty, value)| order::key(*ty, value)).collect::<Result<Arguments>>()?;
+            let key = key
+                .iter()
+                .map(|(ty, value)| order::key(*ty, value))
+                .collect::<Result<Arguments>>()?;
             match (self.touched.contains(&key), conflict.values.is_empty()) {
                 (true, true) => return Ok(None),
-                (true, false) => return fail("21000", "ON CONFLICT DO UPDATE command cannot affect row a second time"),
+                (true, false) => {
+                    return fail(
+                        "21000",
+                        "ON CONFLICT DO UPDATE command cannot affect row a second time",
+                    );
+                }
                 (false, _) => {}
             }
-            if let Some(old) = self.env.execution.caller.worker.block_on_runtime(self.env.transaction()?.get(table, &text))? {
+            if let Some(old) = self
+                .env
+                .execution
+                .caller
+                .worker
+                .block_on_runtime(self.env.transaction()?.get(table, &text))?
+            {
                 let resolved = self.resolve(row, conflict, old, values)?;
-                return if resolved.is_some() { self.touch(key).map(|_| resolved) } else { Ok(None) };
+                return if resolved.is_some() {
+                    self.touch(key).map(|_| resolved)
+                } else {
+                    Ok(None)
+                };
             }
             self.touch(key)?;
         }
@@ -121,7 +159,11 @@ impl Writer<'_> {
             Some(text) => read(column.ty, utf8(text)?),
             None => Ok(Value::Null),
         });
-        let both = [by_column_id(&self.change.columns, old.collect::<Result<_>>()?), by_column_id(&conflict.excluded, new)].concat();
+        let both = [
+            by_column_id(&self.change.columns, old.collect::<Result<_>>()?),
+            by_column_id(&conflict.excluded, new),
+        ]
+        .concat();
         let row = row.with_overrides(&both);
         if conflict.values.is_empty() || !row.satisfies(&conflict.conditions)? {
             return Ok(None);

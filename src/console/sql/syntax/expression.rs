@@ -60,7 +60,9 @@ impl Parser<'_> {
             "and" => Level::And,
             "is" | "isnull" | "notnull" => Level::Is,
             "=" | "<>" | "<" | "<=" | ">" | ">=" => Level::Comparison,
-            word if is_pattern(word) || (word == "not" && is_pattern(self.peek(1))) => Level::Pattern,
+            word if is_pattern(word) || (word == "not" && is_pattern(self.peek(1))) => {
+                Level::Pattern
+            }
             "+" | "-" => Level::Sum,
             "*" | "/" | "%" => Level::Product,
             "^" => Level::Power,
@@ -82,7 +84,8 @@ impl Parser<'_> {
         let operator = self.operator()?;
         Ok(match (operator.as_str(), self.term_above(level)?) {
             ("not", operand) => Term::Not(Box::new(operand)),
-            // Fold the sign into the literal: the minimum integer has no positive counterpart in its type.
+            // Fold the sign into the literal: the minimum integer has no positive counterpart in
+            // its type.
             ("-", Term::Number(digits)) => {
                 Term::Number(digits.strip_prefix('-').map_or(format!("-{digits}"), str::to_owned))
             }
@@ -96,7 +99,11 @@ impl Parser<'_> {
         }
         self.enclosed(|parser| {
             parser.eat("pg_catalog .");
-            if parser.class(0) == Some(Class::Operator) { Ok(parser.take()) } else { Err(parser.unexpected()) }
+            if parser.class(0) == Some(Class::Operator) {
+                Ok(parser.take())
+            } else {
+                Err(parser.unexpected())
+            }
         })
     }
 
@@ -131,7 +138,11 @@ impl Parser<'_> {
     fn right_side(&mut self, operator: String, left: Term, level: Level) -> Result<Term> {
         if matches!(self.peek(0), "any" | "some" | "all") {
             let all = self.take() == "all";
-            return Ok(Term::Any { operator, sides: Box::new([left, self.in_parentheses()?]), all });
+            return Ok(Term::Any {
+                operator,
+                sides: Box::new([left, self.in_parentheses()?]),
+                all,
+            });
         }
         let mut right = self.term_above(level)?;
         if level == Level::Pattern && self.eat("escape") {
@@ -166,13 +177,17 @@ impl Parser<'_> {
                 query @ Term::Subquery(_) => {
                     Term::Any { operator: "=".into(), sides: Box::new([left, query]), all: false }
                 }
-                Term::Row(items) if !matches!(left, Term::Row(_)) || matches!(items.first(), Some(Term::Row(_))) => {
+                Term::Row(items)
+                    if !matches!(left, Term::Row(_))
+                        || matches!(items.first(), Some(Term::Row(_))) =>
+                {
                     Term::In(Box::new(left), items)
                 }
                 item => Term::In(Box::new(left), vec![item]),
             }
         } else {
-            let operator = if self.eat("ilike") { "~~*" } else { self.expect("like").map(|()| "~~")? };
+            let operator =
+                if self.eat("ilike") { "~~*" } else { self.expect("like").map(|()| "~~")? };
             let operator = if is_negated { format!("!{operator}") } else { operator.to_owned() };
             return self.right_side(operator, left, Level::Pattern);
         };

@@ -14,7 +14,8 @@ pub const RESERVED: [&str; 100] = [
     "where", "window", "with",
 ];
 
-/// Keywords that can name a column, but not a function or type. PostgreSQL prints them in quotes. Sorted.
+/// Keywords that can name a column, but not a function or type. PostgreSQL prints them in quotes.
+/// Sorted.
 #[rustfmt::skip]
 pub const COLUMN_NAME_KEYWORDS: [&str; 51] = [
     "between", "bigint", "bit", "boolean", "char", "character", "coalesce", "dec", "decimal", "exists", "extract", "float",
@@ -24,7 +25,8 @@ pub const COLUMN_NAME_KEYWORDS: [&str; 51] = [
     "xmlparse", "xmlpi", "xmlroot", "xmlserialize", "xmltable",
 ];
 
-/// The first words of PostgreSQL's other statements, which are reported as unsupported instead of as syntax errors.
+/// The first words of PostgreSQL's other statements, which are reported as unsupported instead of
+/// as syntax errors.
 #[rustfmt::skip]
 pub const COMMANDS: [&str; 34] = [
     "alter", "analyse", "analyze", "call", "checkpoint", "close", "cluster", "comment", "copy", "create", "deallocate", "declare",
@@ -39,7 +41,9 @@ pub fn is_reserved(word: &str) -> bool {
 /// Quotes an identifier if necessary.
 pub fn quoted(name: &str) -> String {
     let is_plain = name.starts_with(|first: char| first.is_ascii_lowercase() || first == '_')
-        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
         && !is_reserved(name)
         && COLUMN_NAME_KEYWORDS.binary_search(&name).is_err();
     if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }

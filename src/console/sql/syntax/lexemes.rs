@@ -1,7 +1,7 @@
 //! A statement's tokens, with their decoded values.
 
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{unsupported, too_complex};
+use crate::console::sql::errors::{too_complex, unsupported};
 use crate::console::statement::lexer::{Class, Lexer, Token, syntax_error};
 use crate::limits::SQL_TOKENS_MAX;
 
@@ -18,7 +18,12 @@ pub fn lexemes(text: &str) -> Result<Vec<Lexeme>> {
     let mut lexemes = Vec::new();
     for token in Lexer::new(text) {
         let token = token?;
-        lexemes.push(Lexeme { class: token.class, text: value(text, token)?, start: token.start, end: token.end() });
+        lexemes.push(Lexeme {
+            class: token.class,
+            text: value(text, token)?,
+            start: token.start,
+            end: token.end(),
+        });
         if lexemes.len() > SQL_TOKENS_MAX {
             return too_complex();
         }
@@ -27,11 +32,17 @@ pub fn lexemes(text: &str) -> Result<Vec<Lexeme>> {
 }
 
 fn value(text: &str, token: Token<'_>) -> Result<String> {
-    let value = token.value().ok_or_else(|| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))?;
+    let value = token
+        .value()
+        .ok_or_else(|| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))?;
     match (token.class, value.as_str(), &text.as_bytes()[token.end()..]) {
-        (Class::Word, "b" | "x" | "n", [b'\'', ..]) => unsupported(format_args!("constants like {}'…'", token.raw)),
+        (Class::Word, "b" | "x" | "n", [b'\'', ..]) => {
+            unsupported(format_args!("constants like {}'…'", token.raw))
+        }
         (Class::Word, "u", [b'&', b'\'' | b'"', ..]) => unsupported("U& before quotes"),
-        (Class::Quoted, "", _) => Err(syntax_error(text, token.start, "zero-length delimited identifier")),
+        (Class::Quoted, "", _) => {
+            Err(syntax_error(text, token.start, "zero-length delimited identifier"))
+        }
         _ => Ok(value),
     }
 }

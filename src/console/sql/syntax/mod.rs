@@ -1,12 +1,13 @@
-//! The syntax tree and parser. The grammar and operator precedence are PostgreSQL's. The tree cannot represent anything that the engine would ignore.
+//! The syntax tree and parser. The grammar and operator precedence are PostgreSQL's. The tree
+//! cannot represent anything that the engine would ignore.
 
 mod expression;
+pub mod keywords;
 mod lexemes;
 mod parser;
 mod primary;
 mod query;
 mod statement;
-pub mod keywords;
 
 use super::sequence::Numbering;
 pub use parser::{parse_expression, parse_name, parse_statement, parse_type};

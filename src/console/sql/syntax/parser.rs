@@ -1,10 +1,11 @@
-//! The parser's cursor over the tokens, and the parsing of names and type names. It never backtracks far, so it runs in linear time.
+//! The parser's cursor over the tokens, and the parsing of names and type names. It never
+//! backtracks far, so it runs in linear time.
 
-use super::lexemes::{Lexeme, lexemes};
 use super::keywords::is_reserved;
+use super::lexemes::{Lexeme, lexemes};
 use super::{Name, Parsed, Term, TypeName};
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, unsupported, too_complex};
+use crate::console::sql::errors::{excerpt, too_complex, unsupported};
 use crate::console::statement::lexer::{Class, syntax_error};
 
 /// Parses a statement, and also returns whether `EXPLAIN` precedes it.
@@ -19,7 +20,9 @@ pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {
 }
 
 pub fn parse_name(text: &str) -> Result<Name> {
-    Parser::parse_all(text, 1, |parser| Ok(Name { parts: parser.separated(".", Parser::label)?, offset: 0 }))
+    Parser::parse_all(text, 1, |parser| {
+        Ok(Name { parts: parser.separated(".", Parser::label)?, offset: 0 })
+    })
 }
 
 pub fn parse_type(text: &str) -> Result<TypeName> {
@@ -38,8 +41,13 @@ pub(super) struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn parse_all<T>(text: &'a str, depth_max: usize, read: fn(&mut Self) -> Result<T>) -> Result<T> {
-        let mut parser = Self { text, tokens: lexemes(text)?, next: 0, depth_max, depth: 0, height: 0 };
+    fn parse_all<T>(
+        text: &'a str,
+        depth_max: usize,
+        read: fn(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let mut parser =
+            Self { text, tokens: lexemes(text)?, next: 0, depth_max, depth: 0, height: 0 };
         let parsed = read(&mut parser)?;
         while parser.eat(";") {}
         if parser.next < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(parsed) }
@@ -73,7 +81,10 @@ impl<'a> Parser<'a> {
 
     pub fn unexpected(&self) -> SqlError {
         self.error(match self.tokens.get(self.next) {
-            Some(token) => format!("syntax error at or near \"{}\"", excerpt(&self.text[token.start..token.end])),
+            Some(token) => format!(
+                "syntax error at or near \"{}\"",
+                excerpt(&self.text[token.start..token.end])
+            ),
             None => "syntax error at end of input".to_owned(),
         })
     }
@@ -82,10 +93,15 @@ impl<'a> Parser<'a> {
         self.tokens.get(self.next + ahead).map(|token| token.class)
     }
 
-    /// Returns the keyword, operator or punctuation `ahead` tokens on, or an empty string for any other token.
+    /// Returns the keyword, operator or punctuation `ahead` tokens on, or an empty string for any
+    /// other token.
     pub fn peek(&self, ahead: usize) -> &str {
         match self.tokens.get(self.next + ahead) {
-            Some(Lexeme { class: Class::Word | Class::Operator | Class::Punctuation, text, .. }) => text,
+            Some(Lexeme {
+                class: Class::Word | Class::Operator | Class::Punctuation,
+                text,
+                ..
+            }) => text,
             _ => "",
         }
     }
@@ -114,14 +130,21 @@ impl<'a> Parser<'a> {
 
     /// Fails with an error that names the clause if one of these unsupported clauses comes next.
     pub fn reject_clauses(&self, clauses: &[&str]) -> Result {
-        clauses.iter().find(|clause| self.is_at(clause)).map_or(Ok(()), |clause| unsupported(clause.to_uppercase()))
+        clauses
+            .iter()
+            .find(|clause| self.is_at(clause))
+            .map_or(Ok(()), |clause| unsupported(clause.to_uppercase()))
     }
 
     pub fn after<T>(&mut self, words: &str, read: fn(&mut Self) -> Result<T>) -> Result<Option<T>> {
         if self.eat(words) { read(self).map(Some) } else { Ok(None) }
     }
 
-    pub fn separated<T>(&mut self, separator: &str, read: fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+    pub fn separated<T>(
+        &mut self,
+        separator: &str,
+        read: fn(&mut Self) -> Result<T>,
+    ) -> Result<Vec<T>> {
         let mut items = vec![read(self)?];
         while self.eat(separator) {
             items.push(read(self)?);
@@ -129,7 +152,11 @@ impl<'a> Parser<'a> {
         Ok(items)
     }
 
-    pub fn list_after<T>(&mut self, words: &str, read: fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+    pub fn list_after<T>(
+        &mut self,
+        words: &str,
+        read: fn(&mut Self) -> Result<T>,
+    ) -> Result<Vec<T>> {
         if self.eat(words) { self.separated(",", read) } else { Ok(Vec::new()) }
     }
 
@@ -145,7 +172,8 @@ impl<'a> Parser<'a> {
     }
 
     pub fn is_at_identifier(&self) -> bool {
-        self.class(0) == Some(Class::Quoted) || (self.class(0) == Some(Class::Word) && !is_reserved(self.peek(0)))
+        self.class(0) == Some(Class::Quoted)
+            || (self.class(0) == Some(Class::Word) && !is_reserved(self.peek(0)))
     }
 
     pub fn identifier(&mut self) -> Result<String> {
@@ -176,7 +204,9 @@ impl<'a> Parser<'a> {
     pub fn integer(&mut self) -> Result<i32> {
         let sign = if self.eat("-") { -1 } else { 1 };
         let number = self.tokens.get(self.next).filter(|token| token.class == Class::Number);
-        let number = number.and_then(|token| token.text.parse::<i32>().ok()).ok_or_else(|| self.unexpected())?;
+        let number = number
+            .and_then(|token| token.text.parse::<i32>().ok())
+            .ok_or_else(|| self.unexpected())?;
         self.next += 1;
         Ok(sign * number)
     }
@@ -187,11 +217,18 @@ impl<'a> Parser<'a> {
             Some(name) => name.to_owned(),
             None => self.name()?.last().to_owned(),
         };
-        let mut modifiers = if self.is_at("(") { self.enclosed_list(Self::integer)? } else { Vec::new() };
+        let mut modifiers =
+            if self.is_at("(") { self.enclosed_list(Self::integer)? } else { Vec::new() };
         match spelled {
             Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
-            Some("float8") if modifiers.pop().is_some_and(|bits| bits <= 24) => name = "float4".into(),
-            Some("time" | "timestamp") if !self.eat("without time zone") && self.eat("with time zone") => name += "tz",
+            Some("float8") if modifiers.pop().is_some_and(|bits| bits <= 24) => {
+                name = "float4".into()
+            }
+            Some("time" | "timestamp")
+                if !self.eat("without time zone") && self.eat("with time zone") =>
+            {
+                name += "tz"
+            }
             _ => {}
         }
         let mut is_array = self.eat("array");

@@ -1,4 +1,5 @@
-//! Primary expressions: constants, names, calls, and the SQL standard's functions with special syntax.
+//! Primary expressions: constants, names, calls, and the SQL standard's functions with special
+//! syntax.
 
 use super::expression::{Level, call};
 use super::parser::Parser;
@@ -18,7 +19,9 @@ impl Parser<'_> {
             },
             Some(Class::Word) => self.keyword()?.map_or_else(|| self.named(), Ok),
             Some(Class::Quoted) => self.named(),
-            _ if self.eat("*") => Ok(Term::Star(Name { parts: Vec::new(), offset: self.position() })),
+            _ if self.eat("*") => {
+                Ok(Term::Star(Name { parts: Vec::new(), offset: self.position() }))
+            }
             _ => self.in_parentheses(),
         }
     }
@@ -29,7 +32,9 @@ impl Parser<'_> {
                 return Ok(Term::Subquery(Box::new(parser.query()?)));
             }
             match <[Term; 1]>::try_from(parser.separated(",", Self::term)?) {
-                Ok([Term::Subquery(first)]) => Ok(Term::Subquery(Box::new(parser.query_from(*first)?))),
+                Ok([Term::Subquery(first)]) => {
+                    Ok(Term::Subquery(Box::new(parser.query_from(*first)?)))
+                }
                 Ok([term]) => Ok(term),
                 Err(terms) => Ok(Term::Row(terms)),
             }
@@ -43,13 +48,16 @@ impl Parser<'_> {
             "true" | "false" => Term::Bool(word == "true"),
             "default" => Term::Default,
             "case" => self.case()?,
-            "current_catalog" | "current_date" | "current_role" | "current_schema" | "current_time"
-            | "current_timestamp" | "current_user" | "localtime" | "localtimestamp" | "session_user" | "user"
+            "current_catalog" | "current_date" | "current_role" | "current_schema"
+            | "current_time" | "current_timestamp" | "current_user" | "localtime"
+            | "localtimestamp" | "session_user" | "user"
                 if !is_called =>
             {
                 call(&word, Vec::new())
             }
-            "left" | "right" | "current_schema" | "current_timestamp" | "localtimestamp" if is_called => {
+            "left" | "right" | "current_schema" | "current_timestamp" | "localtimestamp"
+                if is_called =>
+            {
                 Term::Call(Box::new(self.call(word)?))
             }
             "array" if is_called => Term::ArrayOf(Box::new(self.enclosed(Self::query)?)),
@@ -82,7 +90,9 @@ impl Parser<'_> {
     /// Parses a constant such as `date '2026-01-01'`.
     fn typed_constant(&mut self) -> Result<Option<Term>> {
         let start = self.next;
-        let Some(mut type_name) = self.type_name().ok().filter(|_| self.class(0) == Some(Class::Text)) else {
+        let Some(mut type_name) =
+            self.type_name().ok().filter(|_| self.class(0) == Some(Class::Text))
+        else {
             self.next = start;
             return Ok(None);
         };
@@ -102,13 +112,15 @@ impl Parser<'_> {
     }
 
     pub fn call_of(&mut self, name: &Name) -> Result<Call> {
-        let is_known_schema = matches!(name.qualifier(), None | Some("pg_catalog" | "information_schema"));
+        let is_known_schema =
+            matches!(name.qualifier(), None | Some("pg_catalog" | "information_schema"));
         self.call(if is_known_schema { name.last().to_owned() } else { name.to_string() })
     }
 
     fn call(&mut self, name: String) -> Result<Call> {
         self.expect("(")?;
-        let mut call = Call { name, is_distinct: !self.eat("all") && self.eat("distinct"), ..Call::default() };
+        let mut call =
+            Call { name, is_distinct: !self.eat("all") && self.eat("distinct"), ..Call::default() };
         self.reject_clauses(&["variadic"])?;
         if !self.is_at(")") {
             call.arguments = self.separated(",", Self::term)?;
@@ -132,12 +144,16 @@ impl Parser<'_> {
             return Ok(Window { base: Some(self.identifier()?), ..Window::default() });
         }
         self.enclosed(|parser| {
-            let has_base =
-                parser.is_at_identifier() && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
+            let has_base = parser.is_at_identifier()
+                && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
             let base = has_base.then(|| parser.take());
             let partition = parser.list_after("partition by", Self::term)?;
             let order = parser.list_after("order by", Self::order)?;
-            let frame = if matches!(parser.peek(0), "rows" | "range") { Some(parser.frame()?) } else { None };
+            let frame = if matches!(parser.peek(0), "rows" | "range") {
+                Some(parser.frame()?)
+            } else {
+                None
+            };
             parser.reject_clauses(&["groups", "exclude"])?;
             Ok(Window { base, partition, order, frame })
         })
@@ -148,7 +164,9 @@ impl Parser<'_> {
         let is_between = self.eat("between");
         let start = self.frame_bound("unbounded preceding", with_peers)?;
         let end = match is_between {
-            true => self.expect("and").and_then(|()| self.frame_bound("unbounded following", with_peers))?,
+            true => self
+                .expect("and")
+                .and_then(|()| self.frame_bound("unbounded following", with_peers))?,
             false => Some(0),
         };
         Ok(Frame { with_peers, start, end })
@@ -165,7 +183,11 @@ impl Parser<'_> {
             return unsupported("distances in a window's frame, but for numbers behind ROWS");
         }
         let rows = i64::from(self.integer()?);
-        if self.eat("preceding") { Ok(Some(-rows)) } else { self.expect("following").map(|()| Some(rows)) }
+        if self.eat("preceding") {
+            Ok(Some(-rows))
+        } else {
+            self.expect("following").map(|()| Some(rows))
+        }
     }
 
     fn case(&mut self) -> Result<Term> {

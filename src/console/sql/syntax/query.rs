@@ -1,7 +1,10 @@
 //! Parses `SELECT`, `VALUES` and set operations.
 
 use super::parser::Parser;
-use super::{Alias, Body, Cte, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target, Term};
+use super::{
+    Alias, Body, Cte, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target,
+    Term,
+};
 use crate::console::error::Result;
 use crate::console::sql::errors::unsupported;
 use crate::console::statement::lexer::Class;
@@ -14,7 +17,10 @@ impl Query {
 
     /// Returns whether the query has no clauses besides its body.
     pub fn is_bare(&self) -> bool {
-        self.with.is_empty() && self.order.is_empty() && self.limit.is_none() && self.offset.is_none()
+        self.with.is_empty()
+            && self.order.is_empty()
+            && self.limit.is_none()
+            && self.offset.is_none()
     }
 
     /// Returns the query in a form that accepts further clauses, nesting it if necessary.
@@ -47,25 +53,31 @@ impl Parser<'_> {
 
     pub fn with(&mut self) -> Result<Vec<Arc<Cte>>> {
         let is_recursive = self.is_at("with recursive");
-        let ctes = self.list_after(if is_recursive { "with recursive" } else { "with" }, |parser| {
-            let alias = Alias { name: parser.identifier()?, columns: parser.column_names()? };
-            parser.expect("as")?;
-            let _hint = parser.eat("materialized") || parser.eat("not materialized");
-            if matches!(parser.peek(1), "insert" | "update" | "delete") {
-                return unsupported("writes in WITH");
-            }
-            Ok((alias, parser.enclosed(Self::query)?))
-        })?;
-        Ok(ctes.into_iter().map(|(alias, query)| Arc::new(Cte { alias, query, is_recursive })).collect())
+        let ctes =
+            self.list_after(if is_recursive { "with recursive" } else { "with" }, |parser| {
+                let alias = Alias { name: parser.identifier()?, columns: parser.column_names()? };
+                parser.expect("as")?;
+                let _hint = parser.eat("materialized") || parser.eat("not materialized");
+                if matches!(parser.peek(1), "insert" | "update" | "delete") {
+                    return unsupported("writes in WITH");
+                }
+                Ok((alias, parser.enclosed(Self::query)?))
+            })?;
+        Ok(ctes
+            .into_iter()
+            .map(|(alias, query)| Arc::new(Cte { alias, query, is_recursive }))
+            .collect())
     }
 
     /// Parses the rest of a query whose first operand has been parsed.
     pub fn query_from(&mut self, first: Query) -> Result<Query> {
         let mut query = self.intersections(first)?;
         while matches!(self.peek(0), "union" | "except") {
-            let operation = if self.take() == "union" { SetOperation::Union } else { SetOperation::Except };
+            let operation =
+                if self.take() == "union" { SetOperation::Union } else { SetOperation::Except };
             let all = !self.eat("distinct") && self.eat("all");
-            let right = self.nested(|parser| parser.operand().and_then(|first| parser.intersections(first)))?;
+            let right = self
+                .nested(|parser| parser.operand().and_then(|first| parser.intersections(first)))?;
             query = Query::new(Body::Set { operation, all, sides: Box::new([query, right]) });
             self.grow()?;
         }
@@ -119,10 +131,17 @@ impl Parser<'_> {
         let select = if self.eat("select") {
             self.select()?
         } else if self.eat("table") {
-            let all = Target { term: Term::Star(Name { parts: Vec::new(), offset: 0 }), alias: None };
-            Select { targets: vec![all], from: Some(Source::Table(self.name()?, None)), ..Select::default() }
+            let all =
+                Target { term: Term::Star(Name { parts: Vec::new(), offset: 0 }), alias: None };
+            Select {
+                targets: vec![all],
+                from: Some(Source::Table(self.name()?, None)),
+                ..Select::default()
+            }
         } else if self.eat("values") {
-            return Ok(Query::new(Body::Values(self.separated(",", |parser| parser.enclosed_list(Self::term))?)));
+            return Ok(Query::new(Body::Values(
+                self.separated(",", |parser| parser.enclosed_list(Self::term))?,
+            )));
         } else {
             return self.enclosed(Self::query);
         };
@@ -132,7 +151,8 @@ impl Parser<'_> {
     fn select(&mut self) -> Result<Select> {
         let mut select = Select::default();
         if !self.eat("all") && self.eat("distinct") {
-            select.distinct = Some(if self.eat("on") { self.enclosed_list(Self::term)? } else { Vec::new() });
+            select.distinct =
+                Some(if self.eat("on") { self.enclosed_list(Self::term)? } else { Vec::new() });
         }
         if self.class(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
             select.targets = self.separated(",", Self::target)?;
@@ -153,10 +173,13 @@ impl Parser<'_> {
         Ok(select)
     }
 
-    /// Returns whether an `AS OF` clause comes next. `new` can also be an alias, in which case no time follows.
+    /// Returns whether an `AS OF` clause comes next. `new` can also be an alias, in which case no
+    /// time follows.
     pub fn is_at_as_of(&self) -> bool {
         let is_time = match self.class(2) {
-            Some(Class::Word) => !super::keywords::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
+            Some(Class::Word) => {
+                !super::keywords::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_")
+            }
             Some(Class::Punctuation) => self.peek(2) == "(",
             kind => kind.is_some(),
         };
@@ -181,13 +204,21 @@ impl Parser<'_> {
 
     fn joined(&mut self) -> Result<Source> {
         let mut left = self.source()?;
-        while matches!(self.peek(0), "join" | "inner" | "left" | "right" | "full" | "cross" | "natural") {
+        while matches!(
+            self.peek(0),
+            "join" | "inner" | "left" | "right" | "full" | "cross" | "natural"
+        ) {
             let (is_cross, is_natural) = (self.eat("cross"), self.eat("natural"));
-            let kinds = [("left", JoinKind::Left), ("right", JoinKind::Right), ("full", JoinKind::Full)];
-            let kind = kinds.iter().find(|(word, _)| self.eat(word)).map_or(JoinKind::Inner, |(_, kind)| *kind);
+            let kinds =
+                [("left", JoinKind::Left), ("right", JoinKind::Right), ("full", JoinKind::Full)];
+            let kind = kinds
+                .iter()
+                .find(|(word, _)| self.eat(word))
+                .map_or(JoinKind::Inner, |(_, kind)| *kind);
             self.eat(if kind == JoinKind::Inner { "inner" } else { "outer" });
             self.expect("join")?;
-            let right = self.nested(if is_cross || is_natural { Self::source } else { Self::joined })?;
+            let right =
+                self.nested(if is_cross || is_natural { Self::source } else { Self::joined })?;
             let on = match (is_cross, is_natural) {
                 (true, _) => JoinOn::Nothing,
                 (_, true) => JoinOn::Natural,
@@ -217,7 +248,11 @@ impl Parser<'_> {
         let name = self.name()?;
         if self.is_at("(") {
             let call = Box::new(self.call_of(&name)?);
-            return Ok(Source::Function { call, with_ordinality: self.eat("with ordinality"), alias: self.alias()? });
+            return Ok(Source::Function {
+                call,
+                with_ordinality: self.eat("with ordinality"),
+                alias: self.alias()?,
+            });
         }
         let alias = self.alias()?;
         self.reject_clauses(&["tablesample"])?;

@@ -1,24 +1,28 @@
 //! Parses complete statements, including writes and table definitions.
 
 use super::expression::Level;
-use super::parser::Parser;
 use super::keywords::COMMANDS;
-use super::{Action, ColumnDefinition, Cte, Conflict, Definition, Parsed, Term, Write};
+use super::parser::Parser;
+use super::{Action, ColumnDefinition, Conflict, Cte, Definition, Parsed, Term, Write};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::sequence::Numbering;
 use std::sync::Arc;
 
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
-const SERIALS: [([&str; 2], &str); 3] =
-    [(["smallserial", "serial2"], "int2"), (["serial", "serial4"], "int4"), (["bigserial", "serial8"], "int8")];
+const SERIALS: [([&str; 2], &str); 3] = [
+    (["smallserial", "serial2"], "int2"),
+    (["serial", "serial4"], "int4"),
+    (["bigserial", "serial8"], "int8"),
+];
 
 impl Parser<'_> {
     pub fn explain(&mut self) -> Result<bool> {
         if !self.eat("explain") {
             return Ok(false);
         }
-        let has_list = self.is_at("(") && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
+        let has_list = self.is_at("(")
+            && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
         if has_list || self.is_at("verbose") || COMMANDS.contains(&self.peek(0)) {
             return unsupported("EXPLAIN with options, or of anything but queries and writes");
         }
@@ -35,7 +39,8 @@ impl Parser<'_> {
             return Ok(Parsed::Definition(Definition::Drop { tables, if_exists }));
         }
         if COMMANDS.contains(&self.peek(0)) {
-            let object = if matches!(self.peek(0), "create" | "drop" | "alter") { self.peek(1) } else { "" };
+            let object =
+                if matches!(self.peek(0), "create" | "drop" | "alter") { self.peek(1) } else { "" };
             return unsupported(format!("{} {object}", self.peek(0)).trim_end().to_uppercase());
         }
         let with = self.with()?;
@@ -61,7 +66,9 @@ impl Parser<'_> {
         let action = match verb.as_str() {
             "insert" => self.insert()?,
             "truncate" if self.is_at(",") => return unsupported("TRUNCATE of several tables"),
-            "truncate" if self.is_at("restart identity") => return unsupported("RESTART IDENTITY; call setval"),
+            "truncate" if self.is_at("restart identity") => {
+                return unsupported("RESTART IDENTITY; call setval");
+            }
             "truncate" => Action::Truncate,
             _ => Action::Change {
                 assignments: if verb == "update" { self.assignments()? } else { Vec::new() },
@@ -69,20 +76,33 @@ impl Parser<'_> {
                 filter: self.after("where", Self::term)?,
             },
         };
-        Ok(Write { with, table, alias, action, returning: self.list_after("returning", Self::target)? })
+        Ok(Write {
+            with,
+            table,
+            alias,
+            action,
+            returning: self.list_after("returning", Self::target)?,
+        })
     }
 
     fn insert(&mut self) -> Result<Action> {
-        let is_query = matches!(self.peek(1), "select" | "with" | "table" | "(") || self.is_at("( values (");
+        let is_query =
+            matches!(self.peek(1), "select" | "with" | "table" | "(") || self.is_at("( values (");
         let columns = if is_query { Vec::new() } else { self.column_names()? };
         self.reject_clauses(&["overriding user value"])?;
         let is_overriding = self.eat("overriding system value");
         let rows = if self.eat("default values") { None } else { Some(Box::new(self.query()?)) };
-        Ok(Action::Insert { columns, is_overriding, rows, conflict: self.after("on conflict", Self::conflict)? })
+        Ok(Action::Insert {
+            columns,
+            is_overriding,
+            rows,
+            conflict: self.after("on conflict", Self::conflict)?,
+        })
     }
 
     fn conflict(&mut self) -> Result<Conflict> {
-        let (columns, constraint) = (self.column_names()?, self.after("on constraint", Self::identifier)?);
+        let (columns, constraint) =
+            (self.column_names()?, self.after("on constraint", Self::identifier)?);
         if self.eat("do nothing") {
             return Ok(Conflict { columns, constraint, assignments: Vec::new(), filter: None });
         }
@@ -90,7 +110,12 @@ impl Parser<'_> {
             return Err(self.error("ON CONFLICT DO UPDATE requires the key's columns or its name"));
         }
         self.expect("do update")?;
-        Ok(Conflict { columns, constraint, assignments: self.assignments()?, filter: self.after("where", Self::term)? })
+        Ok(Conflict {
+            columns,
+            constraint,
+            assignments: self.assignments()?,
+            filter: self.after("where", Self::term)?,
+        })
     }
 
     fn assignments(&mut self) -> Result<Vec<(String, Term)>> {
@@ -107,7 +132,9 @@ impl Parser<'_> {
         self.expect("=")?;
         match self.term()? {
             term if !is_row => Ok(columns.into_iter().zip([term]).collect()),
-            Term::Row(terms) if terms.len() == columns.len() => Ok(columns.into_iter().zip(terms).collect()),
+            Term::Row(terms) if terms.len() == columns.len() => {
+                Ok(columns.into_iter().zip(terms).collect())
+            }
             Term::Subquery(_) => unsupported("a subquery that sets several columns"),
             _ => Err(self.error("number of columns does not match number of values")),
         }
@@ -134,9 +161,19 @@ impl Parser<'_> {
             }
         }
         self.expect(")")?;
-        self.reject_clauses(&["inherits", "partition by", "using", "with", "on commit", "tablespace"])?;
+        self.reject_clauses(&[
+            "inherits",
+            "partition by",
+            "using",
+            "with",
+            "on commit",
+            "tablespace",
+        ])?;
         if keys.len() > 1 {
-            return fail("42P16", format!("multiple primary keys for table \"{}\" are not allowed", table.last()));
+            return fail(
+                "42P16",
+                format!("multiple primary keys for table \"{}\" are not allowed", table.last()),
+            );
         }
         Ok(Definition::Create { table, columns, key: keys.concat(), if_not_exists })
     }
@@ -146,7 +183,8 @@ impl Parser<'_> {
         let serial = SERIALS.iter().find(|(names, _)| names.contains(&type_name.name.as_str()));
         serial.iter().for_each(|(_, integer)| type_name.name = (*integer).to_owned());
         let numbering = serial.map(|_| Numbering::Serial);
-        let mut column = ColumnDefinition { name, type_name, not_null: false, default: None, numbering };
+        let mut column =
+            ColumnDefinition { name, type_name, not_null: false, default: None, numbering };
         loop {
             self.after("constraint", Self::identifier)?;
             self.reject_clauses(&CONSTRAINTS)?;
@@ -154,7 +192,10 @@ impl Parser<'_> {
             if (self.is_at("generated") || self.is_at("default"))
                 && (column.default.is_some() || column.numbering.is_some())
             {
-                return Err(self.error(format!("multiple default values specified for column \"{}\"", column.name)));
+                return Err(self.error(format!(
+                    "multiple default values specified for column \"{}\"",
+                    column.name
+                )));
             }
             if self.eat("primary key") {
                 keys.push(vec![column.name.clone()]);
@@ -165,7 +206,10 @@ impl Parser<'_> {
             } else if self.eat("default") {
                 let start = self.position();
                 self.term_above(Level::Is)?;
-                column.default = self.tokens.get(self.next - 1).map(|last| self.text[start..last.end].to_owned());
+                column.default = self
+                    .tokens
+                    .get(self.next - 1)
+                    .map(|last| self.text[start..last.end].to_owned());
             } else if !self.eat("null") {
                 return Ok(column);
             }

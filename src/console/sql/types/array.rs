@@ -1,4 +1,5 @@
-//! One-dimensional arrays. They are passed around in text format, and parsed only when their elements are accessed.
+//! One-dimensional arrays. They are passed around in text format, and parsed only when their
+//! elements are accessed.
 
 use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
@@ -27,9 +28,15 @@ impl Array {
         Self::parse(ty, text, &read)
     }
 
-    pub fn parse(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Self> {
+    pub fn parse(
+        ty: Type,
+        text: &str,
+        parse: &dyn Fn(Type, &str) -> Result<Value>,
+    ) -> Result<Self> {
         let (lower, texts) = match ty {
-            INT2VECTOR | OIDVECTOR => (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect()),
+            INT2VECTOR | OIDVECTOR => {
+                (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect())
+            }
             BOXES => return unsupported("looking into an array of boxes"),
             _ => split(text)?,
         };
@@ -43,12 +50,19 @@ impl Array {
         parse: &dyn Fn(Type, &str) -> Result<Value>,
     ) -> Result<Self> {
         let element = ty.element().unwrap_or(TEXT);
-        let mut values = texts.iter().map(|text| text.as_ref().map_or(Ok(Value::Null), |text| parse(element, text)));
+        let mut values = texts
+            .iter()
+            .map(|text| text.as_ref().map_or(Ok(Value::Null), |text| parse(element, text)));
         Self::collect(element, lower, &mut values)
     }
 
-    /// Collects elements up to the size limit. An element can be far larger than its input text, as with `1e100000`.
-    pub fn collect(element: Type, lower: i64, values: &mut dyn Iterator<Item = Result<Value>>) -> Result<Self> {
+    /// Collects elements up to the size limit. An element can be far larger than its input text, as
+    /// with `1e100000`.
+    pub fn collect(
+        element: Type,
+        lower: i64,
+        values: &mut dyn Iterator<Item = Result<Value>>,
+    ) -> Result<Self> {
         let (mut array, mut bytes) = (Self { element, lower, values: Vec::new() }, 0);
         for value in values {
             let value = value?;
@@ -67,19 +81,32 @@ impl Array {
 
     pub fn print(&self) -> String {
         let has_bounds = self.lower != 1 && !self.values.is_empty();
-        let bounds = if has_bounds { format!("[{}:{}]=", self.lower, self.upper()) } else { String::new() };
-        let elements: Vec<_> = self.values.iter().map(|value| print_element(self.element, value)).collect();
+        let bounds =
+            if has_bounds { format!("[{}:{}]=", self.lower, self.upper()) } else { String::new() };
+        let elements: Vec<_> =
+            self.values.iter().map(|value| print_element(self.element, value)).collect();
         format!("{bounds}{{{}}}", elements.join(","))
     }
 }
 
-/// Returns the canonical text of an array with any number of dimensions. Elements can be accessed only in one-dimensional arrays.
-pub fn canonical(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Value> {
-    let multidimensional =
-        TextArray::parse(text, ARRAY_ELEMENTS_MAX).ok().filter(|array| array.dimensions.len() > 1 && ty != BOXES);
-    let Some(TextArray { dimensions, elements }) = multidimensional else { return Ok(Array::parse(ty, text, parse)?.into()) };
+/// Returns the canonical text of an array with any number of dimensions. Elements can be accessed
+/// only in one-dimensional arrays.
+pub fn canonical(
+    ty: Type,
+    text: &str,
+    parse: &dyn Fn(Type, &str) -> Result<Value>,
+) -> Result<Value> {
+    let multidimensional = TextArray::parse(text, ARRAY_ELEMENTS_MAX)
+        .ok()
+        .filter(|array| array.dimensions.len() > 1 && ty != BOXES);
+    let Some(TextArray { dimensions, elements }) = multidimensional else {
+        return Ok(Array::parse(ty, text, parse)?.into());
+    };
     let Array { element, values, .. } = Array::from_texts(ty, 1, &elements, parse)?;
-    let elements = values.iter().map(|value| (!value.is_null()).then(|| print(element, value).into_owned())).collect();
+    let elements = values
+        .iter()
+        .map(|value| (!value.is_null()).then(|| print(element, value).into_owned()))
+        .collect();
     Ok(TextArray { dimensions, elements }.print().into())
 }
 
@@ -98,7 +125,9 @@ pub fn print_element(ty: Type, value: &Value) -> String {
 pub fn too_large() -> SqlError {
     SqlError::new(
         "54000",
-        format!("an array has more than {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"),
+        format!(
+            "an array has more than {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"
+        ),
     )
 }
 

@@ -7,8 +7,8 @@ use super::numeric::Numeric;
 use super::text_form::{checked_integer, parse};
 use super::zone::Zone;
 use super::{
-    BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME, NUMERIC, OID,
-    REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
+    BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME,
+    NUMERIC, OID, REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
 };
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, unsupported};
@@ -22,9 +22,13 @@ pub enum Coercion {
 }
 
 pub fn coercion(from: Type, to: Type) -> Option<Coercion> {
-    let widening = |is_wider| Some(if is_wider { Coercion::Implicit } else { Coercion::Assignment });
-    for ladder in [&[INT2, INT4, INT8, NUMERIC, FLOAT4, FLOAT8][..], &[DATE, TIMESTAMP, TIMESTAMPTZ], &[TIME, INTERVAL]]
-    {
+    let widening =
+        |is_wider| Some(if is_wider { Coercion::Implicit } else { Coercion::Assignment });
+    for ladder in [
+        &[INT2, INT4, INT8, NUMERIC, FLOAT4, FLOAT8][..],
+        &[DATE, TIMESTAMP, TIMESTAMPTZ],
+        &[TIME, INTERVAL],
+    ] {
         let step = |ty| ladder.iter().position(|it| *it == ty);
         if let (Some(from), Some(to)) = (step(from), step(to)) {
             return widening(from <= to);
@@ -37,10 +41,13 @@ pub fn coercion(from: Type, to: Type) -> Option<Coercion> {
         (_, OID | INT4 | INT8) if is_oid(from) => widening(to == OID),
         (TEXT | VARCHAR, REGCLASS) | (CHAR | NAME, TEXT) => Some(Coercion::Implicit),
         (TEXT | VARCHAR | BPCHAR, TEXT | VARCHAR | BPCHAR | NAME) => Some(Coercion::Implicit),
-        (TEXT | VARCHAR | BPCHAR, CHAR) | (TIMESTAMP | TIMESTAMPTZ, TIME) | (JSON, JSONB) | (JSONB, JSON) => {
-            Some(Coercion::Assignment)
-        }
-        (INT4, BOOL) | (BOOL, INT4) | (JSONB, BOOL | INT2 | INT4 | INT8 | NUMERIC | FLOAT4 | FLOAT8) => {
+        (TEXT | VARCHAR | BPCHAR, CHAR)
+        | (TIMESTAMP | TIMESTAMPTZ, TIME)
+        | (JSON, JSONB)
+        | (JSONB, JSON) => Some(Coercion::Assignment),
+        (INT4, BOOL)
+        | (BOOL, INT4)
+        | (JSONB, BOOL | INT2 | INT4 | INT8 | NUMERIC | FLOAT4 | FLOAT8) => {
             Some(Coercion::Explicit)
         }
         _ if to.is_string() => Some(Coercion::Assignment),
@@ -61,7 +68,8 @@ pub fn is_binary_coercible(from: Type, to: Type) -> bool {
         || (from.is_reference() && to == OID)
 }
 
-/// Returns the type that can represent all these types, as for the branches of `CASE`, or else two types that do not match.
+/// Returns the type that can represent all these types, as for the branches of `CASE`, or else two
+/// types that do not match.
 pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> {
     let mut known = types.into_iter().filter(|ty| *ty != UNKNOWN);
     let first = known.next().unwrap_or(TEXT);
@@ -85,8 +93,12 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
-                Ok(Array::collect(new, array.lower, &mut array.values.iter().map(|it| cast(it, old, new, zone)))?
-                    .into())
+                Ok(Array::collect(
+                    new,
+                    array.lower,
+                    &mut array.values.iter().map(|it| cast(it, old, new, zone)),
+                )?
+                .into())
             }
             _ => zone.parse(to, text),
         },
@@ -96,7 +108,9 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
         }
         Value::Int(number) => from_integer(*number, from, to),
         Value::Float(number) => from_float(*number, from, to),
-        Value::Numeric(number) if to.is_integer() => checked_integer(to, number.to_integer()?).map(Value::Int),
+        Value::Numeric(number) if to.is_integer() => {
+            checked_integer(to, number.to_integer()?).map(Value::Int)
+        }
         Value::Numeric(number) => parse(to, &number.to_string()),
         Value::Interval(interval) => Ok(interval.micros.rem_euclid(DAY).into()),
         Value::Bool(_) | Value::Null => Ok(i64::from(value.is_true()).into()),
@@ -107,7 +121,9 @@ fn as_string(text: &str, from: Type) -> String {
     match from {
         BOOL => (text == "t").to_string(),
         BPCHAR => text.trim_end_matches(' ').to_owned(),
-        INET if !text.contains('/') => format!("{text}/{}", if text.contains(':') { 128 } else { 32 }),
+        INET if !text.contains('/') => {
+            format!("{text}/{}", if text.contains(':') { 128 } else { 32 })
+        }
         _ => text.to_owned(),
     }
 }
@@ -161,10 +177,13 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
     }
 }
 
-/// Rounds a result to its type's precision. Fails if it has become infinite or zero only through overflow or underflow.
+/// Rounds a result to its type's precision. Fails if it has become infinite or zero only through
+/// overflow or underflow.
 pub fn checked_float(ty: Type, number: f64, is_finite: bool, is_not_zero: bool) -> Result<Value> {
     match if ty == FLOAT4 { f64::from(number as f32) } else { number } {
-        number if number.is_infinite() && is_finite => fail("22003", "value out of range: overflow"),
+        number if number.is_infinite() && is_finite => {
+            fail("22003", "value out of range: overflow")
+        }
         number if number == 0.0 && is_not_zero => fail("22003", "value out of range: underflow"),
         number => Ok(number.into()),
     }

@@ -31,18 +31,24 @@ impl Interval {
         Self::new(-months, -days, -micros)
     }
 
-    /// Multiplies or divides each part. Fractional months carry into days, and fractional days into the time.
+    /// Multiplies or divides each part. Fractional months carry into days, and fractional days into
+    /// the time.
     pub(crate) fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
         let to_micros = |number: f64| (number * 1e6).round_ties_even() / 1e6;
         let (months, days) = (scale(self.months.into()), scale(self.days.into()));
         let more_days = to_micros(months.fract() * 30.0);
         let seconds = to_micros((days.fract() + more_days - more_days.trunc()) * 86_400.0);
         let carried = (seconds / 86_400.0).trunc();
-        let micros = (scale(self.micros as f64) + (seconds - carried * 86_400.0) * 1e6).round_ties_even();
+        let micros =
+            (scale(self.micros as f64) + (seconds - carried * 86_400.0) * 1e6).round_ties_even();
         if !micros.is_finite() {
             return Err(overflow("interval"));
         }
-        Self::new(months as i128, (days.trunc() + carried + more_days.trunc()) as i128, micros as i128)
+        Self::new(
+            months as i128,
+            (days.trunc() + carried + more_days.trunc()) as i128,
+            micros as i128,
+        )
     }
 
     /// Adds this interval to a timestamp.
@@ -53,7 +59,8 @@ impl Interval {
         let (year, month, day) = calendar::civil(time.div_euclid(DAY));
         let months = year * 12 + month - 1 + i64::from(self.months);
         let (year, month) = (months.div_euclid(12), months.rem_euclid(12) + 1);
-        let day = calendar::days(year, month, day.min(calendar::days_in_month(year, month))) + i64::from(self.days);
+        let day = calendar::days(year, month, day.min(calendar::days_in_month(year, month)))
+            + i64::from(self.days);
         calendar::timestamp(day + self.micros / DAY, time.rem_euclid(DAY) + self.micros % DAY)
     }
 

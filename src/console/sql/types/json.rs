@@ -1,4 +1,5 @@
-//! `json` and `jsonb`. They are passed around in text format, and the parts of a document are text as well.
+//! `json` and `jsonb`. They are passed around in text format, and the parts of a document are text
+//! as well.
 
 use super::array::Array;
 use super::numeric::overflow;
@@ -11,7 +12,10 @@ pub use crate::pg_text::json::{Json, string};
 use crate::pg_text::{ParseError, json};
 
 pub fn open(text: &str) -> Result<Json<'_>> {
-    Json::parse(text).map_err(|error| SqlError { detail: Some(error.to_string()), ..bad_input("22P02", JSON, text) })
+    Json::parse(text).map_err(|error| SqlError {
+        detail: Some(error.to_string()),
+        ..bad_input("22P02", JSON, text)
+    })
 }
 
 /// Calls [`json::canonical`] with the engine's size limit, and converts its errors.
@@ -19,7 +23,9 @@ pub fn canonical(text: &str, trims: bool) -> Result<String> {
     json::canonical(text, trims, SQL_VALUE_BYTES_MAX).map_err(|error| match error {
         ParseError::Syntax => open(text).err().unwrap_or_else(|| bad_input("22P02", JSON, text)),
         ParseError::Range => overflow(),
-        ParseError::Length => SqlError::new("54000", "the JSON document is too large, or nested too deeply"),
+        ParseError::Length => {
+            SqlError::new("54000", "the JSON document is too large, or nested too deeply")
+        }
         ParseError::ZeroByte => SqlError::new("22P05", "unsupported Unicode escape sequence"),
     })
 }
@@ -34,12 +40,23 @@ pub fn from_value(ty: Type, value: &Value, zone: Zone) -> Result<String> {
         JSON | JSONB => text.into_owned(),
         BOOL => value.is_true().to_string(),
         TIMESTAMP | TIMESTAMPTZ => {
-            let (time, era) = text.strip_suffix(" BC").map_or((&*text, ""), |moment| (moment, " BC"));
-            let lacks_minutes = ty == TIMESTAMPTZ && matches!(time.bytes().nth_back(2), Some(b'+' | b'-'));
-            string(&format!("{}{}{era}", time.replacen(' ', "T", 1), if lacks_minutes { ":00" } else { "" }))
+            let (time, era) =
+                text.strip_suffix(" BC").map_or((&*text, ""), |moment| (moment, " BC"));
+            let lacks_minutes =
+                ty == TIMESTAMPTZ && matches!(time.bytes().nth_back(2), Some(b'+' | b'-'));
+            string(&format!(
+                "{}{}{era}",
+                time.replacen(' ', "T", 1),
+                if lacks_minutes { ":00" } else { "" }
+            ))
         }
-        _ if matches!(ty, FOREIGN | RECORD) || ty.is_reference() => return unsupported(format_args!("{ty} values in JSON")),
-        _ if ty.category() == 'N' && ty != super::OID && text.ends_with(|last: char| last.is_ascii_digit()) => {
+        _ if matches!(ty, FOREIGN | RECORD) || ty.is_reference() => {
+            return unsupported(format_args!("{ty} values in JSON"));
+        }
+        _ if ty.category() == 'N'
+            && ty != super::OID
+            && text.ends_with(|last: char| last.is_ascii_digit()) =>
+        {
             text.into_owned()
         }
         _ if ty.element().is_some() => {

@@ -71,7 +71,10 @@ struct BuiltinTypes {
 
 static BUILTIN_TYPES: LazyLock<BuiltinTypes> = LazyLock::new(|| {
     let all: Vec<_> = (0..BUILTIN_END).filter_map(Builtin::from_oid).collect();
-    BuiltinTypes { by_name: all.iter().map(|it| (it.name().to_owned(), Type(it.oid()))).collect(), all }
+    BuiltinTypes {
+        by_name: all.iter().map(|it| (it.name().to_owned(), Type(it.oid()))).collect(),
+        all,
+    }
 });
 
 /// How the values of a type are stored in an Arrow column.
@@ -121,7 +124,8 @@ impl Type {
         matches!(self, TEXT | VARCHAR | BPCHAR | NAME)
     }
 
-    /// Returns whether this is an OID alias type such as `regclass`, which is parsed and printed as a name.
+    /// Returns whether this is an OID alias type such as `regclass`, which is parsed and printed as
+    /// a name.
     pub fn is_reference(self) -> bool {
         matches!(self, REGPROC | REGCLASS | REGTYPE | REGNAMESPACE | REGROLE)
     }
@@ -156,7 +160,8 @@ impl Type {
         }
     }
 
-    /// Returns whether this is the preferred type of its category, to which others are cast if a call is ambiguous.
+    /// Returns whether this is the preferred type of its category, to which others are cast if a
+    /// call is ambiguous.
     pub fn is_preferred(self) -> bool {
         matches!(self, BOOL | TEXT | OID | FLOAT8 | TIMESTAMPTZ | INTERVAL)
     }

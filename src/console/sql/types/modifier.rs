@@ -1,11 +1,12 @@
-//! Type modifiers: the values in parentheses after a type's name, packed into one number as PostgreSQL does. -1 means none.
+//! Type modifiers: the values in parentheses after a type's name, packed into one number as
+//! PostgreSQL does. -1 means none.
 
 use super::array::Array;
 use super::calendar::is_infinite;
 use super::numeric::{Numeric, Rounding};
 use super::{
-    BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, INT2, INT4, INT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type,
-    VARCHAR, Value,
+    BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, INT2, INT4, INT8, NUMERIC, TIME, TIMESTAMP,
+    TIMESTAMPTZ, Type, VARCHAR, Value,
 };
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{fail, unsupported};
@@ -21,9 +22,13 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
         (_, []) => -1,
         (VARCHAR | BPCHAR, [length @ 1..=LENGTH_MAX]) => length + 4,
         (NUMERIC, [precision @ 1..=1_000]) => (precision << 16) + 4,
-        (NUMERIC, [precision @ 1..=1_000, scale @ -1_000..=1_000]) => (precision << 16 | scale & 0x7ff) + 4,
+        (NUMERIC, [precision @ 1..=1_000, scale @ -1_000..=1_000]) => {
+            (precision << 16 | scale & 0x7ff) + 4
+        }
         (TIME | TIMESTAMP | TIMESTAMPTZ, [digits @ (0..)]) => *digits.min(&6),
-        (VARCHAR | BPCHAR | NUMERIC, _) => return fail("22023", format!("invalid modifier for type {ty}")),
+        (VARCHAR | BPCHAR | NUMERIC, _) => {
+            return fail("22023", format!("invalid modifier for type {ty}"));
+        }
         _ => return unsupported(format_args!("a modifier for type {ty}")),
     };
     Ok((if name.is_array { ty.array().ok_or_else(unknown)? } else { ty }, modifier))
@@ -34,13 +39,16 @@ pub fn parse_column_type(type_name: &str) -> (Type, i32) {
     if !type_name.contains('(') {
         // OID alias types such as `regclass` have no meaning outside their own server.
         return (
-            Type::named(type_name).filter(|ty| !ty.element().unwrap_or(*ty).is_reference()).unwrap_or(FOREIGN),
+            Type::named(type_name)
+                .filter(|ty| !ty.element().unwrap_or(*ty).is_reference())
+                .unwrap_or(FOREIGN),
             -1,
         );
     }
     let element = type_name.strip_prefix('_');
     let name = parse_type(element.unwrap_or(type_name));
-    name.and_then(|name| resolve(&TypeName { is_array: element.is_some(), ..name })).unwrap_or((FOREIGN, -1))
+    name.and_then(|name| resolve(&TypeName { is_array: element.is_some(), ..name }))
+        .unwrap_or((FOREIGN, -1))
 }
 
 pub fn precision_and_scale(modifier: i32) -> (i32, i32) {
@@ -90,7 +98,8 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
         _ if modifier < 0 => Ok(value),
         (Value::Text(text), Some(element)) => {
             let array = Array::read(ty, text)?;
-            let mut values = array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
+            let mut values =
+                array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
             Ok(Array::collect(element, array.lower, &mut values)?.into())
         }
         (Value::Text(text), None) => fit_text(ty, modifier, text, is_explicit),
@@ -105,7 +114,8 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
 
 fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Value> {
     let length = (modifier - 4) as usize;
-    let (prefix, rest) = text.split_at(text.char_indices().nth(length).map_or(text.len(), |(offset, _)| offset));
+    let (prefix, rest) =
+        text.split_at(text.char_indices().nth(length).map_or(text.len(), |(offset, _)| offset));
     if !is_explicit && rest.bytes().any(|byte| byte != b' ') {
         return fail("22001", format!("value too long for type {}", format_type(ty, modifier)));
     }
@@ -120,10 +130,14 @@ fn fit_numeric(modifier: i32, number: &Numeric) -> Result<Value> {
         || rounded.integer_digits() > i64::from(precision - scale)
     {
         let detail = format!(
-            "A field with precision {precision}, scale {scale} must round to an absolute value less than 10^{}.",
+            "A field with precision {precision}, scale {scale} must round to an absolute value \
+             less than 10^{}.",
             precision - scale
         );
-        return Err(SqlError { detail: Some(detail), ..SqlError::new("22003", "numeric field overflow") });
+        return Err(SqlError {
+            detail: Some(detail),
+            ..SqlError::new("22003", "numeric field overflow")
+        });
     }
     Ok(rounded.into())
 }

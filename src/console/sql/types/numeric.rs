@@ -1,8 +1,9 @@
-//! `numeric`: arbitrary precision, a separate scale for each value, and PostgreSQL's rules for the scale of a result.
+//! `numeric`: arbitrary precision, a separate scale for each value, and PostgreSQL's rules for the
+//! scale of a result.
 
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, division_by_zero, fail};
-use crate::pg_text::decimal::{Decimal, SCALE_MAX, INTEGER_DIGITS_MAX, special};
+use crate::pg_text::decimal::{Decimal, INTEGER_DIGITS_MAX, SCALE_MAX, special};
 use num_bigint::{BigInt, Sign};
 use std::cmp::Ordering;
 
@@ -33,7 +34,9 @@ pub fn overflow() -> SqlError {
 }
 
 fn shifted(digits: &BigInt, places: u32) -> BigInt {
-    10_u64.checked_pow(places).map_or_else(|| digits * BigInt::from(10).pow(places), |factor| digits * factor)
+    10_u64
+        .checked_pow(places)
+        .map_or_else(|| digits * BigInt::from(10).pow(places), |factor| digits * factor)
 }
 
 fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
@@ -48,7 +51,8 @@ fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
     if is_away { truncated + if sign == Sign::Minus { -1 } else { 1 } } else { truncated }
 }
 
-/// Returns the weight and value of the first digit in base 10,000, which PostgreSQL uses internally.
+/// Returns the weight and value of the first digit in base 10,000, which PostgreSQL uses
+/// internally.
 fn leading(digits: &BigInt, scale: u32) -> (i64, u32) {
     if digits.sign() == Sign::NoSign {
         return (0, 0);
@@ -69,10 +73,14 @@ impl Numeric {
     }
 
     pub fn parse(text: &str) -> Result<Self> {
-        Self::parse_short(text).map_or_else(|| Self::parse_any(text), |(digits, scale)| Ok(Finite(digits.into(), scale)))
+        Self::parse_short(text).map_or_else(
+            || Self::parse_any(text),
+            |(digits, scale)| Ok(Finite(digits.into(), scale)),
+        )
     }
 
-    /// Fast path: parses the digits and scale of a number with up to 18 digits, which covers nearly all stored values.
+    /// Fast path: parses the digits and scale of a number with up to 18 digits, which covers nearly
+    /// all stored values.
     #[inline]
     pub fn parse_short(text: &str) -> Option<(i64, u32)> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
@@ -80,7 +88,9 @@ impl Numeric {
         for (index, byte) in unsigned.bytes().enumerate() {
             match byte {
                 b'0'..=b'9' if index < 18 => digits = digits * 10 + i64::from(byte - b'0'),
-                b'.' if scale.is_none() && index > 0 => scale = Some((unsigned.len() - index - 1) as u32),
+                b'.' if scale.is_none() && index > 0 => {
+                    scale = Some((unsigned.len() - index - 1) as u32)
+                }
                 _ => return None,
             }
         }
@@ -107,11 +117,17 @@ impl Numeric {
 
     fn checked(self) -> Result<Self> {
         // A decimal digit takes more than three bits, so only huge numbers need an exact count.
-        let may_overflow = matches!(&self, Finite(digits, _) if digits.bits() > 3 * INTEGER_DIGITS_MAX as u64);
-        if may_overflow && self.integer_digits() > INTEGER_DIGITS_MAX { Err(overflow()) } else { Ok(self) }
+        let may_overflow =
+            matches!(&self, Finite(digits, _) if digits.bits() > 3 * INTEGER_DIGITS_MAX as u64);
+        if may_overflow && self.integer_digits() > INTEGER_DIGITS_MAX {
+            Err(overflow())
+        } else {
+            Ok(self)
+        }
     }
 
-    /// Returns the number of digits before the decimal point. For a value below 1, leading zeros after the point count negatively.
+    /// Returns the number of digits before the decimal point. For a value below 1, leading zeros
+    /// after the point count negatively.
     pub fn integer_digits(&self) -> i64 {
         match self {
             Finite(digits, scale) if self.sign() != 0 => {
@@ -152,7 +168,9 @@ impl Numeric {
     pub fn increase(&mut self, other: &Self) -> Result {
         match (&mut *self, other) {
             (Finite(sum, scale), Finite(digits, other)) if scale == other => *sum += digits,
-            (Finite(sum, scale), Finite(digits, other)) if *scale > *other => *sum += shifted(digits, *scale - other),
+            (Finite(sum, scale), Finite(digits, other)) if *scale > *other => {
+                *sum += shifted(digits, *scale - other)
+            }
             (Finite(sum, scale), Finite(digits, other)) => {
                 *self = Finite(shifted(sum, other - *scale) + digits, *other)
             }
@@ -181,14 +199,16 @@ impl Numeric {
         }
     }
 
-    /// Divides, with at least 16 significant digits, and a scale no smaller than that of either operand.
+    /// Divides, with at least 16 significant digits, and a scale no smaller than that of either
+    /// operand.
     pub fn divided(&self, other: &Self) -> Result<Self> {
         let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
             return self.divided_to(other, 0, Rounding::HalfAway);
         };
         let (upper, lower) = (leading(left, *left_scale), leading(right, *right_scale));
         let weight = upper.0 - lower.0 - i64::from(upper.1 <= lower.1);
-        let scale = (16 - weight * 4).max(i64::from(*left_scale.max(right_scale))).min(QUOTIENT_SCALE_MAX);
+        let scale =
+            (16 - weight * 4).max(i64::from(*left_scale.max(right_scale))).min(QUOTIENT_SCALE_MAX);
         self.divided_to(other, scale as u32, Rounding::HalfAway)
     }
 
@@ -196,10 +216,15 @@ impl Numeric {
         match (self, other) {
             (NaN, _) | (_, NaN) => Ok(NaN),
             _ if other.sign() == 0 => division_by_zero(),
-            (Finite(left, left_scale), Finite(right, right_scale)) => {
-                Finite(quotient(&shifted(left, scale + right_scale), &shifted(right, *left_scale), rounding), scale)
-                    .checked()
-            }
+            (Finite(left, left_scale), Finite(right, right_scale)) => Finite(
+                quotient(
+                    &shifted(left, scale + right_scale),
+                    &shifted(right, *left_scale),
+                    rounding,
+                ),
+                scale,
+            )
+            .checked(),
             (Finite(..), _) => Ok(Self::integer(0)),
             (_, Finite(..)) => Ok(Self::infinity(self.sign() * other.sign())),
             _ => Ok(NaN),
@@ -212,7 +237,10 @@ impl Numeric {
             _ if other.sign() == 0 => division_by_zero(),
             (Finite(left, left_scale), Finite(right, right_scale)) => {
                 let scale = *left_scale.max(right_scale);
-                Ok(Finite(shifted(left, scale - left_scale) % shifted(right, scale - right_scale), scale))
+                Ok(Finite(
+                    shifted(left, scale - left_scale) % shifted(right, scale - right_scale),
+                    scale,
+                ))
             }
             (Finite(..), _) => Ok(self.clone()),
             _ => Ok(NaN),
@@ -234,7 +262,8 @@ impl Numeric {
             return fail("2201F", "cannot take square root of a negative number");
         }
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
-        let places = (15 - leading(digits, *scale).0 * 2).max(i64::from(*scale)).min(QUOTIENT_SCALE_MAX);
+        let places =
+            (15 - leading(digits, *scale).0 * 2).max(i64::from(*scale)).min(QUOTIENT_SCALE_MAX);
         self.square_root_to(places as u32)
     }
 
@@ -269,24 +298,31 @@ impl Numeric {
 
     pub fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
-            (Finite(left, left_scale), Finite(right, right_scale)) => match left_scale.cmp(right_scale) {
-                Ordering::Equal => left.cmp(right),
-                Ordering::Less => shifted(left, right_scale - left_scale).cmp(right),
-                Ordering::Greater => left.cmp(&shifted(right, left_scale - right_scale)),
-            },
+            (Finite(left, left_scale), Finite(right, right_scale)) => {
+                match left_scale.cmp(right_scale) {
+                    Ordering::Equal => left.cmp(right),
+                    Ordering::Less => shifted(left, right_scale - left_scale).cmp(right),
+                    Ordering::Greater => left.cmp(&shifted(right, left_scale - right_scale)),
+                }
+            }
             _ => self.rank().cmp(&other.rank()),
         }
     }
 
-    /// Returns a string whose bytes sort as the numbers do: the sign, the exponent, then the digits.
+    /// Returns a string whose bytes sort as the numbers do: the sign, the exponent, then the
+    /// digits.
     pub fn key(&self) -> String {
-        let (Finite(digits, scale), 1 | 3) = (self, self.rank()) else { return self.rank().to_string() };
+        let (Finite(digits, scale), 1 | 3) = (self, self.rank()) else {
+            return self.rank().to_string();
+        };
         let text = digits.magnitude().to_string();
-        let (exponent, digits) = (text.len() as i64 - i64::from(*scale), text.trim_end_matches('0'));
+        let (exponent, digits) =
+            (text.len() as i64 - i64::from(*scale), text.trim_end_matches('0'));
         if self.sign() > 0 {
             return format!("3{}{digits}", 500_000 + exponent);
         }
-        let complement: String = digits.bytes().map(|digit| char::from(b'9' - digit + b'0')).collect();
+        let complement: String =
+            digits.bytes().map(|digit| char::from(b'9' - digit + b'0')).collect();
         format!("1{}{complement}~", 500_000 - exponent)
     }
 }
@@ -299,10 +335,12 @@ impl std::fmt::Display for Numeric {
             NaN => out.write_str("NaN"),
             Finite(digits, scale) => {
                 let (magnitude, scale) = (digits.magnitude(), *scale as usize);
-                let text = u64::try_from(magnitude).map_or_else(|_| magnitude.to_string(), |small| small.to_string());
+                let text = u64::try_from(magnitude)
+                    .map_or_else(|_| magnitude.to_string(), |small| small.to_string());
                 let text = "0".repeat((scale + 1).saturating_sub(text.len())) + &text;
                 let (integer_part, fraction) = text.split_at(text.len() - scale);
-                let (sign, point) = (if self.sign() < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
+                let (sign, point) =
+                    (if self.sign() < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
                 write!(out, "{sign}{integer_part}{point}{fraction}")
             }
         }

@@ -1,7 +1,9 @@
 //! SQL equality and ordering.
 
 use super::array::Array;
-use super::{BPCHAR, BYTEA, CHAR, FOREIGN, INTERVAL, JSON, JSONB, NUMERIC, Storage, Type, UUID, Value, json};
+use super::{
+    BPCHAR, BYTEA, CHAR, FOREIGN, INTERVAL, JSON, JSONB, NUMERIC, Storage, Type, UUID, Value, json,
+};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, unsupported_error};
 use std::cmp::Ordering;
@@ -18,7 +20,11 @@ pub fn check(ty: Type, needs_order: bool) -> Result {
 }
 
 fn not_comparable(ty: Type) -> Result {
-    let what = if ty == FOREIGN { "a type that the source has defined".to_owned() } else { format!("type {ty}") };
+    let what = if ty == FOREIGN {
+        "a type that the source has defined".to_owned()
+    } else {
+        format!("type {ty}")
+    };
     Err(unsupported_error(format_args!("comparing, grouping or ordering by {what}"))
         .with_hint("Cast the value to text to compare how it is printed."))
 }
@@ -27,20 +33,24 @@ fn not_comparable(ty: Type) -> Result {
 pub fn key_type(ty: Type) -> Option<Type> {
     match ty.storage() {
         Storage::Float => Some(super::INT8),
-        Storage::Text if matches!(ty, NUMERIC | INTERVAL | BPCHAR | JSONB) || ty.element().is_some() => {
+        Storage::Text
+            if matches!(ty, NUMERIC | INTERVAL | BPCHAR | JSONB) || ty.element().is_some() =>
+        {
             Some(super::TEXT)
         }
         _ => None,
     }
 }
 
-/// Maps a float to an integer key. NaN is the greatest value and equals itself, and zero has no sign.
+/// Maps a float to an integer key. NaN is the greatest value and equals itself, and zero has no
+/// sign.
 fn float_key(number: f64) -> i64 {
     let magnitude = if number.is_nan() { i64::MAX } else { number.abs().to_bits() as i64 };
     if number < 0.0 { -magnitude } else { magnitude }
 }
 
-/// Returns a value's comparison key: a plain number or string that compares as the value does. Sorting, joins and grouping see only these keys.
+/// Returns a value's comparison key: a plain number or string that compares as the value does.
+/// Sorting, joins and grouping see only these keys.
 pub fn key(ty: Type, value: &Value) -> Result<Value> {
     Ok(match value {
         Value::Float(number) => float_key(*number).into(),
@@ -72,7 +82,9 @@ pub fn compare(ty: Type, left: &Value, right: &Value) -> Result<Ordering> {
         (Value::Float(left), Value::Float(right)) => float_key(*left).cmp(&float_key(*right)),
         (Value::Numeric(left), Value::Numeric(right)) => left.compare(right),
         (Value::Interval(left), Value::Interval(right)) => left.length().cmp(&right.length()),
-        (Value::Text(_), _) if key_type(ty).is_some() => compare_keys(&key(ty, left)?, &key(ty, right)?),
+        (Value::Text(_), _) if key_type(ty).is_some() => {
+            compare_keys(&key(ty, left)?, &key(ty, right)?)
+        }
         _ => compare_keys(left, right),
     })
 }

@@ -4,9 +4,9 @@ use super::array;
 use super::interval::Interval;
 use super::numeric::Numeric;
 use super::{
-    BOOL, BPCHAR, BYTEA, CHAR, DATE, FLOAT4, FLOAT8, INT2, INT2VECTOR, INT4, INT8, INTERVAL, JSON, JSONB, NAME,
-    NUMERIC, OID, OIDVECTOR, Storage, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, UUID, VARCHAR, Value,
-    calendar, json,
+    BOOL, BPCHAR, BYTEA, CHAR, DATE, FLOAT4, FLOAT8, INT2, INT2VECTOR, INT4, INT8, INTERVAL, JSON,
+    JSONB, NAME, NUMERIC, OID, OIDVECTOR, Storage, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type,
+    UNKNOWN, UUID, VARCHAR, Value, calendar, json,
 };
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, excerpt, out_of_range, unsupported_error};
@@ -15,7 +15,8 @@ use crate::pg_text::{ParseError, float, scalar};
 use std::borrow::Cow;
 
 pub fn utf8(bytes: &[u8]) -> Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))
+    std::str::from_utf8(bytes)
+        .map_err(|_| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))
 }
 
 /// Reads a value that is already in PostgreSQL's output format.
@@ -40,10 +41,15 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         BYTEA => scalar::print_bytea(&scalar::bytea(text).map_err(input_error(ty, text))?).into(),
         JSON => json::open(text).map(|_| text)?.into(),
         JSONB => json::canonical(text, false)?.into(),
-        INT2VECTOR | OIDVECTOR => text.split_ascii_whitespace().collect::<Vec<_>>().join(" ").into(),
+        INT2VECTOR | OIDVECTOR => {
+            text.split_ascii_whitespace().collect::<Vec<_>>().join(" ").into()
+        }
         _ if ty.is_reference() => parse_integer(OID, text)?.into(),
         _ if ty.element().is_some() => array::canonical(ty, text, &parse)?,
-        _ => return Err(unsupported_error(format_args!("reading values of type {ty}")).with_hint("Cast the column to text.")),
+        _ => {
+            return Err(unsupported_error(format_args!("reading values of type {ty}"))
+                .with_hint("Cast the column to text."));
+        }
     })
 }
 
@@ -79,13 +85,21 @@ pub fn checked_integer(ty: Type, number: Option<i64>) -> Result<i64> {
 
 fn input_error(ty: Type, text: &str) -> impl FnOnce(ParseError) -> SqlError {
     move |error| match error {
-        ParseError::Range => SqlError::new("22003", format!("value \"{}\" is out of range for type {ty}", excerpt(text))),
-        _ => bad_input(if ty == BYTEA && text.starts_with("\\x") { "22023" } else { "22P02" }, ty, text),
+        ParseError::Range => SqlError::new(
+            "22003",
+            format!("value \"{}\" is out of range for type {ty}", excerpt(text)),
+        ),
+        _ => bad_input(
+            if ty == BYTEA && text.starts_with("\\x") { "22023" } else { "22P02" },
+            ty,
+            text,
+        ),
     }
 }
 
 #[inline]
 pub fn parse_integer(ty: Type, text: &str) -> Result<i64> {
-    let number = scalar::integer(text).and_then(|number| Some(number).filter(|it| fits(ty, *it)).ok_or(ParseError::Range));
+    let number = scalar::integer(text)
+        .and_then(|number| Some(number).filter(|it| fits(ty, *it)).ok_or(ParseError::Range));
     number.map_err(input_error(ty, text))
 }

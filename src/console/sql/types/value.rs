@@ -5,13 +5,15 @@ use super::numeric::Numeric;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// A value, whose SQL type is known from its context. Equality is bitwise; SQL equality is in [`super::order`].
+/// A value, whose SQL type is known from its context. Equality is bitwise; SQL equality is in
+/// [`super::order`].
 #[derive(Clone, Debug, Default)]
 pub enum Value {
     #[default]
     Null,
     Bool(bool),
-    /// An integer, or days or microseconds since 2000, for which the minimum and maximum represent the infinities.
+    /// An integer, or days or microseconds since 2000, for which the minimum and maximum represent
+    /// the infinities.
     Int(i64),
     Float(f64),
     Numeric(Numeric),

@@ -1,4 +1,5 @@
-//! Operations that depend on the session's time zone. A `timestamptz` is stored and passed on in UTC; the session prints it in its own zone.
+//! Operations that depend on the session's time zone. A `timestamptz` is stored and passed on in
+//! UTC; the session prints it in its own zone.
 
 use super::array::{self, Array};
 use super::calendar::{self, DAY, SECOND, is_infinite};
@@ -16,26 +17,42 @@ pub struct Zone(values::Zone);
 
 impl Zone {
     pub fn of(context: &dyn Context) -> Self {
-        Self(context.setting("TimeZone").and_then(|name| values::Zone::named(&name)).unwrap_or_default().0)
+        Self(
+            context
+                .setting("TimeZone")
+                .and_then(|name| values::Zone::named(&name))
+                .unwrap_or_default()
+                .0,
+        )
     }
 
-    /// Looks up a zone for `AT TIME ZONE`. Names like `CET` are rejected, because PostgreSQL reads them there as abbreviations, without daylight saving time.
+    /// Looks up a zone for `AT TIME ZONE`. Names like `CET` are rejected, because PostgreSQL reads
+    /// them there as abbreviations, without daylight saving time.
     pub fn named(name: &str) -> Result<Self> {
         if !name.contains('/') && !["utc", "gmt"].contains(&name.to_ascii_lowercase().as_str()) {
-            return unsupported("abbreviations and offsets as time zones; write UTC, or a name such as Europe/Berlin");
+            return unsupported(
+                "abbreviations and offsets as time zones; write UTC, or a name such as \
+                 Europe/Berlin",
+            );
         }
-        let unknown = || SqlError::new("22023", format!("time zone \"{}\" not recognized", excerpt(name)));
+        let unknown =
+            || SqlError::new("22023", format!("time zone \"{}\" not recognized", excerpt(name)));
         values::Zone::named(name).map(|(zone, _)| Self(zone)).ok_or_else(unknown)
     }
 
-    /// Returns the zone in which a value of this type is interpreted: this zone for `timestamptz`, and UTC (no shift) for all other types.
+    /// Returns the zone in which a value of this type is interpreted: this zone for `timestamptz`,
+    /// and UTC (no shift) for all other types.
     pub fn for_type(self, ty: Type) -> Self {
         if ty == TIMESTAMPTZ { self } else { Self::default() }
     }
 
     /// Returns the offset east of UTC at this time, in microseconds.
     pub fn utc_offset(self, utc: i64) -> i64 {
-        if is_infinite(utc) { 0 } else { i64::from(self.0.utc_offset(utc.div_euclid(SECOND))) * SECOND }
+        if is_infinite(utc) {
+            0
+        } else {
+            i64::from(self.0.utc_offset(utc.div_euclid(SECOND))) * SECOND
+        }
     }
 
     /// Converts UTC to local time.
@@ -43,7 +60,8 @@ impl Zone {
         utc + self.utc_offset(utc)
     }
 
-    /// Converts local time to UTC. A skipped time is read with the offset before the transition, and a repeated time with the offset after it.
+    /// Converts local time to UTC. A skipped time is read with the offset before the transition,
+    /// and a repeated time with the offset after it.
     pub fn to_utc(self, local: i64) -> Result<i64> {
         if is_infinite(local) {
             return Ok(local);
@@ -51,14 +69,26 @@ impl Zone {
         let (before, after) = (self.utc_offset(local - DAY), self.utc_offset(local + DAY));
         calendar::timestamp(
             0,
-            local - if before == after || self.utc_offset(local - after) == after { after } else { before },
+            local
+                - if before == after || self.utc_offset(local - after) == after {
+                    after
+                } else {
+                    before
+                },
         )
     }
 
     /// Adds an interval: months and days in local time, and the rest in UTC.
-    pub fn add_interval(self, utc: i64, Interval { months, days, micros }: Interval) -> Result<i64> {
+    pub fn add_interval(
+        self,
+        utc: i64,
+        Interval { months, days, micros }: Interval,
+    ) -> Result<i64> {
         let (none, mut utc) = (Interval::default(), utc);
-        for step in [Interval { months, ..none }, Interval { days, ..none }].into_iter().filter(|step| *step != none) {
+        for step in [Interval { months, ..none }, Interval { days, ..none }]
+            .into_iter()
+            .filter(|step| *step != none)
+        {
             utc = self.to_utc(step.add_to(self.to_local(utc))?)?;
         }
         Interval { micros, ..none }.add_to(utc)
@@ -69,7 +99,9 @@ impl Zone {
         match ty {
             _ if self == Self::default() => text_form::parse(ty, text),
             TIMESTAMPTZ => calendar::parse_in(self, ty, text).map(Value::Int),
-            _ if ty.element() == Some(TIMESTAMPTZ) => array::canonical(ty, text, &|ty, it| self.parse(ty, it)),
+            _ if ty.element() == Some(TIMESTAMPTZ) => {
+                array::canonical(ty, text, &|ty, it| self.parse(ty, it))
+            }
             _ => text_form::parse(ty, text),
         }
     }
@@ -78,7 +110,9 @@ impl Zone {
     pub fn print(self, ty: Type, value: &Value) -> Result<Cow<'_, str>> {
         Ok(match value {
             _ if self == Self::default() => text_form::print(ty, value),
-            Value::Int(utc) if ty == TIMESTAMPTZ => print_timestamp(*utc, Some(self.utc_offset(*utc))).into(),
+            Value::Int(utc) if ty == TIMESTAMPTZ => {
+                print_timestamp(*utc, Some(self.utc_offset(*utc))).into()
+            }
             Value::Text(text) if ty.element() == Some(TIMESTAMPTZ) => {
                 let mut array = Array::read(ty, text)?;
                 for value in array.values.iter_mut().filter(|value| !value.is_null()) {

@@ -12,21 +12,28 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CitusMember {
     group: u32,
-    /// The distributed tables that are replicated from this node, each with the groups that its shards are read from.
+    /// The distributed tables that are replicated from this node, each with the groups that its
+    /// shards are read from.
     tables: BTreeMap<String, Vec<u32>>,
     /// Each group's `host:port`.
     addresses: BTreeMap<u32, String>,
 }
 
 impl CitusMember {
-    /// Finds the nodes that are missing or duplicated among these named source servers. Returns an error and a remedy for each.
+    /// Finds the nodes that are missing or duplicated among these named source servers. Returns an
+    /// error and a remedy for each.
     #[must_use]
     pub fn compare(servers: &[(&str, &Self)]) -> Vec<(String, &'static str)> {
         let (mut errors, mut reported) = (Vec::new(), BTreeSet::new());
         for (_, member) in servers {
-            for (table, group) in member.tables.iter().flat_map(|(table, all)| all.iter().map(move |one| (table, one)))
+            for (table, group) in member
+                .tables
+                .iter()
+                .flat_map(|(table, all)| all.iter().map(move |one| (table, one)))
             {
-                let providers = servers.iter().filter(|(_, of)| of.group == *group && of.tables.contains_key(table));
+                let providers = servers
+                    .iter()
+                    .filter(|(_, of)| of.group == *group && of.tables.contains_key(table));
                 let providers: Vec<&str> = providers.map(|(name, _)| *name).collect();
                 let address = member.addresses.get(group).map_or("unknown", String::as_str);
                 if providers.len() == 1 || !reported.insert(address) {
@@ -36,9 +43,12 @@ impl CitusMember {
                 errors.push(match &providers[..] {
                     [] => (
                         format!("no source server brings {shards}"),
-                        "add that node, with the same tables; it needs Citus's metadata (start_metadata_sync_to_all_nodes)",
+                        "add that node, with the same tables; it needs Citus's metadata \
+                         (start_metadata_sync_to_all_nodes)",
                     ),
-                    several => (format!("{} all bring {shards}", several.join(", ")), "keep one of them"),
+                    several => {
+                        (format!("{} all bring {shards}", several.join(", ")), "keep one of them")
+                    }
                 });
             }
         }
@@ -53,12 +63,15 @@ pub(super) async fn check(
     tables: &[PublishedRelation],
     findings: &mut Findings,
 ) -> Result<Option<CitusMember>, Failure> {
-    for (cause, fix) in citus::setup_errors(sql, &options.publication, &options.gids, tables).await? {
+    for (cause, fix) in
+        citus::setup_errors(sql, &options.publication, &options.gids, tables).await?
+    {
         findings.error(cause, fix);
     }
     let Some(node) = CitusNode::load(sql).await? else { return Ok(None) };
     for table in &node.unlisted {
-        let message = "is taken for a shard that Citus makes or removes, and is not replicated; rename it if it is yours";
+        let message = "is taken for a shard that Citus makes or removes, and is not replicated; rename it \
+             if it is yours";
         findings.warning(format!("table {} {message}", table.quoted()), "");
     }
     let groups_of = |table: &PublishedRelation| {
@@ -69,11 +82,14 @@ pub(super) async fn check(
         return Ok(None);
     }
     if sql.text("SHOW synchronous_commit").await?.as_deref() == Some("off") {
-        let cause = "synchronous_commit is off: a transaction that begins at this Citus node may be shown without its part here";
-        findings.error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
+        let cause = "synchronous_commit is off: a transaction that begins at this Citus node may be \
+             shown without its part here";
+        findings
+            .error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
     }
-    let nodes =
-        "SELECT groupid::oid, nodename || ':' || nodeport FROM pg_catalog.pg_dist_node WHERE noderole = 'primary'";
-    let addresses = sql.query(nodes, &[]).await?.iter().map(|row| (row.get(0), row.get(1))).collect();
+    let nodes = "SELECT groupid::oid, nodename || ':' || nodeport FROM pg_catalog.pg_dist_node WHERE \
+         noderole = 'primary'";
+    let addresses =
+        sql.query(nodes, &[]).await?.iter().map(|row| (row.get(0), row.get(1))).collect();
     Ok(Some(CitusMember { group: node.group, tables, addresses }))
 }

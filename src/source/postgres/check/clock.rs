@@ -11,7 +11,8 @@ const SAMPLES: usize = 5;
 pub struct ServerClock {
     /// The offset in microseconds. Positive if the server is ahead.
     pub offset: i64,
-    /// The maximum error of `offset` in either direction, in microseconds: half the round-trip time.
+    /// The maximum error of `offset` in either direction, in microseconds: half the round-trip
+    /// time.
     pub uncertainty: i64,
 }
 
@@ -22,9 +23,11 @@ impl ServerClock {
         for _ in 0..SAMPLES {
             let (sent_at, timer) = (SystemTime::now(), Instant::now());
             let time = "SELECT (EXTRACT(EPOCH FROM clock_timestamp()) * 1000000)::int8::text";
-            let server_time = sql.text(time).await?.and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
+            let server_time =
+                sql.text(time).await?.and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
             let uncertainty = micros(timer.elapsed()) / 2;
-            let local_time = micros(sent_at.duration_since(UNIX_EPOCH).unwrap_or_default()) + uncertainty;
+            let local_time =
+                micros(sent_at.duration_since(UNIX_EPOCH).unwrap_or_default()) + uncertainty;
             if uncertainty < best.uncertainty {
                 best = Self { offset: server_time.saturating_sub(local_time), uncertainty };
             }
@@ -36,7 +39,8 @@ impl ServerClock {
     #[must_use]
     pub fn min_difference(self, other: Self) -> Duration {
         let apart = self.offset.abs_diff(other.offset);
-        let uncertainty = self.uncertainty.unsigned_abs().saturating_add(other.uncertainty.unsigned_abs());
+        let uncertainty =
+            self.uncertainty.unsigned_abs().saturating_add(other.uncertainty.unsigned_abs());
         Duration::from_micros(apart.saturating_sub(uncertainty))
     }
 }
@@ -52,8 +56,14 @@ mod tests {
     #[test]
     fn only_what_is_certain_counts_as_a_difference() {
         let clock = |offset, uncertainty| ServerClock { offset, uncertainty };
-        assert_eq!(clock(-300_000, 1_000).min_difference(clock(400_000, 2_000)), Duration::from_millis(697));
+        assert_eq!(
+            clock(-300_000, 1_000).min_difference(clock(400_000, 2_000)),
+            Duration::from_millis(697)
+        );
         assert_eq!(clock(5_000, 3_000).min_difference(clock(0, 3_000)), Duration::ZERO);
-        assert_eq!(clock(i64::MIN, 0).min_difference(clock(i64::MAX, i64::MAX)).as_micros(), 1 << 63);
+        assert_eq!(
+            clock(i64::MIN, 0).min_difference(clock(i64::MAX, i64::MAX)).as_micros(),
+            1 << 63
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The checks of `untorn check --connect`. They report all errors at once, each with the SQL that fixes it, and change nothing on the server.
+//! The checks of `untorn check --connect`. They report all errors at once, each with the SQL that
+//! fixes it, and change nothing on the server.
 
 mod citus;
 mod clock;
@@ -34,7 +35,8 @@ pub struct SourceCheck {
     /// The cluster's system identifier, or empty if it could not be read.
     pub system: String,
     pub database: String,
-    /// When the server was started, in microseconds since 1970. Distinguishes cloned clusters, which share a system identifier.
+    /// When the server was started, in microseconds since 1970. Distinguishes cloned clusters,
+    /// which share a system identifier.
     pub started_at: i64,
     /// The server's clock relative to ours.
     pub clock: Option<ServerClock>,
@@ -56,20 +58,26 @@ impl PostgresSource {
     pub async fn check(&self) -> Result<SourceCheck, SourceError> {
         let label = self.target.label();
         let mut sql = self.target.session().await?;
-        let mut findings = Findings { server: label.to_string(), all: Vec::new(), unreadable_tables: 0 };
-        let mut checked = SourceCheck { database: self.target.database().to_owned(), ..SourceCheck::default() };
+        let mut findings =
+            Findings { server: label.to_string(), all: Vec::new(), unreadable_tables: 0 };
+        let mut checked =
+            SourceCheck { database: self.target.database().to_owned(), ..SourceCheck::default() };
         let has_session = self.check_replication(&mut findings, &mut checked).await;
         let result = self.inspect(&mut sql, has_session, &mut findings, &mut checked).await;
         result.map_err(|failure| failure.to_source_error(&label))?;
-        // A table without read privileges still has a schema, so the replica can be checked for it in the same run.
-        if findings.all.iter().filter(|finding| finding.is_error).count() == findings.unreadable_tables {
+        // A table without read privileges still has a schema, so the replica can be checked for it
+        // in the same run.
+        if findings.all.iter().filter(|finding| finding.is_error).count()
+            == findings.unreadable_tables
+        {
             checked.tables = self.schemas(&mut sql).await?;
         }
         checked.findings = findings.all;
         Ok(checked)
     }
 
-    /// Opens a replication session, which has its own rules in `pg_hba.conf`, and reads the system identifier. Returns false only if that fails and the user lacks the replication privilege.
+    /// Opens a replication session, which has its own rules in `pg_hba.conf`, and reads the system
+    /// identifier. Returns false only if that fails and the user lacks the replication privilege.
     async fn check_replication(&self, findings: &mut Findings, checked: &mut SourceCheck) -> bool {
         let mut session = match self.target.replication(SLOT_LOCK_TIMEOUT).await {
             Ok(session) => session,
@@ -82,7 +90,9 @@ impl PostgresSource {
         };
         match ServerIdentity::identify(&mut session).await {
             Ok(identity) => identity.system.clone_into(&mut checked.system),
-            Err(failure) => findings.unlabeled_error(failure.to_source_error(&self.target.label()).to_string()),
+            Err(failure) => {
+                findings.unlabeled_error(failure.to_source_error(&self.target.label()).to_string())
+            }
         }
         true
     }
@@ -92,7 +102,8 @@ impl PostgresSource {
         result.unwrap_or(true)
     }
 
-    /// Samples the prepared transactions repeatedly, because most branches exist for only milliseconds.
+    /// Samples the prepared transactions repeatedly, because most branches exist for only
+    /// milliseconds.
     async fn sample_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
         let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()
              ORDER BY prepared DESC LIMIT 20";
@@ -103,9 +114,12 @@ impl PostgresSource {
             }
             tokio::time::sleep(GID_SAMPLE_INTERVAL).await;
         }
-        // A single short-lived gid proves nothing: its other branch may have been missed, and its number may be a counter.
+        // A single short-lived gid proves nothing: its other branch may have been missed, and its
+        // number may be a counter.
         if sightings.len() > 1 || sightings.values().all(|times| *times == GID_SAMPLES) {
-            sightings.keys().for_each(|gid| self.options.gid_watch.observe(&self.options.gids, self.target.name(), gid));
+            sightings.keys().for_each(|gid| {
+                self.options.gid_watch.observe(&self.options.gids, self.target.name(), gid)
+            });
         }
         Ok(())
     }
@@ -117,10 +131,17 @@ impl PostgresSource {
         findings: &mut Findings,
         checked: &mut SourceCheck,
     ) -> Result<(), Failure> {
-        let (target, publication, slot) = (&self.target, &self.options.publication, &self.options.slot);
+        let (target, publication, slot) =
+            (&self.target, &self.options.publication, &self.options.slot);
         let server = inspect::inspect(sql, publication, slot).await?;
         if server.version < VERSION_MIN {
-            findings.error(format!("the server's version is {}; PostgreSQL 15 or newer is needed", server.version), "");
+            findings.error(
+                format!(
+                    "the server's version is {}; PostgreSQL 15 or newer is needed",
+                    server.version
+                ),
+                "",
+            );
             return Ok(());
         }
         if server.is_standby {
@@ -128,8 +149,10 @@ impl PostgresSource {
             return Ok(());
         }
         checked.clock = Some(ServerClock::measure(sql).await?);
-        let started = "SELECT (EXTRACT(EPOCH FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8::text";
-        checked.started_at = sql.text(started).await?.and_then(|text| text.parse().ok()).unwrap_or_default();
+        let started = "SELECT (EXTRACT(EPOCH FROM pg_catalog.pg_postmaster_start_time()) * \
+             1000000)::int8::text";
+        checked.started_at =
+            sql.text(started).await?.and_then(|text| text.parse().ok()).unwrap_or_default();
         settings::check(sql, &server, findings).await?;
         privileges::check(sql, target, &server, has_session, findings).await?;
         slots::check(sql, slot, target, &server, findings).await?;
@@ -152,7 +175,8 @@ impl PostgresSource {
         let exists = if checked.lacks_slot { "does not exist yet" } else { "exists" };
         let names = tables::list(&published);
         checked.summary = format!(
-            "{}: PostgreSQL {version}; publication {publication:?} publishes {names}; slot {slot:?} {exists}",
+            "{}: PostgreSQL {version}; publication {publication:?} publishes {names}; slot \
+             {slot:?} {exists}",
             findings.server
         );
         Ok(())
@@ -169,11 +193,19 @@ struct Findings {
 
 impl Findings {
     fn error(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.all.push(Finding { is_error: true, text: format!("{}: {}", self.server, text.as_ref()), sql: sql.into() });
+        self.all.push(Finding {
+            is_error: true,
+            text: format!("{}: {}", self.server, text.as_ref()),
+            sql: sql.into(),
+        });
     }
 
     fn warning(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.all.push(Finding { is_error: false, text: format!("{}: {}", self.server, text.as_ref()), sql: sql.into() });
+        self.all.push(Finding {
+            is_error: false,
+            text: format!("{}: {}", self.server, text.as_ref()),
+            sql: sql.into(),
+        });
     }
 
     /// Adds an error whose text already names the server.

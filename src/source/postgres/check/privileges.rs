@@ -4,13 +4,16 @@ use super::Findings;
 use crate::postgres::{Failure, Sql, Target, quote};
 use crate::source::postgres::server::inspect::ServerInfo;
 
-/// Whether the user has the role attribute that a stock server requires for replication. A managed service may allow replication without it.
+/// Whether the user has the role attribute that a stock server requires for replication. A managed
+/// service may allow replication without it.
 pub(super) async fn has_replication_attribute(sql: &mut Sql) -> Result<bool, Failure> {
-    let query = "SELECT rolreplication OR rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
+    let query =
+        "SELECT rolreplication OR rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
     Ok(sql.text(query).await?.as_deref() == Some("t"))
 }
 
-/// Checks the replication privilege, which a replication session proves. Table privileges are checked separately.
+/// Checks the replication privilege, which a replication session proves. Table privileges are
+/// checked separately.
 pub(super) async fn check(
     sql: &mut Sql,
     target: &Target,
@@ -30,7 +33,8 @@ pub(super) async fn check(
     if sql.text(superuser).await?.as_deref() == Some("t") {
         findings.warning(
             format!(
-                "user {user:?} is a superuser; one with REPLICATION, and SELECT on the published tables, is enough"
+                "user {user:?} is a superuser; one with REPLICATION, and SELECT on the published \
+                 tables, is enough"
             ),
             "",
         );

@@ -6,7 +6,11 @@ use crate::source::postgres::server::inspect::ServerInfo;
 use crate::source::postgres::server::managed;
 
 /// Checks each setting, and reports where to change it.
-pub(super) async fn check(sql: &mut Sql, server: &ServerInfo, findings: &mut Findings) -> Result<(), Failure> {
+pub(super) async fn check(
+    sql: &mut Sql,
+    server: &ServerInfo,
+    findings: &mut Findings,
+) -> Result<(), Failure> {
     let set = |text: &str, setting: &str, value: &str, reloads: bool| {
         let (hint, mut sql) = managed::how_to_set(server.service, setting, value);
         if reloads && !sql.is_empty() {
@@ -15,43 +19,49 @@ pub(super) async fn check(sql: &mut Sql, server: &ServerInfo, findings: &mut Fin
         (format!("{text}{hint}"), sql)
     };
     if !server.can_decode() {
-        let text = format!("wal_level is {}, not logical (needs a restart of the server)", server.wal_level);
+        let text = format!(
+            "wal_level is {}, not logical (needs a restart of the server)",
+            server.wal_level
+        );
         let (text, sql) = set(&text, "wal_level", "logical", false);
         findings.error(text, sql);
     }
     let is_active = server.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
-    let senders = "SELECT count(*) >= current_setting('max_wal_senders')::int FROM pg_catalog.pg_stat_replication";
+    let senders = "SELECT count(*) >= current_setting('max_wal_senders')::int FROM \
+         pg_catalog.pg_stat_replication";
     if !is_active && sql.text(senders).await?.as_deref() == Some("t") {
         let text = "every one of max_wal_senders is in use (raising it needs a restart)";
         let (text, fix) = raise_limit(sql, server, text, "max_wal_senders").await?;
         findings.error(text, fix);
     }
     if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
-        let text =
-            "max_prepared_transactions is 0: fine as long as no transaction spans several servers (needs a restart)";
+        let text = "max_prepared_transactions is 0: fine as long as no transaction spans several \
+             servers (needs a restart)";
         let (text, sql) = set(text, "max_prepared_transactions", "100", false);
         findings.warning(text, sql);
     }
     let idle = "SELECT pg_catalog.current_setting('idle_replication_slot_timeout', true)";
     if let Some(timeout) = sql.text(idle).await?.filter(|timeout| timeout != "0") {
         let text = format!(
-            "idle_replication_slot_timeout is {timeout}: if untorn is away for longer, the slot is lost, and all is copied again"
+            "idle_replication_slot_timeout is {timeout}: if untorn is away for longer, the slot \
+             is lost, and all is copied again"
         );
         let (text, sql) = set(&text, "idle_replication_slot_timeout", "0", true);
         findings.warning(text, sql);
     }
     if sql.text("SHOW max_slot_wal_keep_size").await?.as_deref() == Some("-1") {
-        let text = "max_slot_wal_keep_size is -1: while untorn is away, WAL grows until the server's disk is full. With a limit \
-                    the slot is lost instead, and its tables are copied again (a PostgreSQL replica as a whole). Choose one below \
-                    the disk's free space";
+        let text = "max_slot_wal_keep_size is -1: while untorn is away, WAL grows until the server's \
+             disk is full. With a limit the slot is lost instead, and its tables are copied \
+             again (a PostgreSQL replica as a whole). Choose one below the disk's free space";
         let (text, sql) = set(text, "max_slot_wal_keep_size", "64GB", true);
         findings.warning(text, sql);
     }
     let synchronous = sql.text("SHOW synchronous_standby_names").await?.unwrap_or_default();
     if matches_untorn(&synchronous) {
         let text = format!(
-            "synchronous_standby_names is {synchronous:?}, which matches untorn, too. A commit may wait for untorn instead of a \
-             standby, and a failover could then lose it. Name the standbys there"
+            "synchronous_standby_names is {synchronous:?}, which matches untorn, too. A commit \
+             may wait for untorn instead of a standby, and a failover could then lose it. Name \
+             the standbys there"
         );
         findings.warning(text, "");
     }
@@ -65,8 +75,16 @@ pub(super) async fn raise_limit(
     text: &str,
     setting: &str,
 ) -> Result<(String, String), Failure> {
-    let current = sql.text(&format!("SHOW {setting}")).await?.and_then(|text| text.parse().ok()).unwrap_or(10_u32);
-    let (hint, fix) = managed::how_to_set(server.service, setting, &current.saturating_mul(2).max(20).to_string());
+    let current = sql
+        .text(&format!("SHOW {setting}"))
+        .await?
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(10_u32);
+    let (hint, fix) = managed::how_to_set(
+        server.service,
+        setting,
+        &current.saturating_mul(2).max(20).to_string(),
+    );
     Ok((format!("{text}{hint}"), fix))
 }
 
@@ -82,7 +100,11 @@ mod tests {
 
     #[test]
     fn a_wildcard_makes_untorn_a_synchronous_standby() {
-        assert!(matches_untorn("*") && matches_untorn("ANY 1 (a, *)") && matches_untorn("FIRST 1 (\"untorn\")"));
+        assert!(
+            matches_untorn("*")
+                && matches_untorn("ANY 1 (a, *)")
+                && matches_untorn("FIRST 1 (\"untorn\")")
+        );
         assert!(!matches_untorn("") && !matches_untorn("2 (untorn_standby, b)"));
     }
 }

@@ -18,23 +18,32 @@ pub(super) async fn check(
     match &server.slot {
         Some(found) => check_existing(slot, target, found, findings),
         None => {
-            let full =
-                "SELECT count(*) >= current_setting('max_replication_slots')::int FROM pg_catalog.pg_replication_slots";
+            let full = "SELECT count(*) >= current_setting('max_replication_slots')::int FROM \
+                 pg_catalog.pg_replication_slots";
             if sql.text(full).await?.as_deref() == Some("t") {
-                let text =
-                    format!("slot {slot:?} is missing and there is no room for it (raising the limit needs a restart)");
+                let text = format!(
+                    "slot {slot:?} is missing and there is no room for it (raising the limit \
+                     needs a restart)"
+                );
                 let (text, fix) = raise_limit(sql, server, &text, "max_replication_slots").await?;
                 findings.error(text, fix);
             }
         }
     }
-    for PreparedTransaction { text, sql, age, is_in_this_database: here } in slot::prepared(sql).await? {
+    for PreparedTransaction { text, sql, age, is_in_this_database: here } in
+        slot::prepared(sql).await?
+    {
         if server.slot.is_none() {
             let text = format!("slot {slot:?} is missing, and creating it waits for {text}");
             // A recently prepared transaction is normal, and ends on its own.
-            if age > SLOT_LOCK_TIMEOUT { findings.error(text, sql) } else { findings.warning(text, sql) }
+            if age > SLOT_LOCK_TIMEOUT {
+                findings.error(text, sql)
+            } else {
+                findings.warning(text, sql)
+            }
         } else if here && age > PREPARED_OLD {
-            findings.warning(format!("{text}: it holds back WAL and every transaction behind it"), sql);
+            findings
+                .warning(format!("{text}: it holds back WAL and every transaction behind it"), sql);
         }
     }
     Ok(())
@@ -43,7 +52,10 @@ pub(super) async fn check(
 /// Whether the slot is being read. Returns `None` if it is missing or unusable.
 pub(super) fn is_active(server: &ServerInfo, target: &Target) -> Option<bool> {
     let is_good = |slot: &&Slot| {
-        slot.plugin == "pgoutput" && slot.two_phase && slot.database == target.database() && slot.wal_status != "lost"
+        slot.plugin == "pgoutput"
+            && slot.two_phase
+            && slot.database == target.database()
+            && slot.wal_status != "lost"
     };
     server.slot.as_ref().filter(is_good).map(|slot| slot.active_pid.is_some())
 }
@@ -51,38 +63,50 @@ pub(super) fn is_active(server: &ServerInfo, target: &Target) -> Option<bool> {
 fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Findings) {
     let drop = || format!("SELECT pg_drop_replication_slot({});", literal(name));
     if found.plugin != "pgoutput" {
-        let text = format!("slot {name:?} was not created by untorn (plugin {:?}); choose another name", found.plugin);
+        let text = format!(
+            "slot {name:?} was not created by untorn (plugin {:?}); choose another name",
+            found.plugin
+        );
         return findings.error(text, "");
     }
     if found.database != target.database() {
         let text = format!(
-            "slot {name:?} belongs to database {:?}; name that one in the URL, if this one was renamed, or choose another name",
+            "slot {name:?} belongs to database {:?}; name that one in the URL, if this one was \
+             renamed, or choose another name",
             found.database
         );
         return findings.error(text, "");
     }
     if !found.two_phase {
         let text = format!(
-            "slot {name:?} was not created by untorn: it has no two-phase decoding, like the slots of Patroni and Debezium. \
-             Choose another name; or, if nobody reads it, drop it, and untorn makes its own"
+            "slot {name:?} was not created by untorn: it has no two-phase decoding, like the \
+             slots of Patroni and Debezium. Choose another name; or, if nobody reads it, drop \
+             it, and untorn makes its own"
         );
         return findings.error(text, drop());
     }
     match found.wal_status.as_str() {
         "lost" => findings.error(
             format!(
-                "slot {name:?} is lost: {}. Drop it, and copy this source server again as `untorn status` says",
+                "slot {name:?} is lost: {}. Drop it, and copy this source server again as \
+                 `untorn status` says",
                 found.loss_reason()
             ),
             drop(),
         ),
         "unreserved" => findings.warning(
-            format!("slot {name:?} is about to be lost: it holds more WAL than max_slot_wal_keep_size; start untorn"),
+            format!(
+                "slot {name:?} is about to be lost: it holds more WAL than \
+                 max_slot_wal_keep_size; start untorn"
+            ),
             "",
         ),
         _ => {}
     }
     if let Some(pid) = found.active_pid {
-        findings.warning(format!("slot {name:?} is being read by process {pid}, as it is while untorn runs"), "");
+        findings.warning(
+            format!("slot {name:?} is being read by process {pid}, as it is while untorn runs"),
+            "",
+        );
     }
 }

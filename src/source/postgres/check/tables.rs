@@ -1,22 +1,31 @@
-//! Checks which changes and tables are published, and whether each table can be copied and its rows identified.
+//! Checks which changes and tables are published, and whether each table can be copied and its rows
+//! identified.
 
 use super::Findings;
 use crate::postgres::{Failure, Sql, Target, quote};
-use crate::source::postgres::tables::relation::{self, PublishedRelation};
 use crate::source::postgres::tables::privileges;
+use crate::source::postgres::tables::relation::{self, PublishedRelation};
 use crate::source::postgres::tables::rules::TableRules;
 
 /// The maximum number of table names in a summary.
 const SUMMARY_TABLES_MAX: usize = 10;
 
-/// Warns of a publication that omits some kinds of changes, which makes the replica diverge, or that has no tables.
-pub(super) async fn check_publication(sql: &mut Sql, publication: &str, findings: &mut Findings) -> Result<(), Failure> {
+/// Warns of a publication that omits some kinds of changes, which makes the replica diverge, or
+/// that has no tables.
+pub(super) async fn check_publication(
+    sql: &mut Sql,
+    publication: &str,
+    findings: &mut Findings,
+) -> Result<(), Failure> {
     let query = "SELECT FROM pg_catalog.pg_publication
          WHERE pubname = $1 AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)";
     if !sql.query(query, &[&publication]).await?.is_empty() {
-        let set =
-            format!("ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');", quote(publication));
-        findings.warning(format!("publication {publication:?} leaves out some kinds of changes"), set);
+        let set = format!(
+            "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",
+            quote(publication)
+        );
+        findings
+            .warning(format!("publication {publication:?} leaves out some kinds of changes"), set);
     }
     let query = "SELECT FROM pg_catalog.pg_publication p WHERE pubname = $1 AND NOT puballtables
          AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_tables t WHERE t.pubname = p.pubname)";
@@ -27,10 +36,17 @@ pub(super) async fn check_publication(sql: &mut Sql, publication: &str, findings
     Ok(())
 }
 
-/// Retains only the replicated tables. Warns of rules that match no table, which are probably misspelled.
-pub(super) fn apply_rules(published: &mut Vec<PublishedRelation>, rules: &TableRules, findings: &mut Findings) {
-    let names: Vec<(&str, &str)> =
-        published.iter().map(|table| (table.relation.namespace.as_str(), table.relation.name.as_str())).collect();
+/// Retains only the replicated tables. Warns of rules that match no table, which are probably
+/// misspelled.
+pub(super) fn apply_rules(
+    published: &mut Vec<PublishedRelation>,
+    rules: &TableRules,
+    findings: &mut Findings,
+) {
+    let names: Vec<(&str, &str)> = published
+        .iter()
+        .map(|table| (table.relation.namespace.as_str(), table.relation.name.as_str()))
+        .collect();
     for (key, rule) in rules.unused(&names) {
         findings.warning(format!("`{key}` has {rule:?}, which fits no published table"), "");
     }
@@ -41,7 +57,12 @@ pub(super) fn apply_rules(published: &mut Vec<PublishedRelation>, rules: &TableR
 
 /// Returns a human-readable list of the tables.
 pub(super) fn list(tables: &[PublishedRelation]) -> String {
-    let names = tables.iter().take(SUMMARY_TABLES_MAX).map(|table| table.relation.quoted()).collect::<Vec<_>>().join(", ");
+    let names = tables
+        .iter()
+        .take(SUMMARY_TABLES_MAX)
+        .map(|table| table.relation.quoted())
+        .collect::<Vec<_>>()
+        .join(", ");
     match tables.len() {
         0 => "no tables".to_owned(),
         1 => format!("1 table: {names}"),
@@ -87,24 +108,30 @@ async fn check_identity(
         "SELECT FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attgenerated <> '' AND attname <> ALL ($2::text[])
          AND pg_catalog.current_setting('server_version_num')::int >= 180000";
     if let Some(problem) = &relation.unreadable {
-        let changes = "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
+        let changes =
+            "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
         let (cause, fix) = (&problem.message, problem.sql.clone().unwrap_or_default());
         if sql.query(changes, &[&publication]).await?.is_empty() {
-            let text =
-                format!("table {name} has no key that is sent: {cause}; identical rows are kept as often as they come");
+            let text = format!(
+                "table {name} has no key that is sent: {cause}; identical rows are kept as often \
+                 as they come"
+            );
             findings.warning(text, "");
         } else {
             let text = format!(
-                "the first UPDATE or DELETE of table {name} stops the stream, as nothing tells which row it means: {cause}"
+                "the first UPDATE or DELETE of table {name} stops the stream, as nothing tells \
+                 which row it means: {cause}"
             );
             findings.error(text, fix);
         }
         return Ok(());
     }
-    if relation.replident == b'f' && !sql.query(generated, &[&relation.id, &published]).await?.is_empty() {
+    if relation.replident == b'f'
+        && !sql.query(generated, &[&relation.id, &published]).await?.is_empty()
+    {
         let text = format!(
-            "table {name} has REPLICA IDENTITY FULL and generated columns that are not published: the server refuses its updates \
-             and deletes"
+            "table {name} has REPLICA IDENTITY FULL and generated columns that are not \
+             published: the server refuses its updates and deletes"
         );
         let key = format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT;");
         findings.warning(text, if keyless { suggest_key(sql, table).await? } else { key });
@@ -113,19 +140,23 @@ async fn check_identity(
     match relation.replident {
         b'f' if keyless => findings.warning(
             format!(
-                "table {name} has no primary key: its rows are matched by all columns, so it is copied again when a \
-                 column of it is dropped, renamed or retyped"
+                "table {name} has no primary key: its rows are matched by all columns, so it is \
+                 copied again when a column of it is dropped, renamed or retyped"
             ),
             suggest_key(sql, table).await?,
         ),
         b'n' => findings.warning(
-            format!("table {name} has REPLICA IDENTITY NOTHING: the server refuses its updates and deletes"),
+            format!(
+                "table {name} has REPLICA IDENTITY NOTHING: the server refuses its updates and \
+                 deletes"
+            ),
             format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT;"),
         ),
         _ if keyless => findings.warning(
             format!("table {name} has no primary key: the server refuses its updates and deletes"),
             format!(
-                "{}\nALTER TABLE {name} REPLICA IDENTITY FULL; -- or this, where rows may be identical",
+                "{}\nALTER TABLE {name} REPLICA IDENTITY FULL; -- or this, where rows may be \
+                 identical",
                 suggest_key(sql, table).await?
             ),
         ),
@@ -134,7 +165,8 @@ async fn check_identity(
     Ok(())
 }
 
-/// Returns SQL that gives the table a key: an existing unique index as its replica identity, or a new primary key column.
+/// Returns SQL that gives the table a key: an existing unique index as its replica identity, or a
+/// new primary key column.
 async fn suggest_key(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
     let name = table.relation.quoted();
     let query = "SELECT c.relname::text FROM pg_catalog.pg_index i
@@ -149,6 +181,8 @@ async fn suggest_key(sql: &mut Sql, table: &PublishedRelation) -> Result<String,
         }
         // Citus refuses a key without the distribution column.
         None if table.distributed.is_some() => String::new(),
-        None => format!("ALTER TABLE {name} ADD COLUMN row_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY;"),
+        None => format!(
+            "ALTER TABLE {name} ADD COLUMN row_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY;"
+        ),
     })
 }

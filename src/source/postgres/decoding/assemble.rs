@@ -1,6 +1,8 @@
 //! Assembles pgoutput messages into batches. This is the core of the PostgreSQL source, and pure.
 //!
-//! The server sends a transaction when it ends or, if it is large, in blocks before that. Its records therefore take the end position of the message that ends it, which puts them in stream order. Messages map to records as follows:
+//! The server sends a transaction when it ends or, if it is large, in blocks before that. Its
+//! records therefore take the end position of the message that ends it, which puts them in stream
+//! order. Messages map to records as follows:
 //!
 //! | message | records, all in the term of its end position |
 //! |---|---|
@@ -9,11 +11,26 @@
 //! | COMMIT PREPARED | Commit, which names the branch that it ends |
 //! | ROLLBACK PREPARED | Aborted, for that branch only |
 //!
-//! **Late PREPAREs.** A transaction that was prepared while the slot was being created is sent only at its COMMIT PREPARED, after later commits and with its old positions. A PREPARE that ends at or before the stream's position is therefore buffered until its COMMIT PREPARED, and takes that end position. (An open branch that the server resends is recognized by its position.) A COMMIT PREPARED or ROLLBACK PREPARED that matches no known branch is ignored: a transaction that only locked rows sends no PREPARE, and one that was prepared before the slot existed and then rolled back sends only its end.
+//! **Late PREPAREs.** A transaction that was prepared while the slot was being created is sent only
+//! at its COMMIT PREPARED, after later commits and with its old positions. A PREPARE that ends at
+//! or before the stream's position is therefore buffered until its COMMIT PREPARED, and takes that
+//! end position. (An open branch that the server resends is recognized by its position.) A COMMIT
+//! PREPARED or ROLLBACK PREPARED that matches no known branch is ignored: a transaction that only
+//! locked rows sends no PREPARE, and one that was prepared before the slot existed and then rolled
+//! back sends only its end.
 //!
-//! **Changed keys.** An update that changes a row's key does not send unchanged TOAST values. They must be filled from the latest earlier write of the old key, which may be on another replica tablet. Such a transaction is emitted in chunks, and such a row starts a new chunk, so that everything before it has been emitted.
+//! **Changed keys.** An update that changes a row's key does not send unchanged TOAST values. They
+//! must be filled from the latest earlier write of the old key, which may be on another replica
+//! tablet. Such a transaction is emitted in chunks, and such a row starts a new chunk, so that
+//! everything before it has been emitted.
 //!
-//! **Copied tables.** The slot's own snapshot waits for every running and prepared transaction, so everything that the slot sends committed after it. The snapshot of a recopied table, however, is in the middle of the stream: transactions that committed at or before it are in the copy and are also sent. A branch's records must be emitted at its PREPARE, but the position of its COMMIT PREPARED, which decides whether it is in the copy, is not known yet. So nothing is dropped here: the records carry their XID, and the copy reports which XIDs it contains ([`crate::record::Seen`]).
+//! **Copied tables.** The slot's own snapshot waits for every running and prepared transaction, so
+//! everything that the slot sends committed after it. The snapshot of a recopied table, however, is
+//! in the middle of the stream: transactions that committed at or before it are in the copy and are
+//! also sent. A branch's records must be emitted at its PREPARE, but the position of its COMMIT
+//! PREPARED, which decides whether it is in the copy, is not known yet. So nothing is dropped here:
+//! the records carry their XID, and the copy reports which XIDs it contains
+//! ([`crate::record::Seen`]).
 
 mod open;
 
@@ -24,8 +41,8 @@ use super::tuple::{TableLayout, UnreadableChange};
 use crate::limits::{BATCH_BYTES, CHECKPOINT_IDLE_MS, CHUNK_BYTES};
 use crate::planted::{Bug, planted};
 use crate::record::{
-    BranchId, HybridTime, Involved, Key, Marker, OpId, Record, SourceBatch, SourceTabletId, SourceTransactionId,
-    StagedChunk, TableSchema, WriteOp,
+    BranchId, HybridTime, Involved, Key, Marker, OpId, Record, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk, TableSchema, WriteOp,
 };
 use crate::source::{Resume, StreamEvent};
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
@@ -53,13 +70,15 @@ pub struct Change {
     pub sub_xid: u32,
 }
 
-/// Assembles one connection's messages. Feed them in order, and collect the results with [`TransactionAssembler::poll`].
+/// Assembles one connection's messages. Feed them in order, and collect the results with
+/// [`TransactionAssembler::poll`].
 pub struct TransactionAssembler {
     name: String,
     stream: SourceTabletId,
     connection: u64,
     gids: GidPattern,
-    /// The highest end position that arrived in order. Anything that ends at or before it is late or a duplicate.
+    /// The highest end position that arrived in order. Anything that ends at or before it is late
+    /// or a duplicate.
     position: u64,
     branches: HashMap<String, OpenBranch>,
     late: HashMap<String, LatePrepare>,
@@ -72,13 +91,15 @@ pub struct TransactionAssembler {
     relations: HashMap<u32, KnownRelation>,
     /// The number of RELATION messages received.
     relation_messages: u64,
-    /// Schemas that have not been emitted as records yet. The next branch emits them, because replica tablets fill unchanged cells by column name, across versions.
+    /// Schemas that have not been emitted as records yet. The next branch emits them, because
+    /// replica tablets fill unchanged cells by column name, across versions.
     unsent_schemas: Vec<TableSchema>,
     batch: SourceBatch,
     head: OpId,
     /// The server's clock when a keepalive moved the position last.
     advanced_at: Option<HybridTime>,
-    /// Whether a keepalive has arrived since the last batch. If so, even an empty batch is emitted, because the lag of an idle stream is the age of the server's last response.
+    /// Whether a keepalive has arrived since the last batch. If so, even an empty batch is emitted,
+    /// because the lag of an idle stream is the age of the server's last response.
     got_keepalive: bool,
     ready: VecDeque<StreamEvent>,
     /// The number of markers outside ordinary transactions since the count was last taken.
@@ -86,7 +107,8 @@ pub struct TransactionAssembler {
 }
 
 impl TransactionAssembler {
-    /// Creates the assembler for a connection that resumes a stream. `connection` must be unique among the stream's connections.
+    /// Creates the assembler for a connection that resumes a stream. `connection` must be unique
+    /// among the stream's connections.
     #[must_use]
     pub fn new(name: &str, gids: GidPattern, connection: u64, resume: &Resume) -> Self {
         let open = resume.open_branches.iter().map(|branch| {
@@ -131,10 +153,14 @@ impl TransactionAssembler {
         !self.streamed.is_empty()
     }
 
-    /// Handles a keepalive: everything that ends at or before `end` has been sent. Positions that are zero or go backward are ignored. Occasionally it advances the position, because only logged positions are confirmed, and a server must not retain WAL that has nothing for this stream.
+    /// Handles a keepalive: everything that ends at or before `end` has been sent. Positions that
+    /// are zero or go backward are ignored. Occasionally it advances the position, because only
+    /// logged positions are confirmed, and a server must not retain WAL that has nothing for this
+    /// stream.
     pub fn keepalive(&mut self, end: u64, sent_at: HybridTime) {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
-        let since = sent_at.micros().saturating_sub(self.advanced_at.get_or_insert(sent_at).micros());
+        let since =
+            sent_at.micros().saturating_sub(self.advanced_at.get_or_insert(sent_at).micros());
         let between = self.current.is_none() && self.block.is_none();
         if end > self.position && between && since >= CHECKPOINT_IDLE_MS * 1000 {
             self.advance(end);
@@ -167,11 +193,17 @@ impl TransactionAssembler {
         relations.insert(relation, KnownRelation { sequence: self.relation_messages, layout });
     }
 
-    /// Handles the next message. For a RELATION message, call [`TransactionAssembler::relation`] instead.
+    /// Handles the next message. For a RELATION message, call [`TransactionAssembler::relation`]
+    /// instead.
     ///
     /// # Errors
     /// The message is inconsistent with earlier ones. The stream must stop.
-    pub fn message(&mut self, change: Change, sent_at: HybridTime, message: Message) -> Result<(), String> {
+    pub fn message(
+        &mut self,
+        change: Change,
+        sent_at: HybridTime,
+        message: Message,
+    ) -> Result<(), String> {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
         match message {
             Message::Begin { xid, .. } => self.begin(xid),
@@ -198,8 +230,11 @@ impl TransactionAssembler {
                 Ok(())
             }
             Message::StreamStop => {
-                // A transaction's writes use no memory between its blocks, however many transactions are in progress.
-                if let Some(mut transaction) = self.block.take().and_then(|xid| self.streamed.remove(&xid)) {
+                // A transaction's writes use no memory between its blocks, however many
+                // transactions are in progress.
+                if let Some(mut transaction) =
+                    self.block.take().and_then(|xid| self.streamed.remove(&xid))
+                {
                     self.stage(&mut transaction);
                     self.streamed.insert(transaction.xid(), transaction);
                 }
@@ -225,7 +260,8 @@ impl TransactionAssembler {
             }
             Message::Insert { relation_id, tuple } => {
                 let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
-                let origin = (change.wal_at, self.transaction(&layout)?.next_ordinal(change.wal_at));
+                let origin =
+                    (change.wal_at, self.transaction(&layout)?.next_ordinal(change.wal_at));
                 match layout.insert(tuple, &self.name, origin) {
                     Ok(inserted) => self.write(change.sub_xid, &layout, inserted, None),
                     Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
@@ -238,9 +274,14 @@ impl TransactionAssembler {
                     Ok(updated) => updated,
                     Err(cause) => return self.leave_out(change.sub_xid, &layout, cause),
                 };
-                // The new row comes first: its unchanged values are filled from the old key's latest earlier write, which must not be this update's own delete. A row without a key is the exception. It is sent in full, and its old version may contain a value that is unique on the replica.
+                // The new row comes first: its unchanged values are filled from the old key's
+                // latest earlier write, which must not be this update's own delete. A row without a
+                // key is the exception. It is sent in full, and its old version may contain a value
+                // that is unique on the replica.
                 let (first, second) = match old {
-                    Some((removed, removal @ WriteOp::Remove(_))) => ((removed, removal), Some((key, op))),
+                    Some((removed, removal @ WriteOp::Remove(_))) => {
+                        ((removed, removal), Some((key, op)))
+                    }
                     old => ((key, op), old),
                 };
                 self.write(change.sub_xid, &layout, first, second)
@@ -294,7 +335,9 @@ impl TransactionAssembler {
         }
     }
 
-    /// Adds a write, and optionally a second one for the same row. Both stay in one chunk: otherwise a replica that applies chunk by chunk would briefly have the row under both keys, or under neither.
+    /// Adds a write, and optionally a second one for the same row. Both stay in one chunk:
+    /// otherwise a replica that applies chunk by chunk would briefly have the row under both keys,
+    /// or under neither.
     fn write(
         &mut self,
         sub_xid: u32,
@@ -306,30 +349,46 @@ impl TransactionAssembler {
         let connection = self.connection;
         let transaction = self.transaction(layout)?;
         let sub_xid = if in_block { sub_xid } else { transaction.xid() };
-        let before = if begins_chunk(&op) { transaction.take_chunks(connection) } else { Vec::new() };
+        let before =
+            if begins_chunk(&op) { transaction.take_chunks(connection) } else { Vec::new() };
         transaction.push(sub_xid, layout, key, op);
         if let Some((key, op)) = second {
             transaction.push(sub_xid, layout, key, op);
         }
-        let after = if transaction.bytes() >= CHUNK_BYTES { transaction.take_chunks(connection) } else { Vec::new() };
+        let after = if transaction.bytes() >= CHUNK_BYTES {
+            transaction.take_chunks(connection)
+        } else {
+            Vec::new()
+        };
         self.emit_chunks(before);
         self.emit_chunks(after);
         Ok(())
     }
 
-    /// Records an unreplicable change. Whether its transaction may continue without it is decided at its end. See [`TransactionAssembler::left_out`].
-    fn leave_out(&mut self, sub_xid: u32, layout: &TableLayout, unreadable: UnreadableChange) -> Result<(), String> {
+    /// Records an unreplicable change. Whether its transaction may continue without it is decided
+    /// at its end. See [`TransactionAssembler::left_out`].
+    fn leave_out(
+        &mut self,
+        sub_xid: u32,
+        layout: &TableLayout,
+        unreadable: UnreadableChange,
+    ) -> Result<(), String> {
         let in_block = self.block.is_some();
         let transaction = self.transaction(layout)?;
         let sub_xid = if in_block { sub_xid } else { transaction.xid() };
         let table = layout.schema.name.clone();
         let message = format!("{table}: {}", unreadable.cause.message);
         let cause = unreadable.cause.with_message(message);
-        transaction.leave_out(sub_xid, UnreplicableChange { cause, table, is_row_specific: unreadable.is_row_specific });
+        transaction.leave_out(
+            sub_xid,
+            UnreplicableChange { cause, table, is_row_specific: unreadable.is_row_specific },
+        );
         Ok(())
     }
 
-    /// Returns the unreplicable changes of the transaction that this message ends, each with the end position (`None` for a PREPARE). Returns nothing for a commit that was already processed.
+    /// Returns the unreplicable changes of the transaction that this message ends, each with the
+    /// end position (`None` for a PREPARE). Returns nothing for a commit that was already
+    /// processed.
     #[must_use]
     pub fn left_out(&self, message: &Message) -> Vec<(UnreplicableChange, Option<OpId>)> {
         let (transaction, end, is_prepared) = match message {
@@ -342,13 +401,15 @@ impl TransactionAssembler {
         // A late PREPARE is processed at its COMMIT PREPARED.
         let is_new = end > self.position || is_prepared;
         let at = (!is_prepared).then(|| OpId::end_of_term(end));
-        let left_out = transaction.filter(|_| is_new).into_iter().flat_map(OpenTransaction::left_out);
+        let left_out =
+            transaction.filter(|_| is_new).into_iter().flat_map(OpenTransaction::left_out);
         left_out.map(|left_out| (left_out.clone(), at)).collect()
     }
 
     /// Returns the transaction that a change belongs to.
     fn transaction(&mut self, layout: &TableLayout) -> Result<&mut OpenTransaction, String> {
-        self.active_transaction().ok_or_else(|| format!("a change of {} outside a transaction", layout.schema.name))
+        self.active_transaction()
+            .ok_or_else(|| format!("a change of {} outside a transaction", layout.schema.name))
     }
 
     fn active_transaction(&mut self) -> Option<&mut OpenTransaction> {
@@ -358,24 +419,36 @@ impl TransactionAssembler {
         }
     }
 
-    fn commit(&mut self, mut transaction: OpenTransaction, end: u64, time: HybridTime) -> Result<(), String> {
+    fn commit(
+        &mut self,
+        mut transaction: OpenTransaction,
+        end: u64,
+        time: HybridTime,
+    ) -> Result<(), String> {
         if end <= self.position {
             self.discard(&transaction);
             return Ok(());
         }
         let (id, involved) = match transaction.branch_of.take() {
             Some(id) => (id, Involved::Discovered),
-            None => (SourceTransactionId::ordinary(&self.name, transaction.xid()), Involved::OnlyThisStream),
+            None => (
+                SourceTransactionId::ordinary(&self.name, transaction.xid()),
+                Involved::OnlyThisStream,
+            ),
         };
         let markers = std::mem::take(&mut transaction.markers);
         if !transaction.is_empty() || !markers.is_empty() {
             let mut index = self.push_branch(transaction, end, &id, None, None)?;
             for marker in markers {
-                self.batch.records.push((OpId::new(end, index), Record::Marked { transaction: id.clone(), marker }));
+                self.batch.records.push((
+                    OpId::new(end, index),
+                    Record::Marked { transaction: id.clone(), marker },
+                ));
                 self.batch.bytes += RECORD_BYTES;
                 index += 1;
             }
-            // The Commit record names its own branch, because a branch that is never reported as ended is never garbage-collected.
+            // The Commit record names its own branch, because a branch that is never reported as
+            // ended is never garbage-collected.
             let branch = Some(BranchId { stream: self.stream, opened: OpId::new(end, 1) });
             let commit = Record::Commit { transaction: id, branch, time, involved };
             self.batch.records.push((OpId::new(end, index), commit));
@@ -384,7 +457,13 @@ impl TransactionAssembler {
         Ok(())
     }
 
-    fn prepare(&mut self, transaction: OpenTransaction, end: u64, time: HybridTime, gid: String) -> Result<(), String> {
+    fn prepare(
+        &mut self,
+        transaction: OpenTransaction,
+        end: u64,
+        time: HybridTime,
+        gid: String,
+    ) -> Result<(), String> {
         if end <= self.position {
             let is_duplicate = self.branches.get(&gid).is_some_and(|open| open.opened.term == end);
             if is_duplicate || planted(Bug::LatePrepareDropped) {
@@ -410,7 +489,13 @@ impl TransactionAssembler {
         let ended = match (late, self.branches.remove(gid)) {
             (Some(late), _) => {
                 let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
-                let index = self.push_branch(late.transaction, end, &id, Some(late.prepared_at), Some(gid))?;
+                let index = self.push_branch(
+                    late.transaction,
+                    end,
+                    &id,
+                    Some(late.prepared_at),
+                    Some(gid),
+                )?;
                 Some((id, OpId::new(end, 1), index))
             }
             (None, Some(open)) => Some((open.transaction, open.opened, 1)),
@@ -418,7 +503,8 @@ impl TransactionAssembler {
         };
         if let Some((transaction, opened, index)) = ended {
             let branch = Some(BranchId { stream: self.stream, opened });
-            let commit = Record::Commit { transaction, branch, time, involved: Involved::Discovered };
+            let commit =
+                Record::Commit { transaction, branch, time, involved: Involved::Discovered };
             self.batch.records.push((OpId::new(end, index), commit));
         }
         self.advance(end);
@@ -433,7 +519,10 @@ impl TransactionAssembler {
         }
         if let Some(open) = self.branches.remove(gid) {
             let branch = Some(BranchId { stream: self.stream, opened: open.opened });
-            self.batch.records.push((OpId::new(end, 1), Record::Aborted { transaction: open.transaction, branch }));
+            self.batch.records.push((
+                OpId::new(end, 1),
+                Record::Aborted { transaction: open.transaction, branch },
+            ));
         }
         self.advance(end);
     }
@@ -450,12 +539,15 @@ impl TransactionAssembler {
         self.ignored_markers += transaction.markers.len() as u64;
         if transaction.is_staged() {
             self.stage(&mut transaction);
-            // A batch's adopted chunks are processed before its records. Earlier records may belong to another branch of the same transaction, whose writes must not be counted for this one.
+            // A batch's adopted chunks are processed before its records. Earlier records may belong
+            // to another branch of the same transaction, whose writes must not be counted for this
+            // one.
             if !self.batch.records.is_empty() {
                 self.flush();
             }
         }
-        let schemas = self.unsent_schemas.drain(..).map(|schema| (OpId::new(end, 0), Record::Schema(schema)));
+        let schemas =
+            self.unsent_schemas.drain(..).map(|schema| (OpId::new(end, 0), Record::Schema(schema)));
         self.batch.records.extend(schemas);
         let xid = transaction.xid();
         let ended = transaction.end(end, self.connection, id.clone());
@@ -463,10 +555,17 @@ impl TransactionAssembler {
             self.batch.xids.push((OpId::new(end, 1), xid));
         }
         let writes = ended.writes.into_iter();
-        self.batch.records.extend(writes.map(|write| (write.at, Record::Write { transaction: id.clone(), write })));
+        self.batch.records.extend(
+            writes.map(|write| (write.at, Record::Write { transaction: id.clone(), write })),
+        );
         self.batch.adopted.extend(ended.adopted);
         let label = gid.filter(|gid| gid.as_bytes() != &id.id[..]).map(str::to_owned);
-        let applying = Record::Applying { transaction: id.clone(), records: Some(ended.records), prepared_at, label };
+        let applying = Record::Applying {
+            transaction: id.clone(),
+            records: Some(ended.records),
+            prepared_at,
+            label,
+        };
         self.batch.records.push((OpId::new(end, ended.next_index), applying));
         self.batch.bytes += ended.bytes + RECORD_BYTES;
         Ok(ended.next_index + 1)
@@ -478,7 +577,8 @@ impl TransactionAssembler {
         self.emit_chunks(chunks);
     }
 
-    /// Drops the emitted chunks of a transaction that was rolled back or is a duplicate, so that they do not wait for its end.
+    /// Drops the emitted chunks of a transaction that was rolled back or is a duplicate, so that
+    /// they do not wait for its end.
     fn discard(&mut self, transaction: &OpenTransaction) {
         self.ready.extend(transaction.dropped(self.connection).map(StreamEvent::Dropped));
     }
@@ -512,10 +612,13 @@ impl TransactionAssembler {
         self.current.take().ok_or_else(|| format!("{what} without a transaction"))
     }
 
-    /// Removes a streamed transaction and merges its relations into the connection's, because the server may not resend them after a PREPARE or COMMIT.
+    /// Removes a streamed transaction and merges its relations into the connection's, because the
+    /// server may not resend them after a PREPARE or COMMIT.
     fn take_streamed(&mut self, xid: u32, what: &str) -> Result<OpenTransaction, String> {
-        let mut transaction =
-            self.streamed.remove(&xid).ok_or_else(|| format!("{what} of transaction {xid}, which never began"))?;
+        let mut transaction = self
+            .streamed
+            .remove(&xid)
+            .ok_or_else(|| format!("{what} of transaction {xid}, which never began"))?;
         // Another transaction may have received a newer description of the relation since.
         for (relation, known) in transaction.relations.drain() {
             let current = self.relations.entry(relation).or_insert_with(|| known.clone());
@@ -527,9 +630,14 @@ impl TransactionAssembler {
     }
 
     fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, String> {
-        let own = self.block.and_then(|xid| self.streamed.get(&xid)).and_then(|t| t.relations.get(&relation));
+        let own = self
+            .block
+            .and_then(|xid| self.streamed.get(&xid))
+            .and_then(|t| t.relations.get(&relation));
         let known = own.or_else(|| self.relations.get(&relation));
-        let known = known.ok_or_else(|| format!("a change of relation {relation}, whose columns were never sent"))?;
+        let known = known.ok_or_else(|| {
+            format!("a change of relation {relation}, whose columns were never sent")
+        })?;
         Ok(known.layout.clone())
     }
 }

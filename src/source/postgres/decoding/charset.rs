@@ -1,6 +1,10 @@
-//! Handles text with bytes that map to no character. A database with a single-byte encoding such as WIN1252 accepts any byte, but the server refuses to convert undefined ones to UTF-8. A stream or copy then fails at the same point on every attempt.
+//! Handles text with bytes that map to no character. A database with a single-byte encoding such as
+//! WIN1252 accepts any byte, but the server refuses to convert undefined ones to UTF-8. A stream or
+//! copy then fails at the same point on every attempt.
 //!
-//! After the first such error, text is therefore read in the database's encoding and converted to UTF-8 here. The conversion matches the server's, except that an undefined byte becomes the control character with the same code, as in browsers.
+//! After the first such error, text is therefore read in the database's encoding and converted to
+//! UTF-8 here. The conversion matches the server's, except that an undefined byte becomes the
+//! control character with the same code, as in browsers.
 
 use crate::postgres::{Failure, Sql, Target, literal};
 use crate::source::SourceError;
@@ -17,11 +21,12 @@ pub fn is_unencodable(failure: &Failure) -> bool {
 }
 
 /// The remedy for text that neither the server nor this module can convert to UTF-8.
-pub const ENCODING_REMEDY: &str =
-    "a text of this database has a character that UTF-8 lacks: correct that row, or leave its table out";
+pub const ENCODING_REMEDY: &str = "a text of this database has a character that UTF-8 lacks: \
+     correct that row, or leave its table out";
 
 impl Charset {
-    /// Loads the server's character set. Returns `None` unless text is to be read unconverted and the encoding is single-byte.
+    /// Loads the server's character set. Returns `None` unless text is to be read unconverted and
+    /// the encoding is single-byte.
     pub async fn load(target: &Target, sql: &mut Sql) -> Result<Option<Self>, SourceError> {
         if !target.reads_raw_text() {
             return Ok(None);
@@ -32,7 +37,8 @@ impl Charset {
         let Some(encoding) = sql.text(encoding).await.map_err(to_error)? else { return Ok(None) };
         let mut characters = Vec::with_capacity(128);
         for byte in 128..=u8::MAX {
-            let query = format!("SELECT pg_catalog.convert_from('\\x{byte:02x}', {})", literal(&encoding));
+            let query =
+                format!("SELECT pg_catalog.convert_from('\\x{byte:02x}', {})", literal(&encoding));
             characters.push(match sql.text(&query).await {
                 Ok(character) => character.unwrap_or_default(),
                 Err(failure) if failure.code.starts_with("22") => char::from(byte).to_string(),
@@ -58,7 +64,9 @@ impl Charset {
         text.freeze()
     }
 
-    /// Converts the text in a pgoutput message to UTF-8. Other or malformed messages are returned unchanged. Within a streamed block (`in_block`), a message also carries the XID of its subtransaction.
+    /// Converts the text in a pgoutput message to UTF-8. Other or malformed messages are returned
+    /// unchanged. Within a streamed block (`in_block`), a message also carries the XID of its
+    /// subtransaction.
     #[must_use]
     pub fn convert_message(&self, message: Bytes, in_block: bool) -> Bytes {
         if message.is_ascii() {
@@ -95,8 +103,11 @@ impl Charset {
                         let is_text = *from.first()? == b't';
                         copy_bytes(&mut from, &mut out, 1)?;
                         if is_text {
-                            let length = from.get(..4)?.try_into().map(u32::from_be_bytes).ok()? as usize;
-                            let stored = from.get(4..length.checked_add(4)?).map(|text| from.slice_ref(text))?;
+                            let length =
+                                from.get(..4)?.try_into().map(u32::from_be_bytes).ok()? as usize;
+                            let stored = from
+                                .get(4..length.checked_add(4)?)
+                                .map(|text| from.slice_ref(text))?;
                             from.advance(4 + length);
                             let text = self.convert_text(stored);
                             out.put_u32(u32::try_from(text.len()).ok()?);
@@ -130,30 +141,48 @@ mod tests {
 
     fn charset() -> Charset {
         Charset(
-            (128..=u8::MAX).map(|byte| if byte == 0x80 { "€".into() } else { char::from(byte).to_string() }).collect(),
+            (128..=u8::MAX)
+                .map(|byte| if byte == 0x80 { "€".into() } else { char::from(byte).to_string() })
+                .collect(),
         )
     }
 
     #[test]
     fn an_undefined_byte_becomes_a_control_character() {
-        assert_eq!(charset().convert_text(Bytes::from_static(b"a\x80\x81\xe4")), "a€\u{81}ä".as_bytes());
+        assert_eq!(
+            charset().convert_text(Bytes::from_static(b"a\x80\x81\xe4")),
+            "a€\u{81}ä".as_bytes()
+        );
     }
 
     #[test]
     fn messages_are_converted_to_utf8() {
         let row = |text: &[u8]| {
-            let tuple = |kind: u8| [&[kind, 0, 3, b'n', b't', 0, 0, 0, text.len() as u8], text, b"u"].concat();
+            let tuple = |kind: u8| {
+                [&[kind, 0, 3, b'n', b't', 0, 0, 0, text.len() as u8], text, b"u"].concat()
+            };
             [b"U\0\0\0\x07".to_vec(), tuple(b'O'), tuple(b'N')].concat()
         };
         assert_eq!(charset().convert_message(row(b"\x80\xe4").into(), false), row("€ä".as_bytes()));
         let relation = |name: &[u8]| {
-            [&b"R\0\0\0\x09\0\0\0\x07shop\0"[..], name, b"\0d\0\x01\x01", name, b"\0\0\0\0\x19\xff\xff\xff\xff"]
-                .concat()
+            [
+                &b"R\0\0\0\x09\0\0\0\x07shop\0"[..],
+                name,
+                b"\0d\0\x01\x01",
+                name,
+                b"\0\0\0\0\x19\xff\xff\xff\xff",
+            ]
+            .concat()
         };
-        assert_eq!(charset().convert_message(relation(b"Stra\xdfe").into(), true), relation("Straße".as_bytes()));
-        for malformed in
-            [Bytes::from_static(b"I\0\0\0\xff"), Bytes::from_static(b"I\0\0\0\x07N\0\x01t\0\0\0\xff\x80"), "Mä".into()]
-        {
+        assert_eq!(
+            charset().convert_message(relation(b"Stra\xdfe").into(), true),
+            relation("Straße".as_bytes())
+        );
+        for malformed in [
+            Bytes::from_static(b"I\0\0\0\xff"),
+            Bytes::from_static(b"I\0\0\0\x07N\0\x01t\0\0\0\xff\x80"),
+            "Mä".into(),
+        ] {
             assert_eq!(charset().convert_message(malformed.clone(), false), malformed);
         }
     }

@@ -1,11 +1,13 @@
-//! Tracks the transaction ends in a stream's messages: exactly those that the server would send again.
+//! Tracks the transaction ends in a stream's messages: exactly those that the server would send
+//! again.
 
 use super::frame::time;
 use crate::record::LastCommit;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
 
-/// Returns the end of a transaction, if the message is one. A COMMIT message has no XID, so `begin_xid` is used.
+/// Returns the end of a transaction, if the message is one. A COMMIT message has no XID, so
+/// `begin_xid` is used.
 #[must_use]
 pub fn end_of(message: &Message, begin_xid: u32) -> Option<LastCommit> {
     let (end, xid, at) = match *message {
@@ -27,17 +29,20 @@ pub struct CommitWatch {
     position: u64,
     /// The transaction that is being sent.
     current: u32,
-    /// For each streamed transaction, the subtransactions that have sent changes. If none remain at its commit, the server sends the transaction only if it happens to stream it.
+    /// For each streamed transaction, the subtransactions that have sent changes. If none remain at
+    /// its commit, the server sends the transaction only if it happens to stream it.
     streamed: HashMap<u32, Vec<u32>>,
     /// Ends that no batch has covered yet, in order.
     ends: VecDeque<LastCommit>,
 }
 
 impl CommitWatch {
-    /// Creates the watch for a stream that resumes after `position`. `logged` is the last commit in the transaction log.
+    /// Creates the watch for a stream that resumes after `position`. `logged` is the last commit in
+    /// the transaction log.
     #[must_use]
     pub fn new(position: u64, logged: Option<LastCommit>) -> Self {
-        let ends = logged.is_none().then_some(LastCommit::unknown_upto(position)).into_iter().collect();
+        let ends =
+            logged.is_none().then_some(LastCommit::unknown_upto(position)).into_iter().collect();
         Self { position, current: 0, streamed: HashMap::new(), ends }
     }
 
@@ -61,9 +66,14 @@ impl CommitWatch {
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {
                 // Everything since a subtransaction began is rolled back with it.
                 let senders = self.streamed.entry(xid).or_default();
-                while senders.pop_if(|sender| sender.wrapping_sub(subtransaction_xid).cast_signed() >= 0).is_some() {}
+                while senders
+                    .pop_if(|sender| sender.wrapping_sub(subtransaction_xid).cast_signed() >= 0)
+                    .is_some()
+                {}
             }
-            Message::StreamAbort { xid, .. } | Message::StreamPrepare { xid, .. } => drop(self.streamed.remove(&xid)),
+            Message::StreamAbort { xid, .. } | Message::StreamPrepare { xid, .. } => {
+                drop(self.streamed.remove(&xid))
+            }
             Message::StreamCommit { xid, .. } => {
                 let senders = self.streamed.remove(&xid).unwrap_or_default();
                 if senders.is_empty() {
@@ -72,7 +82,8 @@ impl CommitWatch {
             }
             _ => {}
         }
-        if let Some(ended) = end_of(message, self.current).filter(|ended| ended.end > self.position) {
+        if let Some(ended) = end_of(message, self.current).filter(|ended| ended.end > self.position)
+        {
             self.position = ended.end;
             self.ends.push_back(ended);
         }

@@ -3,10 +3,14 @@
 use crate::planted::{Bug, planted};
 use crate::record::{OpId, SourceBatch};
 
-/// Tracks what a connection has delivered and how much of that is acknowledged. Only end positions are confirmed, because a transaction that begins before one is not sent again. Only acknowledged positions are confirmed, so the transaction log covers every position of the slot, and a slot that is ahead of it means that the log is outdated (see `ServerInfo::check_resumable`).
+/// Tracks what a connection has delivered and how much of that is acknowledged. Only end positions
+/// are confirmed, because a transaction that begins before one is not sent again. Only acknowledged
+/// positions are confirmed, so the transaction log covers every position of the slot, and a slot
+/// that is ahead of it means that the log is outdated (see `ServerInfo::check_resumable`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ConfirmTracker {
-    /// The furthest position that the stream was known to have reached when the last batch was delivered.
+    /// The furthest position that the stream was known to have reached when the last batch was
+    /// delivered.
     head: OpId,
     /// The end of the delivered batches.
     delivered: OpId,
@@ -20,7 +24,8 @@ impl ConfirmTracker {
         self.delivered = self.delivered.max(batch.upto);
     }
 
-    /// Records that everything up to this position is durable on the replica and in the transaction log.
+    /// Records that everything up to this position is durable on the replica and in the transaction
+    /// log.
     pub fn acknowledge(&mut self, upto: OpId) {
         self.acknowledged = self.acknowledged.max(upto);
     }
@@ -31,7 +36,8 @@ impl ConfirmTracker {
         self.acknowledged
     }
 
-    /// Returns the position up to which nothing is in flight: all delivered batches are acknowledged, and the WAL had nothing else up to there.
+    /// Returns the position up to which nothing is in flight: all delivered batches are
+    /// acknowledged, and the WAL had nothing else up to there.
     #[must_use]
     pub fn processed(&self) -> Option<OpId> {
         (self.acknowledged >= self.delivered).then_some(self.head)

@@ -3,7 +3,9 @@
 use super::charset::Charset;
 use crate::record::HybridTime;
 use bytes::Bytes;
-use pg_walstream::protocol::{LogicalReplicationMessage, LogicalReplicationParser, parse_keepalive_message};
+use pg_walstream::protocol::{
+    LogicalReplicationMessage, LogicalReplicationParser, parse_keepalive_message,
+};
 
 /// Microseconds from the Unix epoch to PostgreSQL's, 2000-01-01.
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
@@ -23,15 +25,18 @@ pub enum Frame {
     /// A message of pgoutput.
     Message {
         sent_at: HybridTime,
-        /// The change's position in the WAL. It is not a stream position, but is the same every time the change is sent.
+        /// The change's position in the WAL. It is not a stream position, but is the same every
+        /// time the change is sent.
         wal_at: u64,
-        /// The (sub)transaction that a change within a streamed block belongs to. Zero outside a block.
+        /// The (sub)transaction that a change within a streamed block belongs to. Zero outside a
+        /// block.
         sub_xid: u32,
         message: Box<LogicalReplicationMessage>,
     },
 }
 
-/// Decodes the frames of one connection. It is stateful, because earlier messages determine whether a message carries an XID.
+/// Decodes the frames of one connection. It is stateful, because earlier messages determine whether
+/// a message carries an XID.
 pub struct Decoder {
     parser: LogicalReplicationParser,
     in_block: bool,
@@ -55,7 +60,11 @@ impl Decoder {
     /// Like `new`, but converts text from `charset` if one is given.
     #[must_use]
     pub fn with_charset(charset: Option<Charset>) -> Self {
-        Self { parser: LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION), in_block: false, charset }
+        Self {
+            parser: LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION),
+            in_block: false,
+            charset,
+        }
     }
 
     /// Decodes one frame: the payload of a CopyData message.
@@ -76,7 +85,9 @@ impl Decoder {
                 let sub_xid = match payload.first() {
                     Some(b'I' | b'U' | b'D' | b'T' | b'R' | b'Y' | b'M') if self.in_block => {
                         let bytes = payload.get(1..5).and_then(|b| b.try_into().ok());
-                        bytes.map(u32::from_be_bytes).ok_or("a change within a streamed block is too short")?
+                        bytes
+                            .map(u32::from_be_bytes)
+                            .ok_or("a change within a streamed block is too short")?
                     }
                     _ => 0,
                 };
@@ -87,8 +98,11 @@ impl Decoder {
                 let is_logical_message = payload.first() == Some(&b'M');
                 let message = match self.parser.parse_wal_message_bytes(payload) {
                     Ok(parsed) => Box::new(parsed.message),
-                    // Another program's message, whose prefix is not UTF-8. It only shows that the server is alive.
-                    Err(_) if is_logical_message => return Ok(Frame::Keepalive { end: 0, sent_at }),
+                    // Another program's message, whose prefix is not UTF-8. It only shows that the
+                    // server is alive.
+                    Err(_) if is_logical_message => {
+                        return Ok(Frame::Keepalive { end: 0, sent_at });
+                    }
                     Err(error) => return Err(error.to_string()),
                 };
                 match *message {
@@ -105,7 +119,8 @@ impl Decoder {
     }
 }
 
-/// Returns whether a frame requests an immediate reply, and the position in its header, without decoding the rest.
+/// Returns whether a frame requests an immediate reply, and the position in its header, without
+/// decoding the rest.
 #[must_use]
 pub fn header(frame: &[u8]) -> (bool, u64) {
     match frame.first() {
@@ -117,7 +132,10 @@ pub fn header(frame: &[u8]) -> (bool, u64) {
 
 /// Reads the eight bytes at `offset`. Returns zero if the frame is too short.
 fn read_u64(frame: &[u8], offset: usize) -> u64 {
-    frame.get(offset..offset + 8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
+    frame
+        .get(offset..offset + 8)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map_or(0, u64::from_be_bytes)
 }
 
 /// Formats a WAL position as PostgreSQL does.
@@ -130,12 +148,20 @@ pub fn lsn(at: u64) -> String {
 #[must_use]
 pub fn parse_lsn(text: &str) -> Option<u64> {
     let (high, low) = text.trim().split_once('/')?;
-    Some(u64::from(u32::from_str_radix(high, 16).ok()?) << 32 | u64::from(u32::from_str_radix(low, 16).ok()?))
+    Some(
+        u64::from(u32::from_str_radix(high, 16).ok()?) << 32
+            | u64::from(u32::from_str_radix(low, 16).ok()?),
+    )
 }
 
 /// Builds a standby status update. The server may discard everything up to `flushed`.
 #[must_use]
-pub fn status_update(received: u64, flushed: u64, now: HybridTime, reply_requested: bool) -> [u8; 34] {
+pub fn status_update(
+    received: u64,
+    flushed: u64,
+    now: HybridTime,
+    reply_requested: bool,
+) -> [u8; 34] {
     let mut out = [0; 34];
     out[0] = b'r';
     out[1..9].copy_from_slice(&received.to_be_bytes());
@@ -161,7 +187,9 @@ pub fn keepalive(end: u64, clock: i64) -> Bytes {
 /// Converts a PostgreSQL timestamp to a hybrid time. Times before 1970 become the minimum.
 #[must_use]
 pub fn time(timestamp: i64) -> HybridTime {
-    HybridTime::from_micros(u64::try_from(timestamp.saturating_add(POSTGRES_EPOCH_MICROS)).unwrap_or(0))
+    HybridTime::from_micros(
+        u64::try_from(timestamp.saturating_add(POSTGRES_EPOCH_MICROS)).unwrap_or(0),
+    )
 }
 
 #[cfg(test)]
@@ -181,12 +209,16 @@ mod tests {
         let mut decoder = Decoder::new();
         decoder.decode(data(&[b'S', 0, 0, 0, 9, 1])).unwrap();
         let insert = [b'I', 0, 0, 0, 11, 0, 0, 0, 5, b'N', 0, 1, b't', 0, 0, 0, 1, b'x'];
-        let Frame::Message { sub_xid, message, .. } = decoder.decode(data(&insert)).unwrap() else { panic!() };
+        let Frame::Message { sub_xid, message, .. } = decoder.decode(data(&insert)).unwrap() else {
+            panic!()
+        };
         assert_eq!(sub_xid, 11);
         assert!(matches!(*message, LogicalReplicationMessage::Insert { relation_id: 5, .. }));
         decoder.decode(data(b"E")).unwrap();
         let insert = [b'I', 0, 0, 0, 5, b'N', 0, 1, b'n'];
-        let Frame::Message { sub_xid, .. } = decoder.decode(data(&insert)).unwrap() else { panic!() };
+        let Frame::Message { sub_xid, .. } = decoder.decode(data(&insert)).unwrap() else {
+            panic!()
+        };
         assert_eq!(sub_xid, 0);
     }
 
@@ -197,7 +229,9 @@ mod tests {
         frame.extend(0i64.to_be_bytes());
         frame.push(1);
         assert_eq!(header(&frame), (true, 77));
-        let Frame::Keepalive { end, sent_at } = Decoder::new().decode(frame.into()).unwrap() else { panic!() };
+        let Frame::Keepalive { end, sent_at } = Decoder::new().decode(frame.into()).unwrap() else {
+            panic!()
+        };
         assert_eq!((end, sent_at.micros()), (77, 946_684_800_000_000));
     }
 

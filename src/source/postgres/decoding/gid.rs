@@ -4,28 +4,40 @@ use regex::Regex;
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
-/// `citus_<group of the initiating node>_<its process>_<transaction>_<connection>`. The last number differs for each connection, and the rest identifies the transaction (PREPARED_TRANSACTION_NAME_FORMAT in Citus's remote_transaction.c).
+/// `citus_<group of the initiating node>_<its process>_<transaction>_<connection>`. The last number
+/// differs for each connection, and the rest identifies the transaction
+/// (PREPARED_TRANSACTION_NAME_FORMAT in Citus's remote_transaction.c).
 const CITUS: &str = r"^(?<txn>citus_\d+_\d+_\d+)_\d+$";
 /// PgDog appends the shard number to the transaction's name.
 const PGDOG: &str = r"^(?<txn>__pgdog_2pc_.+)_\d+$";
-/// Npgsql, for .NET transactions: a GUID and the connection's backend PID (see its VolatileResourceManager.cs).
+/// Npgsql, for .NET transactions: a GUID and the connection's backend PID (see its
+/// VolatileResourceManager.cs).
 const NPGSQL: &str = r"^(?<txn>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})/\d+$";
-/// pgjdbc writes an XA id as `<format>_<global id>_<branch qualifier>`, both in base64, whose alphabet has no underscore
-/// (xidToString in its RecoveredXid.java). The branch qualifier may be empty.
+/// pgjdbc writes an XA id as `<format>_<global id>_<branch qualifier>`, both in base64, whose
+/// alphabet has no underscore (xidToString in its RecoveredXid.java). The branch qualifier may be
+/// empty.
 const XA: &str = r"^(?<txn>-?\d+_[A-Za-z0-9+/=]+)_[A-Za-z0-9+/=]*$";
-/// Like `XA`, but matches only strict base64, because an application's own gids may also have two underscores.
+/// Like `XA`, but matches only strict base64, because an application's own gids may also have two
+/// underscores.
 const STRICT_XA: &str = r"^(?<txn>-?\d+_(?:[A-Za-z0-9+/]{4}){2,}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)_(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$";
 
 /// The gid patterns of known coordinators.
-static KNOWN: LazyLock<Vec<Regex>> =
-    LazyLock::new(|| [CITUS, PGDOG, NPGSQL, STRICT_XA].iter().filter_map(|pattern| Regex::new(pattern).ok()).collect());
+static KNOWN: LazyLock<Vec<Regex>> = LazyLock::new(|| {
+    [CITUS, PGDOG, NPGSQL, STRICT_XA]
+        .iter()
+        .filter_map(|pattern| Regex::new(pattern).ok())
+        .collect()
+});
 
-/// Extracts the transaction ID from a gid. Without a configured pattern, it uses those of the known coordinators.
+/// Extracts the transaction ID from a gid. Without a configured pattern, it uses those of the known
+/// coordinators.
 #[derive(Clone, Debug, Default)]
 pub struct GidPattern(Option<Regex>);
 
 impl GidPattern {
-    /// Parses the configured value: a regular expression with a group named `txn`, or the preset `citus`, `pgdog` or `xa`. The empty string selects the known coordinators' patterns, with the entire gid as the fallback.
+    /// Parses the configured value: a regular expression with a group named `txn`, or the preset
+    /// `citus`, `pgdog` or `xa`. The empty string selects the known coordinators' patterns, with
+    /// the entire gid as the fallback.
     ///
     /// # Errors
     /// The text is not a regular expression, or lacks the group. The message suggests a fix.
@@ -37,15 +49,21 @@ impl GidPattern {
             "xa" => XA,
             other => other,
         };
-        let regex = Regex::new(expression)
-            .map_err(|e| format!("{text:?} is neither \"citus\", \"pgdog\", \"xa\" nor a regular expression: {e}"))?;
+        let regex = Regex::new(expression).map_err(|e| {
+            format!(
+                "{text:?} is neither \"citus\", \"pgdog\", \"xa\" nor a regular expression: {e}"
+            )
+        })?;
         if !regex.capture_names().any(|name| name == Some("txn")) {
-            return Err(format!("{text:?} has no group named `txn`: write for example '^(?<txn>.+)_[0-9]+$'"));
+            return Err(format!(
+                "{text:?} has no group named `txn`: write for example '^(?<txn>.+)_[0-9]+$'"
+            ));
         }
         Ok(Self(Some(regex)))
     }
 
-    /// Returns the transaction ID: the group `txn`, or the entire gid if the pattern does not match.
+    /// Returns the transaction ID: the group `txn`, or the entire gid if the pattern does not
+    /// match.
     #[must_use]
     pub fn transaction<'g>(&self, gid: &'g str) -> Cow<'g, str> {
         let patterns = self.0.as_ref().map_or(&KNOWN[..], std::slice::from_ref);
@@ -57,7 +75,8 @@ impl GidPattern {
     }
 }
 
-/// Recognizes a joint commit by another untorn whose replica servers are sources here. Returns its gid, `untorn LOG SERVER COMMIT`, without the server.
+/// Recognizes a joint commit by another untorn whose replica servers are sources here. Returns its
+/// gid, `untorn LOG SERVER COMMIT`, without the server.
 fn joint_commit_id(gid: &str) -> Option<String> {
     let (log, rest) = gid.strip_prefix("untorn ")?.split_once(' ')?;
     let (_server, commit) = rest.rsplit_once(' ')?;
@@ -83,24 +102,38 @@ mod tests {
     #[test]
     fn gids_of_transaction_managers_are_grouped_by_transaction() {
         let citus = GidPattern::parse("citus").unwrap();
-        // The coordinator's backend 87551 runs transaction 10 over two connections, and then its next transaction.
+        // The coordinator's backend 87551 runs transaction 10 over two connections, and then its
+        // next transaction.
         let of = |gid: &str| citus.transaction(gid).into_owned();
         assert_eq!(of("citus_0_87551_10_15"), of("citus_0_87551_10_16"));
         assert_ne!(of("citus_0_87551_10_15"), of("citus_0_87551_11_17"));
-        assert_ne!(of("citus_0_87551_10_15"), of("citus_2_87551_10_15"), "another node initiated it");
+        assert_ne!(
+            of("citus_0_87551_10_15"),
+            of("citus_2_87551_10_15"),
+            "another node initiated it"
+        );
         assert_eq!(of("citus_4294967295_4294967295_18446744073709551615_4294967295").len(), 48);
 
         let xa = GidPattern::parse("xa").unwrap();
         let of = |gid: &str| xa.transaction(gid).into_owned();
-        // Global ids and branch qualifiers in the layouts of Narayana (0x20005), Atomikos ("ATOM") and Bitronix ("Btnx").
+        // Global ids and branch qualifiers in the layouts of Narayana (0x20005), Atomikos ("ATOM")
+        // and Bitronix ("Btnx").
         for (global, one, two) in [
             (
                 "131077_AAAAAAAAAAAAAP//fwAAAaPz0uFlobLDAAAAKjE=",
                 "AAAAAAAAAAAAAP//fwAAAaPz0uFlobLDAAAAKjUAAAAA",
                 "AAAAAAAAAAAAAP//fwAAAaPz0uFlobLDAAAAKjYAAAAA",
             ),
-            ("1096044365_MTAuMC4wLjcudG0xNjMyMjk0NzYwMDAwMDAwNDI=", "MTAuMC4wLjcudG0x", "MTAuMC4wLjcudG0y"),
-            ("1114926712_bm9kZS0xAAABjT8qG0wAAAAH", "bm9kZS0xAAABjT8qG0wAAAAI", "bm9kZS0xAAABjT8qG0wAAAAJ"),
+            (
+                "1096044365_MTAuMC4wLjcudG0xNjMyMjk0NzYwMDAwMDAwNDI=",
+                "MTAuMC4wLjcudG0x",
+                "MTAuMC4wLjcudG0y",
+            ),
+            (
+                "1114926712_bm9kZS0xAAABjT8qG0wAAAAH",
+                "bm9kZS0xAAABjT8qG0wAAAAI",
+                "bm9kZS0xAAABjT8qG0wAAAAJ",
+            ),
             ("-1_Zw==", "", "YQ=="),
         ] {
             assert_eq!(of(&format!("{global}_{one}")), global);
@@ -117,7 +150,10 @@ mod tests {
         assert_eq!(of("__pgdog_2pc_7f3a_918273_0"), of("__pgdog_2pc_7f3a_918273_1"));
         assert_ne!(of("__pgdog_2pc_7f3a_918273_0"), of("__pgdog_2pc_7f3a_918274_0"));
         assert_eq!(of("citus_0_8512_7_21"), "citus_0_8512_7");
-        assert_eq!(of("1096044365_MTAuMC4wLjcudG0x_MTAuMC4wLjcudG0y"), "1096044365_MTAuMC4wLjcudG0x");
+        assert_eq!(
+            of("1096044365_MTAuMC4wLjcudG0x_MTAuMC4wLjcudG0y"),
+            "1096044365_MTAuMC4wLjcudG0x"
+        );
         let guid = "0f8fad5b-d9cb-469f-a165-70867728950e";
         assert_eq!((of(&format!("{guid}/4711")), of(guid)), (guid.into(), guid.into()));
         for own in ["transfer-42", "17_mark_paid", "2026_order_991", "pay_1_2"] {

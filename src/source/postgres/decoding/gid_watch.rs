@@ -1,4 +1,6 @@
-//! Detects gids that look like branches of one transaction but are treated as separate transactions. Some coordinators end each branch's gid with a server number or a random number. If two gids look like that and no gid ever appears on two servers, operators get a warning.
+//! Detects gids that look like branches of one transaction but are treated as separate
+//! transactions. Some coordinators end each branch's gid with a server number or a random number.
+//! If two gids look like that and no gid ever appears on two servers, operators get a warning.
 
 use super::gid::GidPattern;
 use parking_lot::Mutex;
@@ -15,19 +17,25 @@ pub struct GidWatch(Arc<Mutex<RecentGids>>);
 #[derive(Default, Debug)]
 struct RecentGids {
     by_server: BTreeMap<String, VecDeque<String>>,
-    /// Whether one gid has appeared on two servers, which shows that comparing entire gids is correct.
+    /// Whether one gid has appeared on two servers, which shows that comparing entire gids is
+    /// correct.
     has_shared_gid: bool,
     /// Two gids that may name one transaction, each with its server.
     similar: Option<[(String, String); 2]>,
 }
 
 impl RecentGids {
-    /// Whether the number in which the two similar gids differ also changes on a single server. If so, it does not identify the server.
+    /// Whether the number in which the two similar gids differ also changes on a single server. If
+    /// so, it does not identify the server.
     fn differ_in_a_counter(&self) -> bool {
         let Some(similar @ [(_, first), (_, second)]) = &self.similar else { return false };
         let Some(index) = differing_number(first, second) else { return false };
         similar.iter().any(|(server, gid)| {
-            self.by_server.get(server).into_iter().flatten().any(|own| differing_number(own, gid) == Some(index))
+            self.by_server
+                .get(server)
+                .into_iter()
+                .flatten()
+                .any(|own| differing_number(own, gid) == Some(index))
         })
     }
 }
@@ -47,10 +55,13 @@ impl GidWatch {
             return;
         }
         if recent.similar.is_none() {
-            let found =
-                others.find(|(_, other)| differing_number(other, gid).is_some() || is_sqlalchemy_gid(other) && is_sqlalchemy_gid(gid));
-            let found =
-                found.map(|(other, similar)| [(other.clone(), similar.clone()), (server.to_owned(), gid.to_owned())]);
+            let found = others.find(|(_, other)| {
+                differing_number(other, gid).is_some()
+                    || is_sqlalchemy_gid(other) && is_sqlalchemy_gid(gid)
+            });
+            let found = found.map(|(other, similar)| {
+                [(other.clone(), similar.clone()), (server.to_owned(), gid.to_owned())]
+            });
             recent.similar = found;
         }
         let gids = recent.by_server.entry(server.to_owned()).or_default();
@@ -70,24 +81,28 @@ impl GidWatch {
         let [(one, first), (other, second)] = recent.similar.as_ref()?;
         if is_sqlalchemy_gid(first) {
             return Some(format!(
-                "the gids {first:?} of {one} and {second:?} of {other} are SQLAlchemy's, which generates one for each connection. \
-                 untorn cannot join them, so a transaction over several servers is shown in parts; give its connections one \
-                 gid: connection.begin_twophase(xid)"
+                "the gids {first:?} of {one} and {second:?} of {other} are SQLAlchemy's, which \
+                 generates one for each connection. untorn cannot join them, so a transaction \
+                 over several servers is shown in parts; give its connections one gid: \
+                 connection.begin_twophase(xid)"
             ));
         }
         Some(format!(
-            "the gids {first:?} of {one} and {second:?} of {other} differ in one number only, and no gid appears on two servers. If \
-             they name one transaction, it is shown in parts; set source.gid_pattern to the part that they share"
+            "the gids {first:?} of {one} and {second:?} of {other} differ in one number only, \
+             and no gid appears on two servers. If they name one transaction, it is shown in \
+             parts; set source.gid_pattern to the part that they share"
         ))
     }
 }
 
 /// Whether SQLAlchemy generated this gid at random (`create_xid` in its engine/default.py).
 fn is_sqlalchemy_gid(gid: &str) -> bool {
-    gid.strip_prefix("_sa_").is_some_and(|number| number.len() == 32 && number.bytes().all(|b| b.is_ascii_hexdigit()))
+    gid.strip_prefix("_sa_")
+        .is_some_and(|number| number.len() == 32 && number.bytes().all(|b| b.is_ascii_hexdigit()))
 }
 
-/// Returns the index of the one run of digits in which two strings differ, if they are otherwise equal.
+/// Returns the index of the one run of digits in which two strings differ, if they are otherwise
+/// equal.
 fn differing_number(one: &str, other: &str) -> Option<usize> {
     let parts = |text: &str| {
         let mut parts: Vec<String> = vec![String::new()];
@@ -102,7 +117,8 @@ fn differing_number(one: &str, other: &str) -> Option<usize> {
         parts
     };
     let (one, other) = (parts(one), parts(other));
-    let differ: Vec<usize> = (0..one.len()).filter(|&index| one.get(index) != other.get(index)).collect();
+    let differ: Vec<usize> =
+        (0..one.len()).filter(|&index| one.get(index) != other.get(index)).collect();
     // Every other part is a number.
     match differ[..] {
         [index] if one.len() == other.len() && index % 2 == 1 => Some(index),
@@ -117,9 +133,13 @@ mod tests {
     #[test]
     fn gids_that_differ_in_one_number_are_similar() {
         assert!(
-            differing_number("move-17@shard0", "move-17@shard1").is_some() && differing_number("a1b", "a22b").is_some()
+            differing_number("move-17@shard0", "move-17@shard1").is_some()
+                && differing_number("a1b", "a22b").is_some()
         );
-        assert!(differing_number("move-17@shard0", "move-18@shard1").is_none() && differing_number("a", "b").is_none());
+        assert!(
+            differing_number("move-17@shard0", "move-18@shard1").is_none()
+                && differing_number("a", "b").is_none()
+        );
         assert!(differing_number("a1", "a1").is_none() && differing_number("a", "a1").is_none());
     }
 
@@ -131,7 +151,8 @@ mod tests {
         watch.observe(&pattern, "b", "move-17-1");
         let warning = watch.warning().unwrap();
         assert!(
-            warning.contains("\"move-17-0\" of a and \"move-17-1\" of b") && warning.contains("source.gid_pattern"),
+            warning.contains("\"move-17-0\" of a and \"move-17-1\" of b")
+                && warning.contains("source.gid_pattern"),
             "{warning}"
         );
         // A gid that appears on both servers shows that comparing entire gids is correct.
@@ -142,7 +163,8 @@ mod tests {
         watch.observe(&pattern, "a", "_sa_00f3a8d1c2b3a4958677869504132231");
         watch.observe(&pattern, "b", "_sa_91b0c8d1c2b3a4958677869504132231");
         assert!(watch.warning().unwrap().contains("begin_twophase(xid)"));
-        let (watch, pattern) = (GidWatch::default(), GidPattern::parse(r"^(?<txn>.+)-\d+$").unwrap());
+        let (watch, pattern) =
+            (GidWatch::default(), GidPattern::parse(r"^(?<txn>.+)-\d+$").unwrap());
         watch.observe(&pattern, "a", "move-17-0");
         watch.observe(&pattern, "b", "move-17-1");
         assert_eq!(watch.warning(), None);

@@ -1,6 +1,10 @@
-//! Handles values whose text form would exceed the server's limit of 1 GiB. A `bytea` takes two characters per byte.
+//! Handles values whose text form would exceed the server's limit of 1 GiB. A `bytea` takes two
+//! characters per byte.
 //!
-//! Such a value makes the stream fail on every attempt. The next connection therefore requests binary values, which are converted to text here. A value that still cannot be converted is reported and omitted like other unreplicable changes. Once the replica has passed it, values are requested as text again.
+//! Such a value makes the stream fail on every attempt. The next connection therefore requests
+//! binary values, which are converted to text here. A value that still cannot be converted is
+//! reported and omitted like other unreplicable changes. Once the replica has passed it, values are
+//! requested as text again.
 
 use super::tuple::ROW_VALUE_BYTES_MAX;
 use crate::postgres::{Failure, Sql};
@@ -10,14 +14,17 @@ use std::collections::HashMap;
 use std::error::Error;
 use tokio_postgres::types::{FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
 
-/// Whether the server failed because a value or row is too large as text. The message that is matched is never translated.
+/// Whether the server failed because a value or row is too large as text. The message that is
+/// matched is never translated.
 #[must_use]
 pub fn is_too_long(failure: &Failure) -> bool {
-    let memory = failure.code == "XX000" && failure.message.contains("invalid memory alloc request size");
+    let memory =
+        failure.code == "XX000" && failure.message.contains("invalid memory alloc request size");
     memory || failure.code == "54000"
 }
 
-/// Converts binary values to text, using the column types that the stream reported for each relation.
+/// Converts binary values to text, using the column types that the stream reported for each
+/// relation.
 #[derive(Default)]
 pub struct TextConverter {
     types: HashMap<u32, Vec<u32>>,
@@ -60,16 +67,26 @@ impl TextConverter {
     ///
     /// # Errors
     /// The connection failed.
-    pub async fn convert(&self, sql: &mut Sql, relation: u32, tuple: &mut TupleData) -> Result<(), Failure> {
+    pub async fn convert(
+        &self,
+        sql: &mut Sql,
+        relation: u32,
+        tuple: &mut TupleData,
+    ) -> Result<(), Failure> {
         let Some(types) = self.types.get(&relation) else { return Ok(()) };
-        for (column, &oid) in tuple.columns.iter_mut().zip(types).filter(|(column, _)| column.data_type == b'b') {
+        for (column, &oid) in
+            tuple.columns.iter_mut().zip(types).filter(|(column, _)| column.data_type == b'b')
+        {
             let bytes = column.clone().into_bytes();
             let text = match Type::from_oid(oid) {
-                Some(Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME | Type::JSON | Type::XML) => Some(bytes),
+                Some(
+                    Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME | Type::JSON | Type::XML,
+                ) => Some(bytes),
                 Some(Type::BYTEA) => to_hex(&bytes),
                 known if bytes.len() <= ROW_VALUE_BYTES_MAX => {
                     let custom_type = || Type::new(String::new(), oid, Kind::Simple, String::new());
-                    convert_on_server(sql, known.unwrap_or_else(custom_type), BinaryValue(bytes)).await?
+                    convert_on_server(sql, known.unwrap_or_else(custom_type), BinaryValue(bytes))
+                        .await?
                 }
                 _ => None,
             };
@@ -95,10 +112,15 @@ fn to_hex(bytes: &[u8]) -> Option<Bytes> {
 }
 
 /// Has the server convert a value to text. Returns `None` if it cannot.
-async fn convert_on_server(sql: &mut Sql, value_type: Type, value: BinaryValue) -> Result<Option<Bytes>, Failure> {
+async fn convert_on_server(
+    sql: &mut Sql,
+    value_type: Type,
+    value: BinaryValue,
+) -> Result<Option<Bytes>, Failure> {
     // Uses the type's output function, because a cast to text may give a different result.
     let result = async {
-        let statement = sql.prepare_typed("SELECT pg_catalog.format('%s', $1)", &[value_type]).await?;
+        let statement =
+            sql.prepare_typed("SELECT pg_catalog.format('%s', $1)", &[value_type]).await?;
         sql.query(&statement, &[&value]).await
     };
     match result.await {
@@ -122,7 +144,10 @@ mod tests {
     fn too_long_errors_are_recognized() {
         let failure = |code: &str, message: &str| Failure::new(code, message);
         assert!(is_too_long(&failure("XX000", "invalid memory alloc request size 1080000003")));
-        assert!(is_too_long(&failure("54000", "string buffer exceeds maximum allowed length (1073741823 bytes)")));
+        assert!(is_too_long(&failure(
+            "54000",
+            "string buffer exceeds maximum allowed length (1073741823 bytes)"
+        )));
         assert!(!is_too_long(&failure("XX000", "cache lookup failed for type 7")));
     }
 }

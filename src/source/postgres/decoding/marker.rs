@@ -1,4 +1,5 @@
-//! Parses the markers that an application writes with `pg_logical_emit_message(true, 'untorn.part', '{"id": "t-42", "part": 1, "of": 2}')`.
+//! Parses the markers that an application writes with `pg_logical_emit_message(true, 'untorn.part',
+//! '{"id": "t-42", "part": 1, "of": 2}')`.
 
 use crate::limits::{MARKER_ID_BYTES_MAX, MARKER_PARTS_MAX};
 use crate::record::Marker;
@@ -22,7 +23,8 @@ pub(super) fn marker(prefix: &str, content: &[u8]) -> Option<Marker> {
     if !prefix.eq_ignore_ascii_case("untorn.part") {
         return None;
     }
-    // The server sends bytes in its own encoding. Decoding them as Latin-1 keeps distinct IDs distinct.
+    // The server sends bytes in its own encoding. Decoding them as Latin-1 keeps distinct IDs
+    // distinct.
     let latin1 = |_| content.iter().copied().map(char::from).collect();
     let text: Cow<'_, str> = std::str::from_utf8(content).map_or_else(latin1, Cow::Borrowed);
     Some(parse(&text).unwrap_or_else(|why| {
@@ -32,12 +34,16 @@ pub(super) fn marker(prefix: &str, content: &[u8]) -> Option<Marker> {
 }
 
 fn parse(text: &str) -> Result<Marker, String> {
-    let json: MarkerJson =
-        serde_json::from_str(text).map_err(|_| r#"is not like {"id": "t-42", "part": 1, "of": 2}"#)?;
+    let json: MarkerJson = serde_json::from_str(text)
+        .map_err(|_| r#"is not like {"id": "t-42", "part": 1, "of": 2}"#)?;
     let id = match json.id {
         Value::String(id) if (1..=MARKER_ID_BYTES_MAX).contains(&id.len()) => id,
         Value::Number(id) if !id.is_f64() => id.to_string(),
-        _ => return Err(format!("needs an \"id\" of 1 to {MARKER_ID_BYTES_MAX} bytes, or a 64-bit integer")),
+        _ => {
+            return Err(format!(
+                "needs an \"id\" of 1 to {MARKER_ID_BYTES_MAX} bytes, or a 64-bit integer"
+            ));
+        }
     };
     // Part numbers that start at 0 are accepted, because they are still distinct.
     match (count(&json.part), count(&json.of)) {
@@ -62,7 +68,10 @@ mod tests {
             (br#" {"of":"2","by":{"who":[]},"part":"1","id":42}"#, "42"),
             (b"{\"id\" : \"caf\xe9\", \"part\" : 1, \"of\" : 2}", "café"),
         ] {
-            assert_eq!(marker("Untorn.Part", content), Some(Marker::Part { id: id.into(), number: 1, of: 2 }));
+            assert_eq!(
+                marker("Untorn.Part", content),
+                Some(Marker::Part { id: id.into(), number: 1, of: 2 })
+            );
         }
         assert_eq!(marker("outbox", b"{}"), None);
     }
@@ -79,7 +88,10 @@ mod tests {
             (r#"{"id": "a", "part": 1, "of": 1025}"#, "from 1 to 1024"),
         ] {
             let read = marker("untorn.part", content.as_bytes());
-            assert!(matches!(&read, Some(Marker::Unreadable(message)) if message.contains(why)), "{read:?}");
+            assert!(
+                matches!(&read, Some(Marker::Unreadable(message)) if message.contains(why)),
+                "{read:?}"
+            );
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Turns the frames of a replication connection into batches of records.
 //!
-//! [`frame`] decodes a frame, with support for text in the database's encoding (`charset`) and values too long for the text format (`long_values`). [`mod@tuple`] builds rows and keys from its columns, `transaction` collects them, and [`assemble`] orders the transactions. `gid` determines which branches belong together. [`confirm`] tracks the position to confirm to the server.
+//! [`frame`] decodes a frame, with support for text in the database's encoding (`charset`) and
+//! values too long for the text format (`long_values`). [`mod@tuple`] builds rows and keys from its
+//! columns, `transaction` collects them, and [`assemble`] orders the transactions. `gid` determines
+//! which branches belong together. [`confirm`] tracks the position to confirm to the server.
 
 pub mod assemble;
 pub(super) mod charset;

@@ -1,7 +1,9 @@
 //! A transaction that is being received: its writes, either in memory or already emitted as chunks.
 
 use super::tuple::TableLayout;
-use crate::record::{Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, StagedChunk, Write, WriteOp};
+use crate::record::{
+    Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, StagedChunk, Write, WriteOp,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -26,7 +28,8 @@ pub struct KnownRelation {
     pub layout: Option<Arc<TableLayout>>,
 }
 
-/// A transaction that has begun and not ended. Its writes have no position yet: `at.index` only numbers them.
+/// A transaction that has begun and not ended. Its writes have no position yet: `at.index` only
+/// numbers them.
 #[derive(Default)]
 pub struct OpenTransaction {
     xid: u32,
@@ -34,9 +37,11 @@ pub struct OpenTransaction {
     parts: Vec<SubtransactionWrites>,
     bytes: usize,
     last_index: u64,
-    /// Whether a row must be filled from another key. If so, the entire transaction is emitted in chunks.
+    /// Whether a row must be filled from another key. If so, the entire transaction is emitted in
+    /// chunks.
     needs_fill: bool,
-    /// The WAL position of the latest change, and how many earlier writes had the same one. One WAL record may contain many rows.
+    /// The WAL position of the latest change, and how many earlier writes had the same one. One WAL
+    /// record may contain many rows.
     last_wal_record: (u64, u64),
     /// How many writes were emitted in chunks, by subtransaction.
     staged: HashMap<u32, u64>,
@@ -100,7 +105,11 @@ impl OpenTransaction {
 
     /// Counts a change at this WAL position, and returns how many preceded it there.
     pub fn next_ordinal(&mut self, wal_at: u64) -> u64 {
-        self.last_wal_record = if self.last_wal_record.0 == wal_at { (wal_at, self.last_wal_record.1 + 1) } else { (wal_at, 0) };
+        self.last_wal_record = if self.last_wal_record.0 == wal_at {
+            (wal_at, self.last_wal_record.1 + 1)
+        } else {
+            (wal_at, 0)
+        };
         self.last_wal_record.1
     }
 
@@ -108,7 +117,8 @@ impl OpenTransaction {
         self.last_index += 1;
         let bytes = WRITE_OVERHEAD + key.0.len() + op_bytes(&op);
         self.needs_fill |= begins_chunk(&op);
-        let write = Write { at: OpId::new(0, self.last_index), table: layout.schema.table, key, op };
+        let write =
+            Write { at: OpId::new(0, self.last_index), table: layout.schema.table, key, op };
         self.bytes += bytes;
         match self.parts.last_mut().filter(|part| part.sub_xid == sub_xid) {
             Some(part) => {
@@ -129,7 +139,11 @@ impl OpenTransaction {
 
     /// Records that an unreplicable change was omitted.
     pub fn leave_out(&mut self, sub_xid: u32, left_out: UnreplicableChange) {
-        if !self.left_out.iter().any(|(sub, known)| *sub == sub_xid && known.table == left_out.table) {
+        if !self
+            .left_out
+            .iter()
+            .any(|(sub, known)| *sub == sub_xid && known.table == left_out.table)
+        {
             self.left_out.push((sub_xid, left_out));
         }
     }
@@ -161,11 +175,21 @@ impl OpenTransaction {
     pub fn take_chunks(&mut self, connection: u64) -> Vec<StagedChunk> {
         self.bytes = 0;
         let mut chunks = Vec::with_capacity(self.parts.len());
-        for SubtransactionWrites { sub_xid, layouts: shapes, writes, bytes } in std::mem::take(&mut self.parts) {
+        for SubtransactionWrites { sub_xid, layouts: shapes, writes, bytes } in
+            std::mem::take(&mut self.parts)
+        {
             *self.staged.entry(sub_xid).or_default() += writes.len() as u64;
             let rolled_back = Vec::new();
             let schemas = shapes.iter().map(|layout| layout.schema.clone()).collect();
-            let mut chunk = StagedChunk { connection, xid: self.xid, sub_xid, schemas, writes, rolled_back, bytes };
+            let mut chunk = StagedChunk {
+                connection,
+                xid: self.xid,
+                sub_xid,
+                schemas,
+                writes,
+                rolled_back,
+                bytes,
+            };
             if chunk.begins_with_fill() {
                 chunk.rolled_back = self.rolled_back.clone();
             }
@@ -180,7 +204,9 @@ impl OpenTransaction {
         self.needs_fill || !self.staged.is_empty() || !self.rolled_back.is_empty()
     }
 
-    /// Ends the transaction and assigns its writes their positions in `term`. Staged writes keep their indexes, with gaps where subtransactions were rolled back. The caller must take the last chunks first.
+    /// Ends the transaction and assigns its writes their positions in `term`. Staged writes keep
+    /// their indexes, with gaps where subtransactions were rolled back. The caller must take the
+    /// last chunks first.
     #[must_use]
     pub fn end(
         self,
@@ -200,18 +226,31 @@ impl OpenTransaction {
                 records,
             };
             let next_index = self.last_index + 1;
-            return FinishedTransaction { writes: Vec::new(), adopted: Some(adopted), records, next_index, bytes: 0 };
+            return FinishedTransaction {
+                writes: Vec::new(),
+                adopted: Some(adopted),
+                records,
+                next_index,
+                bytes: 0,
+            };
         }
         let mut writes: Vec<Write> = self.parts.into_iter().flat_map(|part| part.writes).collect();
         for (write, index) in writes.iter_mut().zip(1..) {
             write.at = OpId::new(term, index);
         }
         let records = writes.len() as u64;
-        FinishedTransaction { writes, adopted: None, records, next_index: records + 1, bytes: self.bytes }
+        FinishedTransaction {
+            writes,
+            adopted: None,
+            records,
+            next_index: records + 1,
+            bytes: self.bytes,
+        }
     }
 }
 
-/// Whether a write must start a new chunk: its row is filled from another key's latest earlier write, which must be emitted first.
+/// Whether a write must start a new chunk: its row is filled from another key's latest earlier
+/// write, which must be emitted first.
 #[must_use]
 pub fn begins_chunk(op: &WriteOp) -> bool {
     matches!(op, WriteOp::Put { fill_from: Some(_), .. })
@@ -219,6 +258,8 @@ pub fn begins_chunk(op: &WriteOp) -> bool {
 
 fn op_bytes(op: &WriteOp) -> usize {
     let (WriteOp::Put { row, .. } | WriteOp::Remove(row)) = op else { return 0 };
-    let cell = |cell: &Cell| std::mem::size_of::<Cell>() + if let Cell::Text(text) = cell { text.len() } else { 0 };
+    let cell = |cell: &Cell| {
+        std::mem::size_of::<Cell>() + if let Cell::Text(text) = cell { text.len() } else { 0 }
+    };
     row.cells.iter().map(cell).sum()
 }

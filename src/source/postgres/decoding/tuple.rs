@@ -12,11 +12,13 @@ pub enum ReplicaIdentity {
     /// The key columns, if the key changed.
     Key,
     Full,
-    /// Nothing that identifies the row. Either the publisher rejects updates and deletes, or see [`TableLayout::unreadable`].
+    /// Nothing that identifies the row. Either the publisher rejects updates and deletes, or see
+    /// [`TableLayout::unreadable`].
     Nothing,
 }
 
-/// The longest value that is certain to have a text form: as a `bytea`, at two characters per byte plus overhead, it fits in 1 GiB.
+/// The longest value that is certain to have a text form: as a `bytea`, at two characters per byte
+/// plus overhead, it fits in 1 GiB.
 pub const ROW_VALUE_BYTES_MAX: usize = (1 << 29) - 16;
 
 /// How many bytes of an oversized key its error quotes.
@@ -26,7 +28,8 @@ const KEY_BYTES_QUOTED: usize = 40;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnreadableChange {
     pub cause: Problem,
-    /// Whether a single row is the cause. Once that row is fixed, recopying the table is sufficient.
+    /// Whether a single row is the cause. Once that row is fixed, recopying the table is
+    /// sufficient.
     pub is_row_specific: bool,
 }
 
@@ -69,11 +72,17 @@ impl TableLayout {
         !self.schema.columns.iter().any(|column| column.key)
     }
 
-    /// Returns the write for an INSERT. `origin` distinguishes identical rows without a key. See [`Key::with_origin`].
+    /// Returns the write for an INSERT. `origin` distinguishes identical rows without a key. See
+    /// [`Key::with_origin`].
     ///
     /// # Errors
     /// The tuple does not match the table's columns.
-    pub fn insert(&self, tuple: TupleData, stream: &str, origin: (u64, u64)) -> Result<KeyedOp, UnreadableChange> {
+    pub fn insert(
+        &self,
+        tuple: TupleData,
+        stream: &str,
+        origin: (u64, u64),
+    ) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(tuple, None)?;
         let key = self.row_key(&cells, stream, origin)?;
         let row = Row { schema_version: self.schema.version, cells };
@@ -81,23 +90,42 @@ impl TableLayout {
     }
 
     /// Returns a row's key, real or synthetic.
-    fn row_key(&self, cells: &[Cell], stream: &str, (wal_at, nth): (u64, u64)) -> Result<Key, UnreadableChange> {
-        if self.is_keyless() { Ok(self.content_key(cells, stream).with_origin(wal_at, nth)) } else { self.key(cells) }
+    fn row_key(
+        &self,
+        cells: &[Cell],
+        stream: &str,
+        (wal_at, nth): (u64, u64),
+    ) -> Result<Key, UnreadableChange> {
+        if self.is_keyless() {
+            Ok(self.content_key(cells, stream).with_origin(wal_at, nth))
+        } else {
+            self.key(cells)
+        }
     }
 
     fn content_key(&self, cells: &[Cell], stream: &str) -> Key {
         Key::of_content(stream, &self.schema.columns, cells)
     }
 
-    /// Checks that old rows are sent in full, for a table whose rows cannot be identified otherwise.
+    /// Checks that old rows are sent in full, for a table whose rows cannot be identified
+    /// otherwise.
     fn check_old_rows(&self) -> Result<(), UnreadableChange> {
         match (self.identity, &self.unreadable) {
             (ReplicaIdentity::Full, _) => Ok(()),
             (_, Some(unreadable)) => {
-                let message = format!("nothing tells which row an UPDATE or DELETE means: {}", unreadable.message);
-                Err(UnreadableChange { cause: unreadable.clone().with_message(message), is_row_specific: false })
+                let message = format!(
+                    "nothing tells which row an UPDATE or DELETE means: {}",
+                    unreadable.message
+                );
+                Err(UnreadableChange {
+                    cause: unreadable.clone().with_message(message),
+                    is_row_specific: false,
+                })
             }
-            (_, None) => Err("an UPDATE or DELETE of a table without a key, which does not carry the old row".into()),
+            (_, None) => Err(
+                "an UPDATE or DELETE of a table without a key, which does not carry the old row"
+                    .into(),
+            ),
         }
     }
 
@@ -108,7 +136,9 @@ impl TableLayout {
         Ok((key, WriteOp::Remove(Row { schema_version: self.schema.version, cells: old })))
     }
 
-    /// Returns the writes for an UPDATE: the removal of the old key if the key changed, and the new key with its Put. For a table without a key, one row with the old content is removed and a new row is added.
+    /// Returns the writes for an UPDATE: the removal of the old key if the key changed, and the new
+    /// key with its Put. For a table without a key, one row with the old content is removed and a
+    /// new row is added.
     ///
     /// # Errors
     /// A tuple does not match the table's columns.
@@ -121,8 +151,10 @@ impl TableLayout {
     ) -> Result<(Option<KeyedOp>, Key, WriteOp), UnreadableChange> {
         if self.is_keyless() {
             self.check_old_rows()?;
-            let old =
-                self.cells(old.ok_or("an UPDATE of a table without a key, which does not carry the old row")?, None)?;
+            let old = self.cells(
+                old.ok_or("an UPDATE of a table without a key, which does not carry the old row")?,
+                None,
+            )?;
             let cells = self.cells(new, Some(&old))?;
             let key = self.row_key(&cells, stream, origin)?;
             return Ok((Some(self.remove(old, stream)?), key, self.put(cells, None)));
@@ -143,30 +175,56 @@ impl TableLayout {
     /// The tuple does not match the table's columns.
     pub fn delete(&self, old: TupleData, stream: &str) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(old, None)?;
-        if self.is_keyless() { self.remove(cells, stream) } else { Ok((self.key(&cells)?, WriteOp::Delete)) }
+        if self.is_keyless() {
+            self.remove(cells, stream)
+        } else {
+            Ok((self.key(&cells)?, WriteOp::Delete))
+        }
     }
 
-    /// Returns the key and row for a line of a copy. A later attempt replaces all rows of this one, so the line number is enough to distinguish rows without a key.
+    /// Returns the key and row for a line of a copy. A later attempt replaces all rows of this one,
+    /// so the line number is enough to distinguish rows without a key.
     ///
     /// # Errors
     /// The cells do not match the table's columns.
-    pub fn copied_row(&self, cells: Vec<Cell>, stream: &str, number: u64) -> Result<(Key, Row), UnreadableChange> {
+    pub fn copied_row(
+        &self,
+        cells: Vec<Cell>,
+        stream: &str,
+        number: u64,
+    ) -> Result<(Key, Row), UnreadableChange> {
         if cells.len() != self.schema.columns.len() {
-            return Err(format!("{} columns where the table has {}", cells.len(), self.schema.columns.len()).into());
+            return Err(format!(
+                "{} columns where the table has {}",
+                cells.len(),
+                self.schema.columns.len()
+            )
+            .into());
         }
         let key = self.row_key(&cells, stream, (0, number))?;
         Ok((key, Row { schema_version: self.schema.version, cells }))
     }
 
     fn put(&self, cells: Vec<Cell>, fill_from: Option<Key>) -> WriteOp {
-        WriteOp::Put { row: Row { schema_version: self.schema.version, cells }, fill_from, is_insert: false }
+        WriteOp::Put {
+            row: Row { schema_version: self.schema.version, cells },
+            fill_from,
+            is_insert: false,
+        }
     }
 
-    /// Returns a tuple's cells. Values that were not sent are taken from the old row if it has them: all columns under REPLICA IDENTITY FULL, otherwise the key columns (which are always sent if the key is stored out of line).
+    /// Returns a tuple's cells. Values that were not sent are taken from the old row if it has
+    /// them: all columns under REPLICA IDENTITY FULL, otherwise the key columns (which are always
+    /// sent if the key is stored out of line).
     fn cells(&self, tuple: TupleData, old: Option<&[Cell]>) -> Result<Vec<Cell>, UnreadableChange> {
         let columns = &self.schema.columns;
         if tuple.columns.len() != columns.len() {
-            return Err(format!("{} columns where the table has {}", tuple.columns.len(), columns.len()).into());
+            return Err(format!(
+                "{} columns where the table has {}",
+                tuple.columns.len(),
+                columns.len()
+            )
+            .into());
         }
         if let Some(position) = tuple.columns.iter().position(|column| column.data_type == b'b') {
             return Err(UnreadableChange::row_specific(too_long_message(self, &tuple, position)));
@@ -178,7 +236,10 @@ impl TableLayout {
                 let known = self.identity == ReplicaIdentity::Full || columns[index].key;
                 Ok(old.filter(|_| known).map_or(Cell::Unchanged, |old| old[index].clone()))
             }
-            other => Err(format!("column {:?} came in the unknown form {other}", columns[index].name).into()),
+            other => {
+                Err(format!("column {:?} came in the unknown form {other}", columns[index].name)
+                    .into())
+            }
         };
         tuple.columns.into_iter().enumerate().map(cell).collect()
     }
@@ -187,15 +248,20 @@ impl TableLayout {
         let columns = self.schema.columns.iter().zip(cells).filter(|(column, _)| column.key);
         let texts = columns.map(|(column, cell)| match cell {
             Cell::Text(text) => Ok(text),
-            Cell::Null => Err(UnreadableChange::from(format!("the key column {:?} is NULL", column.name))),
+            Cell::Null => {
+                Err(UnreadableChange::from(format!("the key column {:?} is NULL", column.name)))
+            }
             Cell::Unchanged => Err(format!("the key column {:?} was not sent", column.name).into()),
         });
         let texts: Vec<&Bytes> = texts.collect::<Result<_, _>>()?;
         let key = Key::from_columns(texts.iter().map(|text| &text[..]));
         if key.0.len() > KEY_BYTES_MAX {
-            let begin = texts.first().map(|text| String::from_utf8_lossy(&text[..text.len().min(KEY_BYTES_QUOTED)]));
+            let begin = texts
+                .first()
+                .map(|text| String::from_utf8_lossy(&text[..text.len().min(KEY_BYTES_QUOTED)]));
             return Err(UnreadableChange::row_specific(format!(
-                "the key of the row ({}…) takes {} bytes, and the limit is {KEY_BYTES_MAX}: shorten it",
+                "the key of the row ({}…) takes {} bytes, and the limit is {KEY_BYTES_MAX}: \
+                 shorten it",
                 begin.unwrap_or_default(),
                 key.0.len()
             )));
@@ -207,13 +273,16 @@ impl TableLayout {
 /// Returns the error message for a row with a value that has no text form.
 fn too_long_message(layout: &TableLayout, tuple: &TupleData, index: usize) -> String {
     let key = layout.schema.columns.iter().zip(&tuple.columns).filter(|(column, _)| column.key);
-    let key = key.map(|(_, value)| String::from_utf8_lossy(&value.clone().into_bytes()).chars().take(40).collect());
+    let key = key.map(|(_, value)| {
+        String::from_utf8_lossy(&value.clone().into_bytes()).chars().take(40).collect()
+    });
     let key: Vec<String> = key.collect();
     let column = layout.schema.columns.get(index).map_or("", |column| &column.name);
     let bytes = tuple.columns.get(index).map_or(0, |value| value.clone().into_bytes().len());
     format!(
-        "column {column:?} of the row ({}) takes {bytes} bytes, which PostgreSQL cannot write as text (the limit is \
-         {ROW_VALUE_BYTES_MAX}): delete the row at the source, or make the value shorter",
+        "column {column:?} of the row ({}) takes {bytes} bytes, which PostgreSQL cannot write as \
+         text (the limit is {ROW_VALUE_BYTES_MAX}): delete the row at the source, or make the \
+         value shorter",
         key.join(", ")
     )
 }
@@ -260,7 +329,8 @@ mod tests {
 
     #[test]
     fn an_update_that_keeps_its_key_is_one_put() {
-        let (old, at, op) = layout(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", (7, 0)).unwrap();
+        let (old, at, op) =
+            layout(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", (7, 0)).unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 ~ -".into()));
     }
 
@@ -269,7 +339,10 @@ mod tests {
         let (old, at, op) = layout(ReplicaIdentity::Key)
             .update(Some(tuple(["1", "-", "-"])), tuple(["2", "~", "n"]), "a", (7, 0))
             .unwrap();
-        assert_eq!((old, at, cells(&op)), (Some((key("1"), WriteOp::Delete)), key("2"), "2 ~ n".into()));
+        assert_eq!(
+            (old, at, cells(&op)),
+            (Some((key("1"), WriteOp::Delete)), key("2"), "2 ~ n".into())
+        );
         assert!(matches!(op, WriteOp::Put { fill_from: Some(from), .. } if from == key("1")));
     }
 
@@ -287,26 +360,53 @@ mod tests {
         let (old, at, op) = layout(ReplicaIdentity::Key)
             .update(Some(tuple(["1", "-", "-"])), tuple(["~", "b", "~"]), "a", (7, 0))
             .unwrap();
-        assert_eq!((old, at, cells(&op)), (None, key("1"), "1 b ~".into()), "NULLs of the old key are no values");
+        assert_eq!(
+            (old, at, cells(&op)),
+            (None, key("1"), "1 b ~".into()),
+            "NULLs of the old key are no values"
+        );
     }
 
     #[test]
     fn identity_full_fills_everything_from_the_old_row() {
         let layout = layout(ReplicaIdentity::Full);
-        let (old, at, op) = layout.update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", (7, 0)).unwrap();
+        let (old, at, op) = layout
+            .update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", (7, 0))
+            .unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 b -".into()));
-        assert_eq!(layout.delete(tuple(["1", "b", "-"]), "a").unwrap(), (key("1"), WriteOp::Delete));
+        assert_eq!(
+            layout.delete(tuple(["1", "b", "-"]), "a").unwrap(),
+            (key("1"), WriteOp::Delete)
+        );
     }
 
     #[test]
     fn a_mismatched_tuple_is_an_error() {
         let layout = layout(ReplicaIdentity::Key);
-        assert!(layout.delete(TupleData::new(vec![]), "a").unwrap_err().cause.message.contains("0 columns"));
-        assert!(layout.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL"));
         assert!(
-            layout.update(None, tuple(["~", "b", "c"]), "a", (7, 0)).unwrap_err().cause.message.contains("not sent")
+            layout
+                .delete(TupleData::new(vec![]), "a")
+                .unwrap_err()
+                .cause
+                .message
+                .contains("0 columns")
         );
-        let binary = TupleData::new(vec![ColumnData::binary(vec![1]), ColumnData::null(), ColumnData::null()]);
+        assert!(
+            layout.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL")
+        );
+        assert!(
+            layout
+                .update(None, tuple(["~", "b", "c"]), "a", (7, 0))
+                .unwrap_err()
+                .cause
+                .message
+                .contains("not sent")
+        );
+        let binary = TupleData::new(vec![
+            ColumnData::binary(vec![1]),
+            ColumnData::null(),
+            ColumnData::null(),
+        ]);
         assert!(layout.delete(binary, "a").unwrap_err().cause.message.contains("as text"));
     }
 }

@@ -1,6 +1,9 @@
 //! A socket that is read in bursts.
 //!
-//! A server sends every change separately, and each packet wakes the task that polls the socket. At ten thousand transactions per second, the wakeups cost more than the reads, and the server bears part of that cost. A busy socket is therefore deregistered from the reactor. The kernel buffers the incoming data, which is read every two milliseconds until the traffic drops.
+//! A server sends every change separately, and each packet wakes the task that polls the socket. At
+//! ten thousand transactions per second, the wakeups cost more than the reads, and the server bears
+//! part of that cost. A busy socket is therefore deregistered from the reactor. The kernel buffers
+//! the incoming data, which is read every two milliseconds until the traffic drops.
 
 use crate::limits::{BURST_BYTES_PER_MS, BURST_PAUSE};
 use std::future::Future;
@@ -56,7 +59,12 @@ impl BurstSocket {
         let since = Instant::now();
         let load = Load { since, bytes: 0, is_high: false };
         let buffer = vec![0; READ_BYTES].into_boxed_slice();
-        Self { socket: Socket::Registered(socket), pause: Box::pin(sleep_until(since)), load, buffer }
+        Self {
+            socket: Socket::Registered(socket),
+            pause: Box::pin(sleep_until(since)),
+            load,
+            buffer,
+        }
     }
 
     /// Deregisters the socket from the reactor.
@@ -78,7 +86,11 @@ impl BurstSocket {
 }
 
 impl AsyncRead for BurstSocket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
             match &mut this.socket {
@@ -103,8 +115,12 @@ impl AsyncRead for BurstSocket {
                             return Poll::Ready(Ok(()));
                         }
                         Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                        Err(error) if error.kind() != ErrorKind::WouldBlock => return Poll::Ready(Err(error)),
-                        Err(_) if this.load.is_high() => this.pause.as_mut().reset(Instant::now() + BURST_PAUSE),
+                        Err(error) if error.kind() != ErrorKind::WouldBlock => {
+                            return Poll::Ready(Err(error));
+                        }
+                        Err(_) if this.load.is_high() => {
+                            this.pause.as_mut().reset(Instant::now() + BURST_PAUSE)
+                        }
                         Err(_) => this.register()?,
                     }
                 }
@@ -115,7 +131,11 @@ impl AsyncRead for BurstSocket {
 }
 
 impl AsyncWrite for BurstSocket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         loop {
             match &mut this.socket {
@@ -140,7 +160,9 @@ impl AsyncWrite for BurstSocket {
         self.register()?;
         match &mut self.socket {
             Socket::Registered(socket) => Pin::new(socket).poll_shutdown(cx),
-            Socket::Deregistered(_) | Socket::Lost => Poll::Ready(Err(ErrorKind::NotConnected.into())),
+            Socket::Deregistered(_) | Socket::Lost => {
+                Poll::Ready(Err(ErrorKind::NotConnected.into()))
+            }
         }
     }
 }

@@ -14,7 +14,8 @@ const OTHER_DECODER: &str =
     "SELECT FROM pg_catalog.current_setting('citus.enable_change_data_capture', true) AS capture
      WHERE capture = 'on' AND NOT pg_catalog.has_parameter_privilege('dynamic_library_path', 'SET')";
 
-/// Lists what a publication lacks. Shards are created and dropped, so their entire schema must be published.
+/// Lists what a publication lacks. Shards are created and dropped, so their entire schema must be
+/// published.
 const UNPUBLISHED: &str = "
     SELECT pg_catalog.string_agg(lacks, ', ' ORDER BY lacks) FROM pg_catalog.pg_publication p, LATERAL (
         SELECT pg_catalog.format('TABLES IN SCHEMA %I', n.nspname) FROM pg_catalog.pg_namespace n
@@ -26,7 +27,9 @@ const UNPUBLISHED: &str = "
     ) AS l (lacks)
     WHERE p.pubname = $1 AND NOT p.puballtables";
 
-/// Restores the standard pgoutput. Citus's change data capture replaces it with a decoder that hides `pg_dist_transaction`. If the user lacks the privilege to undo that, [`setup_errors`] reports it.
+/// Restores the standard pgoutput. Citus's change data capture replaces it with a decoder that
+/// hides `pg_dist_transaction`. If the user lacks the privilege to undo that, [`setup_errors`]
+/// reports it.
 pub async fn use_plain_decoder(session: &mut impl Session) -> Result<(), Failure> {
     let captures = "SELECT pg_catalog.current_setting('citus.enable_change_data_capture', true)";
     if session.query_value(captures).await?.as_deref() != Some("on") {
@@ -55,7 +58,8 @@ pub async fn replicated(
     Ok(tables)
 }
 
-/// Returns why the distributed tables among these cannot be replicated: each cause with the SQL that fixes it, if any.
+/// Returns why the distributed tables among these cannot be replicated: each cause with the SQL
+/// that fixes it, if any.
 pub async fn setup_errors(
     sql: &mut Sql,
     publication: &str,
@@ -66,14 +70,15 @@ pub async fn setup_errors(
     if tables.is_empty() {
         return Ok(Vec::new());
     }
-    let mut causes = Vec::from_iter(unknown_version(&citus_version(sql).await?.unwrap_or_default()));
+    let mut causes =
+        Vec::from_iter(unknown_version(&citus_version(sql).await?.unwrap_or_default()));
     causes.extend(tables.iter().filter_map(|table| table.missing_shard()));
     if gids.transaction("citus_0_1_2_3") != gids.transaction("citus_0_1_2_4") {
         causes.push("source.gid_pattern does not join the gids of Citus; remove it".into());
     }
     if !sql.query(OTHER_DECODER, &[]).await?.is_empty() {
-        let cause = "citus.enable_change_data_capture hides which parts make a transaction; turn it off and restart the server, \
-                     or grant the user SET ON PARAMETER dynamic_library_path";
+        let cause = "citus.enable_change_data_capture hides which parts make a transaction; turn it off \
+             and restart the server, or grant the user SET ON PARAMETER dynamic_library_path";
         causes.push(cause.into());
     }
     let mut errors: Vec<_> = causes.into_iter().map(|cause| (cause, String::new())).collect();
@@ -87,16 +92,20 @@ fn unknown_version(version: &str) -> Option<String> {
     let (oldest, newest) = VERSIONS.into_inner();
     major.is_none_or(|major| !VERSIONS.contains(&major)).then(|| {
         format!(
-            "its Citus is of version {version}, and this untorn knows {oldest} to {newest}; upgrade the older of the two, or \
-             exclude the distributed tables"
+            "its Citus is of version {version}, and this untorn knows {oldest} to {newest}; \
+             upgrade the older of the two, or exclude the distributed tables"
         )
     })
 }
 
-async fn unpublished(sql: &mut Sql, publication: &str, schemas: &[&str]) -> Result<Option<(String, String)>, Failure> {
+async fn unpublished(
+    sql: &mut Sql,
+    publication: &str,
+    schemas: &[&str],
+) -> Result<Option<(String, String)>, Failure> {
     let missing = sql.query(UNPUBLISHED, &[&publication, &schemas]).await?;
-    let all_kinds =
-        "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND pubinsert AND pubupdate AND pubdelete";
+    let all_kinds = "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND pubinsert AND pubupdate \
+         AND pubdelete";
     let change = match missing.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
         Some(missing) => format!("ADD {missing}"),
         None if sql.query(all_kinds, &[&publication]).await?.is_empty() => {
@@ -104,8 +113,13 @@ async fn unpublished(sql: &mut Sql, publication: &str, schemas: &[&str]) -> Resu
         }
         None => return Ok(None),
     };
-    let cause = format!("publication {publication:?} lacks changes of Citus's shards, placements or transactions");
+    let cause = format!(
+        "publication {publication:?} lacks changes of Citus's shards, placements or transactions"
+    );
     let alter = format!("ALTER PUBLICATION {} {change}", quote(publication));
     // Citus does not propagate this statement for its own tables to other nodes.
-    Ok(Some((cause, format!("BEGIN; SET LOCAL citus.enable_ddl_propagation = off; {alter}; COMMIT;"))))
+    Ok(Some((
+        cause,
+        format!("BEGIN; SET LOCAL citus.enable_ddl_propagation = off; {alter}; COMMIT;"),
+    )))
 }

@@ -1,6 +1,9 @@
 //! Checks that a server decodes everything after a position.
 //!
-//! Decoding starts from a snapshot that the server saved in `pg_logical/snapshots`. A slot that was copied to a standby lacks that snapshot. The server then waits until all running transactions have ended, and silently skips whatever commits in the meantime. Only its notices reveal this. They are recognized by their source location, because their text may be in any language.
+//! Decoding starts from a snapshot that the server saved in `pg_logical/snapshots`. A slot that was
+//! copied to a standby lacks that snapshot. The server then waits until all running transactions
+//! have ended, and silently skips whatever commits in the meantime. Only its notices reveal this.
+//! They are recognized by their source location, because their text may be in any language.
 
 use crate::postgres::{Failure, ServerMessage};
 use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
@@ -31,8 +34,12 @@ impl ConsistencyWatch {
             self.is_building = true;
         }
         // The notices before the final one contain the number of transactions that they wait for.
-        let waits = notice.detail.as_ref().is_none_or(|detail| detail.contains(|c: char| c.is_ascii_digit()));
-        let consistent = position_in(&notice.message).filter(|_| notice.file == "snapbuild.c" && !waits);
+        let waits = notice
+            .detail
+            .as_ref()
+            .is_none_or(|detail| detail.contains(|c: char| c.is_ascii_digit()));
+        let consistent =
+            position_in(&notice.message).filter(|_| notice.file == "snapbuild.c" && !waits);
         if let Some(position) = consistent {
             self.on_position(position)?;
             self.is_building = false;
@@ -49,8 +56,8 @@ impl ConsistencyWatch {
             return Ok(());
         }
         let message = format!(
-            "the server passes over what committed after {}: it lacks the slot's snapshot in pg_logical/snapshots, as it does after \
-             a failover to a slot that was only copied",
+            "the server passes over what committed after {}: it lacks the slot's snapshot in \
+             pg_logical/snapshots, as it does after a failover to a slot that was only copied",
             lsn(self.received)
         );
         Err(Failure::new(STREAM_GAP, message))
@@ -78,8 +85,10 @@ mod tests {
     fn is_consistent(notices: &[[&str; 3]], then_at: u64) -> bool {
         let mut watch = ConsistencyWatch::after(0x200);
         let mut receive = |[routine, message, detail]: &[&str; 3]| {
-            let (mut notice, file) =
-                (ServerMessage::default(), if routine.starts_with("Snap") { "snapbuild.c" } else { "logical.c" });
+            let (mut notice, file) = (
+                ServerMessage::default(),
+                if routine.starts_with("Snap") { "snapbuild.c" } else { "logical.c" },
+            );
             [(b'R', routine), (b'M', message), (b'D', detail), (b'F', &file)]
                 .into_iter()
                 .for_each(|(k, v)| notice.set_field(k, v));
@@ -90,8 +99,11 @@ mod tests {
 
     #[test]
     fn the_snapshot_must_not_be_after_the_received_position() {
-        let begins =
-            ["CreateDecodingContext", "starting logical decoding", "Streaming after 0/100, reading WAL from 0/80."];
+        let begins = [
+            "CreateDecodingContext",
+            "starting logical decoding",
+            "Streaming after 0/100, reading WAL from 0/80.",
+        ];
         let waits = [
             "SnapBuildFindSnapshot",
             "found initial consistent point at 0/80",
@@ -102,9 +114,17 @@ mod tests {
             "論理デコードは一貫性ポイントを0/80で発見しました",
             "保存されたスナップショットを使って開始します。",
         ];
-        let late = ["SnapBuildFindSnapshot", "found consistent point at 0/2A8", "There are no running transactions."];
+        let late = [
+            "SnapBuildFindSnapshot",
+            "found consistent point at 0/2A8",
+            "There are no running transactions.",
+        ];
         assert!(is_consistent(&[], 0x900), "a server that says nothing is believed");
         assert!(is_consistent(&[begins, saved], 0x900) && is_consistent(&[begins, waits], 0x200));
-        assert!(!is_consistent(&[begins], 0x201) && !is_consistent(&[begins, waits], 0x201) && !is_consistent(&[begins, waits, late], 0));
+        assert!(
+            !is_consistent(&[begins], 0x201)
+                && !is_consistent(&[begins, waits], 0x201)
+                && !is_consistent(&[begins, waits, late], 0)
+        );
     }
 }

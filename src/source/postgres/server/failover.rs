@@ -1,6 +1,11 @@
-//! Checks whether a stream may continue on the connected server. That may be the server it was read from, a promoted standby, the result of `pg_upgrade` (see `upgrade`), or an unrelated server.
+//! Checks whether a stream may continue on the connected server. That may be the server it was read
+//! from, a promoted standby, the result of `pg_upgrade` (see `upgrade`), or an unrelated server.
 //!
-//! A promotion starts a new timeline, whose history records where it forked from each earlier one. The transaction log stores the checkpoint's timeline, which shows whether the checkpoint is on the common part of both. If it is after the fork, the replica has transactions that the promoted standby never received. They no longer exist anywhere else, and the standby's own transactions at the same positions would be mistaken for them.
+//! A promotion starts a new timeline, whose history records where it forked from each earlier one.
+//! The transaction log stores the checkpoint's timeline, which shows whether the checkpoint is on
+//! the common part of both. If it is after the fork, the replica has transactions that the promoted
+//! standby never received. They no longer exist anywhere else, and the standby's own transactions
+//! at the same positions would be mistaken for them.
 
 use super::wire::ReplicationSession;
 use crate::postgres::{Failure, Sql};
@@ -20,7 +25,8 @@ pub struct ServerIdentity {
     pub database_oid: u32,
     /// The server's major version, or 0 if it was not recorded.
     pub version: u32,
-    /// Every transaction with a lower XID had ended when this was read. In the transaction log it also means that their changes are at or before the checkpoint. 0 if it was not recorded.
+    /// Every transaction with a lower XID had ended when this was read. In the transaction log it
+    /// also means that their changes are at or before the checkpoint. 0 if it was not recorded.
     pub xmin: u64,
 }
 
@@ -36,23 +42,27 @@ impl fmt::Display for ServerIdentity {
 }
 
 impl ServerIdentity {
-    /// Parses the form stored in the transaction log. A log from an older untorn has only the form used in messages.
+    /// Parses the form stored in the transaction log. A log from an older untorn has only the form
+    /// used in messages.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let (server, database) = text.split_once('/').unwrap_or((text, ""));
         let (system, numbers) = server.split_once('@').unwrap_or((server, ""));
         let mut numbers = numbers.split('.');
-        let mut number = || numbers.next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
+        let mut number =
+            || numbers.next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
         let mut small = || u32::try_from(number()).unwrap_or(0);
         let (timeline, version, database_oid) = (small(), small(), small());
         let (system, database) = (system.to_owned(), database.to_owned());
         Self { system, timeline, database, database_oid, version, xmin: number() }
     }
 
-    /// Returns the form stored in the transaction log. An older untorn parses it as an identity without a timeline.
+    /// Returns the form stored in the transaction log. An older untorn parses it as an identity
+    /// without a timeline.
     #[must_use]
     pub fn encode(&self) -> String {
-        let Self { system, timeline, database, database_oid: database_id, version, xmin: ended } = self;
+        let Self { system, timeline, database, database_oid: database_id, version, xmin: ended } =
+            self;
         match database_id {
             0 => self.to_string(),
             _ => format!("{system}@{timeline}.{version}.{database_id}.{ended}/{database}"),
@@ -68,7 +78,8 @@ impl ServerIdentity {
              FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()";
         let more = session.command(more).await?;
         let number = |index: usize| more.get(index)?.as_deref()?.parse::<u64>().ok();
-        let small = |index: usize| number(index).and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
+        let small =
+            |index: usize| number(index).and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
         Ok(Self {
             system: part(0),
             timeline: part(1).parse().unwrap_or(0),
@@ -79,7 +90,8 @@ impl ServerIdentity {
         })
     }
 
-    /// Reads the server's identity over an SQL session. A server in recovery does not report its timeline.
+    /// Reads the server's identity over an SQL session. A server in recovery does not report its
+    /// timeline.
     pub async fn query(sql: &mut Sql) -> Result<Self, Failure> {
         let query = "SELECT s.system_identifier || '@' || CASE WHEN pg_catalog.pg_is_in_recovery() THEN 0 ELSE
                 ('x' || left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8))::bit(32)::int END
@@ -106,14 +118,17 @@ impl ServerIdentity {
             && (timelines.contains(&0) || self.timeline == other.timeline)
     }
 
-    /// Checks that this server can continue a stream that was read from the `logged` server up to `after`. `history` is this server's timeline history, which is empty for timeline 1.
+    /// Checks that this server can continue a stream that was read from the `logged` server up to
+    /// `after`. `history` is this server's timeline history, which is empty for timeline 1.
     ///
     /// # Errors
     /// It cannot. The problem has the reason, the risk and a remedy.
     pub fn check_continues(&self, logged: &Self, history: &str, after: u64) -> Result<(), Problem> {
         if self.system != logged.system {
-            let problem = Problem::from(format!("another server answers: {self} instead of {logged}"));
-            return Err(problem.with_remedy("correct the URL, or remove this source server and add it again"));
+            let problem =
+                Problem::from(format!("another server answers: {self} instead of {logged}"));
+            return Err(problem
+                .with_remedy("correct the URL, or remove this source server and add it again"));
         }
         if !self.is_same_database(logged) {
             let message = format!(
@@ -121,7 +136,8 @@ impl ServerIdentity {
                 self.database, self.database_oid, logged.database, logged.database_oid
             );
             return Err(Problem::new(Kind::SlotLost, message).with_remedy(format!(
-                "if that one was renamed, name it in the URL as it is called now: SELECT datname FROM pg_database WHERE oid = {}",
+                "if that one was renamed, name it in the URL as it is called now: SELECT datname \
+                 FROM pg_database WHERE oid = {}",
                 logged.database_oid
             )));
         }
@@ -130,23 +146,29 @@ impl ServerIdentity {
         }
         if logged.timeline > self.timeline {
             let message = format!(
-                "an old primary answers: it is on timeline {}, and timeline {} was followed already",
+                "an old primary answers: it is on timeline {}, and timeline {} was followed \
+                 already",
                 self.timeline, logged.timeline
             );
-            return Err(Problem::new(Kind::SlotLost, message)
-                .with_remedy("name the new primary in the URL, and do not let the old one take writes"));
+            return Err(Problem::new(Kind::SlotLost, message).with_remedy(
+                "name the new primary in the URL, and do not let the old one take writes",
+            ));
         }
         let Some(fork) = fork_position(history, logged.timeline) else {
             let message = format!(
-                "the server is on timeline {}, which does not come from timeline {} that was followed",
+                "the server is on timeline {}, which does not come from timeline {} that was \
+                 followed",
                 self.timeline, logged.timeline
             );
-            return Err(Problem::new(Kind::SlotLost, message).with_remedy("name the server that does"));
+            return Err(
+                Problem::new(Kind::SlotLost, message).with_remedy("name the server that does")
+            );
         };
         if after > fork {
             let message = format!(
-                "the server was restored to an earlier point, or a standby was promoted that had not received everything: \
-                 timeline {} begins at {}, and the replica was taken up to {}. What committed in between is not on this server",
+                "the server was restored to an earlier point, or a standby was promoted that had \
+                 not received everything: timeline {} begins at {}, and the replica was taken up \
+                 to {}. What committed in between is not on this server",
                 self.timeline,
                 lsn(fork),
                 lsn(after)
@@ -158,7 +180,10 @@ impl ServerIdentity {
 }
 
 /// Returns the contents of a server's timeline history file.
-pub async fn timeline_history(session: &mut ReplicationSession, timeline: u32) -> Result<String, Failure> {
+pub async fn timeline_history(
+    session: &mut ReplicationSession,
+    timeline: u32,
+) -> Result<String, Failure> {
     if timeline <= 1 {
         return Ok(String::new());
     }
@@ -166,7 +191,8 @@ pub async fn timeline_history(session: &mut ReplicationSession, timeline: u32) -
     Ok(row.get(1).cloned().flatten().unwrap_or_default())
 }
 
-/// Returns where a history forked from a timeline. Each line has a timeline, its end position, and the reason.
+/// Returns where a history forked from a timeline. Each line has a timeline, its end position, and
+/// the reason.
 fn fork_position(history: &str, timeline: u32) -> Option<u64> {
     history.lines().find_map(|line| {
         let mut words = line.split_whitespace();
@@ -178,10 +204,16 @@ fn fork_position(history: &str, timeline: u32) -> Option<u64> {
 mod tests {
     use super::*;
 
-    const HISTORY: &str = "1\t0/3000148\tno recovery target specified\n\n2\t0/5000000\tbefore 2026-01-01 00:00:00+00\n";
+    const HISTORY: &str = "1\t0/3000148\tno recovery target specified\n\n2\t0/5000000\tbefore \
+         2026-01-01 00:00:00+00\n";
 
     fn on(timeline: u32) -> ServerIdentity {
-        ServerIdentity { system: "74".into(), timeline, database: "a/b@c".into(), ..ServerIdentity::default() }
+        ServerIdentity {
+            system: "74".into(),
+            timeline,
+            database: "a/b@c".into(),
+            ..ServerIdentity::default()
+        }
     }
 
     fn numbered(database_oid: u32, database: &str) -> ServerIdentity {
@@ -194,23 +226,39 @@ mod tests {
         for identity in [on(0), on(7), numbered(5, "a/b@c")] {
             assert_eq!(ServerIdentity::parse(&identity.encode()), identity);
         }
-        assert_eq!((on(7).encode(), numbered(5, "a").to_string()), ("74@7/a/b@c".into(), "74@7/a".into()));
+        assert_eq!(
+            (on(7).encode(), numbered(5, "a").to_string()),
+            ("74@7/a/b@c".into(), "74@7/a".into())
+        );
         assert_eq!(numbered(5, "a/b@c").encode(), "74@7.17.5.8589934592/a/b@c");
     }
 
     #[test]
     fn an_old_primary_is_another_server() {
-        assert!(on(2).is_same_server(&on(2)) && on(0).is_same_server(&on(2)) && !on(1).is_same_server(&on(2)));
+        assert!(
+            on(2).is_same_server(&on(2))
+                && on(0).is_same_server(&on(2))
+                && !on(1).is_same_server(&on(2))
+        );
         assert!(!ServerIdentity { system: "75".into(), ..on(2) }.is_same_server(&on(2)));
     }
 
     #[test]
     fn a_database_that_was_renamed_is_the_same_and_one_that_took_its_name_is_not() {
-        assert!(numbered(5, "store").is_same_server(&numbered(5, "shop")) && !numbered(6, "shop").is_same_server(&numbered(5, "shop")));
+        assert!(
+            numbered(5, "store").is_same_server(&numbered(5, "shop"))
+                && !numbered(6, "shop").is_same_server(&numbered(5, "shop"))
+        );
         assert_eq!(numbered(5, "store").check_continues(&numbered(5, "shop"), "", 1), Ok(()));
-        let other = numbered(6, "shop").check_continues(&numbered(5, "shop"), "", 1).unwrap_err().to_string();
+        let other = numbered(6, "shop")
+            .check_continues(&numbered(5, "shop"), "", 1)
+            .unwrap_err()
+            .to_string();
         assert!(other.contains("\"shop\" (number 6) instead of \"shop\" (number 5)"), "{other}");
-        assert!(numbered(5, "a/b@c").is_same_server(&on(7)) && !numbered(5, "b").is_same_server(&on(7)), "an older log has the name only");
+        assert!(
+            numbered(5, "a/b@c").is_same_server(&on(7)) && !numbered(5, "b").is_same_server(&on(7)),
+            "an older log has the name only"
+        );
     }
 
     #[test]
@@ -218,11 +266,30 @@ mod tests {
         assert_eq!(on(3).check_continues(&on(1), HISTORY, 0x300_0148), Ok(()));
         assert_eq!(on(3).check_continues(&on(2), HISTORY, 0x4ff_ffff), Ok(()));
         assert_eq!(on(3).check_continues(&on(3), HISTORY, u64::MAX), Ok(()));
-        assert_eq!(on(3).check_continues(&on(0), HISTORY, 1), Ok(()), "nothing is known of an older log");
+        assert_eq!(
+            on(3).check_continues(&on(0), HISTORY, 1),
+            Ok(()),
+            "nothing is known of an older log"
+        );
         let lost = on(3).check_continues(&on(1), HISTORY, 0x300_0149).unwrap_err().to_string();
-        assert!(lost.contains("begins at 0/3000148, and the replica was taken up to 0/3000149"), "{lost}");
-        assert!(on(1).check_continues(&on(2), "", 0).unwrap_err().to_string().starts_with("an old primary answers"));
-        assert!(on(9).check_continues(&on(4), HISTORY, 0).unwrap_err().to_string().contains("does not come from timeline 4"));
+        assert!(
+            lost.contains("begins at 0/3000148, and the replica was taken up to 0/3000149"),
+            "{lost}"
+        );
+        assert!(
+            on(1)
+                .check_continues(&on(2), "", 0)
+                .unwrap_err()
+                .to_string()
+                .starts_with("an old primary answers")
+        );
+        assert!(
+            on(9)
+                .check_continues(&on(4), HISTORY, 0)
+                .unwrap_err()
+                .to_string()
+                .contains("does not come from timeline 4")
+        );
         let other = ServerIdentity { system: "75".into(), ..on(1) };
         assert!(
             other

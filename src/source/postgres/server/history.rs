@@ -1,6 +1,10 @@
 //! Checks that a server still has the history that was read from it.
 //!
-//! A server that is restored from a disk snapshot, or a standby that is promoted to a previously used timeline number, has the same identity and eventually reaches the same positions. Its slot, however, is still where it was before the histories diverged. So whenever the slot is behind the checkpoint, the WAL between them is decoded again without being consumed, and must end with the commit that the transaction log has recorded.
+//! A server that is restored from a disk snapshot, or a standby that is promoted to a previously
+//! used timeline number, has the same identity and eventually reaches the same positions. Its slot,
+//! however, is still where it was before the histories diverged. So whenever the slot is behind the
+//! checkpoint, the WAL between them is decoded again without being consumed, and must end with the
+//! commit that the transaction log has recorded.
 
 use super::slot::SlotReadOptions;
 use crate::postgres::{Failure, Sql, timestamp};
@@ -10,7 +14,11 @@ use crate::source::postgres::decoding::frame::{PROTOCOL_VERSION, lsn};
 use pg_walstream::protocol::LogicalReplicationParser;
 
 /// Returns the last transaction that ends between the slot's position and the checkpoint.
-pub async fn last_commit(sql: &mut Sql, slot: &SlotReadOptions, checkpoint: u64) -> Result<Option<LastCommit>, Failure> {
+pub async fn last_commit(
+    sql: &mut Sql,
+    slot: &SlotReadOptions,
+    checkpoint: u64,
+) -> Result<Option<LastCommit>, Failure> {
     // Disable encoding conversion, so that it cannot fail.
     sql.text("SET client_encoding = 'SQL_ASCII'").await?;
     let query = format!(
@@ -28,25 +36,34 @@ pub async fn last_commit(sql: &mut Sql, slot: &SlotReadOptions, checkpoint: u64)
         _ => 30,
     };
     message.iter_mut().skip(fixed).filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
-    let parsed =
-        LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION).parse_wal_message_bytes(message.into());
+    let parsed = LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION)
+        .parse_wal_message_bytes(message.into());
     let parsed = parsed.map_err(Failure::connection)?;
     Ok(end_of(&parsed.message, row.get::<_, &str>(0).parse().unwrap_or_default()))
 }
 
-/// Describes how the server's history differs, if it does. `found` is the result of [`last_commit`] for a slot at `slot_at`.
+/// Describes how the server's history differs, if it does. `found` is the result of [`last_commit`]
+/// for a slot at `slot_at`.
 #[must_use]
 pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -> Option<String> {
     let is_in_overlap = logged.xid != 0 && logged.end > slot_at;
     let describe = |commit: LastCommit| {
-        format!("transaction {} at {} ({})", commit.xid, lsn(commit.end), timestamp::utc(commit.time.micros()))
+        format!(
+            "transaction {} at {} ({})",
+            commit.xid,
+            lsn(commit.end),
+            timestamp::utc(commit.time.micros())
+        )
     };
     match found {
         Some(found) if found == logged => None,
-        Some(found) if found.end > logged.end.max(slot_at) => {
-            Some(format!("it has {}, where it had none when that position was read", describe(found)))
+        Some(found) if found.end > logged.end.max(slot_at) => Some(format!(
+            "it has {}, where it had none when that position was read",
+            describe(found)
+        )),
+        _ => {
+            is_in_overlap.then(|| format!("it lacks {}, which was read from it", describe(logged)))
         }
-        _ => is_in_overlap.then(|| format!("it lacks {}, which was read from it", describe(logged))),
     }
 }
 
@@ -63,7 +80,9 @@ mod tests {
     fn the_overlap_must_end_with_the_logged_commit() {
         let logged = commit(50, 7, 1000);
         assert_eq!(difference(logged, Some(logged), 10), None);
-        for other in [None, Some(commit(50, 7, 1001)), Some(commit(40, 6, 900)), Some(commit(60, 8, 2000))] {
+        for other in
+            [None, Some(commit(50, 7, 1001)), Some(commit(40, 6, 900)), Some(commit(60, 8, 2000))]
+        {
             assert!(difference(logged, other, 10).is_some(), "{other:?}");
         }
     }

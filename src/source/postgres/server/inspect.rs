@@ -11,7 +11,8 @@ use std::time::Duration;
 /// The oldest server version that can send prepared transactions to untorn.
 pub const VERSION_MIN: i32 = 150_000;
 
-/// The oldest server version that also supports logical decoding at `wal_level = replica`, once a slot exists.
+/// The oldest server version that also supports logical decoding at `wal_level = replica`, once a
+/// slot exists.
 const REPLICA_IS_ENOUGH_FROM: i32 = 190_000;
 
 /// The state of a server and its slot.
@@ -31,7 +32,8 @@ pub struct ServerInfo {
     pub flushed: u64,
     /// How often to send a status update. At most a third of `wal_sender_timeout`.
     pub feedback_interval: Duration,
-    /// Whether the slot sends only what the standbys in `synchronized_standby_slots` have received. A copy of the slot would not wait for them.
+    /// Whether the slot sends only what the standbys in `synchronized_standby_slots` have received.
+    /// A copy of the slot would not wait for them.
     pub waits_for_standbys: bool,
     /// The slot, if it exists.
     pub slot: Option<Slot>,
@@ -56,12 +58,14 @@ pub struct Slot {
     pub invalidation_reason: String,
     /// Whether the slot was invalidated on a standby, as PostgreSQL 16 reports it.
     pub conflicting: bool,
-    /// Whether any transaction was decoded from the slot, as far back as the server's statistics go.
+    /// Whether any transaction was decoded from the slot, as far back as the server's statistics
+    /// go.
     pub was_read: bool,
 }
 
 impl Slot {
-    /// Whether the slot looks like one of untorn's. Patroni and others create theirs without two-phase decoding.
+    /// Whether the slot looks like one of untorn's. Patroni and others create theirs without
+    /// two-phase decoding.
     #[must_use]
     pub fn is_ours(&self) -> bool {
         self.plugin == "pgoutput" && self.two_phase
@@ -71,43 +75,67 @@ impl Slot {
     #[must_use]
     pub fn loss_reason(&self) -> String {
         let why = match self.invalidation_reason.as_str() {
-            "idle_timeout" => "nobody read it for idle_replication_slot_timeout; raise that setting",
+            "idle_timeout" => {
+                "nobody read it for idle_replication_slot_timeout; raise that setting"
+            }
             "rows_removed" => {
-                "rows of the catalog that it needs were removed while its server was a standby; set hot_standby_feedback = on at standbys"
+                "rows of the catalog that it needs were removed while its server was a standby; \
+                 set hot_standby_feedback = on at standbys"
             }
             "wal_level_insufficient" => "wal_level was lowered for a while; leave it as it is",
             "" if self.conflicting => {
-                "what it needs was removed while its server was a standby; set hot_standby_feedback = on at standbys, and leave \
-                 wal_level as it is"
+                "what it needs was removed while its server was a standby; set \
+                 hot_standby_feedback = on at standbys, and leave wal_level as it is"
             }
-            "" | "wal_removed" => "it held more WAL than max_slot_wal_keep_size; raise that setting",
+            "" | "wal_removed" => {
+                "it held more WAL than max_slot_wal_keep_size; raise that setting"
+            }
             other => return format!("the server says {other}"),
         };
         why.to_owned()
     }
 }
 
-/// Returns the SQL expression for the name of a slot's copy. Checks for whether a slot is in use find the copy by this name.
+/// Returns the SQL expression for the name of a slot's copy. Checks for whether a slot is in use
+/// find the copy by this name.
 #[must_use]
 pub fn copy_name(slot: &str) -> String {
     // Not md5, which a server in FIPS mode rejects.
-    format!("('untorn_behind_' || pg_catalog.to_hex(pg_catalog.hashtextextended({slot}::text, 0)))::name")
+    format!(
+        "('untorn_behind_' || pg_catalog.to_hex(pg_catalog.hashtextextended({slot}::text, \
+         0)))::name"
+    )
 }
 
 /// Reads what a stream needs to know about a server.
 pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<ServerInfo, Failure> {
-    let version = sql.text("SHOW server_version_num").await?.and_then(|text| text.parse().ok()).unwrap_or_default();
+    let version = sql
+        .text("SHOW server_version_num")
+        .await?
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_default();
     let wal_level = sql.text("SHOW wal_level").await?.unwrap_or_default();
     let service = ManagedService::detect(sql).await?;
     let standby = sql.text("SELECT pg_catalog.pg_is_in_recovery()").await?.as_deref() == Some("t");
-    let flushed = if standby { None } else { sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await? };
-    let timeout = sql.text("SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'").await?;
-    let timeout = timeout.and_then(|text| text.parse().ok()).filter(|&timeout| timeout > 0).map(Duration::from_millis);
-    let found = sql.query("SELECT FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication]).await?;
+    let flushed = if standby {
+        None
+    } else {
+        sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await?
+    };
+    let timeout = sql
+        .text("SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'")
+        .await?;
+    let timeout = timeout
+        .and_then(|text| text.parse().ok())
+        .filter(|&timeout| timeout > 0)
+        .map(Duration::from_millis);
+    let found = sql
+        .query("SELECT FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication])
+        .await?;
     let waits = "SELECT failover AND pg_catalog.current_setting('synchronized_standby_slots') <> ''
          FROM pg_catalog.pg_replication_slots WHERE slot_name = ";
-    let waits_for_standbys =
-        version >= 170_000 && sql.text(&format!("{waits}{}", literal(slot))).await?.as_deref() == Some("t");
+    let waits_for_standbys = version >= 170_000
+        && sql.text(&format!("{waits}{}", literal(slot))).await?.as_deref() == Some("t");
     let slot = if version < VERSION_MIN {
         None
     } else {
@@ -147,7 +175,8 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
         is_standby: standby,
         has_publication: !found.is_empty(),
         flushed: flushed.as_deref().and_then(parse_lsn).unwrap_or_default(),
-        feedback_interval: timeout.map_or(FEEDBACK_INTERVAL, |timeout| FEEDBACK_INTERVAL.min(timeout / 3)),
+        feedback_interval: timeout
+            .map_or(FEEDBACK_INTERVAL, |timeout| FEEDBACK_INTERVAL.min(timeout / 3)),
         slot,
     })
 }
@@ -163,7 +192,8 @@ impl ServerInfo {
     /// Whether reading a copy of the slot in blocks gives the same result as streaming the slot.
     #[must_use]
     pub fn supports_blocks(&self) -> bool {
-        // Before these versions, advancing a slot without decoding allows catalog rows that it still needs to be removed.
+        // Before these versions, advancing a slot without decoding allows catalog rows that it
+        // still needs to be removed.
         let keeps_catalog = match self.version / 10_000 {
             15 => self.version >= 150_013,
             16 => self.version >= 160_009,
@@ -176,7 +206,8 @@ impl ServerInfo {
     /// Whether its WAL can be decoded.
     #[must_use]
     pub fn can_decode(&self) -> bool {
-        self.wal_level == "logical" || self.wal_level == "replica" && self.version >= REPLICA_IS_ENOUGH_FROM
+        self.wal_level == "logical"
+            || self.wal_level == "replica" && self.version >= REPLICA_IS_ENOUGH_FROM
     }
 
     /// Checks that a stream can be read from this server at all.
@@ -186,7 +217,10 @@ impl ServerInfo {
     pub fn check_usable(&self, server: &Server, publication: &str) -> Result<(), SourceError> {
         let error = |message: String| server.problem(Kind::SourceError, message);
         Err(SourceError::Stop(if self.version < VERSION_MIN {
-            error(format!("the server's version is {}; PostgreSQL 15 or newer is needed", self.version))
+            error(format!(
+                "the server's version is {}; PostgreSQL 15 or newer is needed",
+                self.version
+            ))
         } else if self.is_standby {
             error(STANDBY_MESSAGE.to_owned())
         } else if !self.can_decode() {
@@ -204,20 +238,29 @@ impl ServerInfo {
     ///
     /// # Errors
     /// It does not. The error has the reason and a remedy.
-    pub fn check_resumable(&self, server: &Server, name: &str, after: u64) -> Result<(), SourceError> {
+    pub fn check_resumable(
+        &self,
+        server: &Server,
+        name: &str,
+        after: u64,
+    ) -> Result<(), SourceError> {
         let lost = |message: String| server.problem(Kind::SlotLost, message);
         Err(SourceError::Stop(match &self.slot {
-            None => lost(format!("slot {name:?} is gone, and its unread changes are lost. {PATRONI_HINT}")),
-            Some(slot) if slot.wal_status == "lost" => {
-                lost(format!("slot {name:?} is lost, and its unread changes are gone: {}", slot.loss_reason()))
-            }
+            None => lost(format!(
+                "slot {name:?} is gone, and its unread changes are lost. {PATRONI_HINT}"
+            )),
+            Some(slot) if slot.wal_status == "lost" => lost(format!(
+                "slot {name:?} is lost, and its unread changes are gone: {}",
+                slot.loss_reason()
+            )),
             Some(slot) if slot.plugin != "pgoutput" => {
-                let message = format!("slot {name:?} was not created by untorn (plugin {:?})", slot.plugin);
+                let message =
+                    format!("slot {name:?} was not created by untorn (plugin {:?})", slot.plugin);
                 server.problem(Kind::SlotForeign, message).with_remedy("choose another name")
             }
             Some(slot) if !slot.two_phase => lost(format!(
-                "slot {name:?} is another one than untorn made, without two-phase; that one is gone, and its unread changes \
-                 are lost. {PATRONI_HINT}"
+                "slot {name:?} is another one than untorn made, without two-phase; that one is \
+                 gone, and its unread changes are lost. {PATRONI_HINT}"
             )),
             Some(Slot { active_pid: Some(pid), .. }) => {
                 let message = format!("slot {name:?} is in use by process {pid}");
@@ -226,15 +269,16 @@ impl ServerInfo {
             Some(_) if self.flushed < after => server.problem(
                 Kind::SourceRewound,
                 format!(
-                    "the server has flushed its WAL up to {} only, below {}, which was taken from it: it has lost \
-                     transactions, or it is another server",
+                    "the server has flushed its WAL up to {} only, below {}, which was taken \
+                     from it: it has lost transactions, or it is another server",
                     lsn(self.flushed),
                     lsn(after)
                 ),
             ),
             Some(Slot { confirmed, .. }) if *confirmed > after => lost(format!(
-                "slot {name:?} was confirmed up to {}, but this data folder knows only what came up to {}. The folder \
-                 is older than the slot, like a restored backup, and the server cannot send the missing changes again",
+                "slot {name:?} was confirmed up to {}, but this data folder knows only what came \
+                 up to {}. The folder is older than the slot, like a restored backup, and the \
+                 server cannot send the missing changes again",
                 lsn(*confirmed),
                 lsn(after)
             ))
@@ -245,17 +289,19 @@ impl ServerInfo {
 }
 
 /// The hint for a missing slot: Patroni drops slots that it does not know.
-pub const PATRONI_HINT: &str = "Patroni, if it runs this server, drops slots that it does not know, and makes others in their place: name \
-    this one in its ignore_slots or slots";
+pub const PATRONI_HINT: &str = "Patroni, if it runs this server, drops slots that it does not \
+     know, and makes others in their place: name this one in its ignore_slots or slots";
 
 /// The error message for a server that is a standby.
-pub const STANDBY_MESSAGE: &str = "the server is a standby; name the primary in the URL, or both: untorn reads from the one that takes \
-    writes (postgres://USER@PRIMARY,STANDBY/DATABASE)";
+pub const STANDBY_MESSAGE: &str = "the server is a standby; name the primary in the URL, or \
+     both: untorn reads from the one that takes writes \
+     (postgres://USER@PRIMARY,STANDBY/DATABASE)";
 
 /// Returns the problem for a missing publication.
 #[must_use]
 pub fn no_publication(server: &Server, publication: &str) -> Problem {
-    (server.problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist")))
-        .with_remedy("create it as it was, for instance for all tables")
-        .with_sql(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)))
+    (server
+        .problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist")))
+    .with_remedy("create it as it was, for instance for all tables")
+    .with_sql(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)))
 }

@@ -1,4 +1,5 @@
-//! Managed services. Their servers have no superuser and no `ALTER SYSTEM`, and are configured elsewhere.
+//! Managed services. Their servers have no superuser and no `ALTER SYSTEM`, and are configured
+//! elsewhere.
 
 use crate::postgres::{Failure, Sql};
 
@@ -21,11 +22,26 @@ pub struct ManagedService {
 const SERVICES: [ManagedService; 8] = [
     ManagedService {
         replication_role: Some("rds_replication"),
-        ..service("rds_superuser", "Amazon RDS", "the parameter group", "rds.logical_replication = 1")
+        ..service(
+            "rds_superuser",
+            "Amazon RDS",
+            "the parameter group",
+            "rds.logical_replication = 1",
+        )
     },
     service("alloydbsuperuser", "AlloyDB", "the instance's flags", "alloydb.logical_decoding = on"),
-    service("cloudsqlsuperuser", "Cloud SQL", "the instance's flags", "cloudsql.logical_decoding = on"),
-    service("azure_pg_admin", "Azure Database for PostgreSQL", "the server parameters", "wal_level = logical"),
+    service(
+        "cloudsqlsuperuser",
+        "Cloud SQL",
+        "the instance's flags",
+        "cloudsql.logical_decoding = on",
+    ),
+    service(
+        "azure_pg_admin",
+        "Azure Database for PostgreSQL",
+        "the server parameters",
+        "wal_level = logical",
+    ),
     service("neon_superuser", "Neon", "the project's settings", "Logical Replication"),
     service(
         "supabase_admin",
@@ -37,7 +53,12 @@ const SERVICES: [ManagedService; 8] = [
     service("doadmin", "DigitalOcean", "the cluster's configuration", "wal_level = logical"),
 ];
 
-const fn service(role: &'static str, name: &'static str, settings_location: &'static str, logical: &'static str) -> ManagedService {
+const fn service(
+    role: &'static str,
+    name: &'static str,
+    settings_location: &'static str,
+    logical: &'static str,
+) -> ManagedService {
     ManagedService { role, name, settings_location, logical, replication_role: None }
 }
 
@@ -45,19 +66,32 @@ impl ManagedService {
     /// Detects the service that hosts the server. Returns `None` for a self-hosted server.
     pub async fn detect(sql: &mut Sql) -> Result<Option<&'static Self>, Failure> {
         let roles: Vec<&str> = SERVICES.iter().map(|service| service.role).collect();
-        let rows =
-            sql.query("SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)", &[&roles]).await?;
+        let rows = sql
+            .query(
+                "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)",
+                &[&roles],
+            )
+            .await?;
         let found: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
         Ok(SERVICES.iter().find(|service| found.contains(&service.role)))
     }
 }
 
-/// Returns how to change a setting: a hint to append to a message (managed services), or a statement (other servers).
+/// Returns how to change a setting: a hint to append to a message (managed services), or a
+/// statement (other servers).
 #[must_use]
-pub fn how_to_set(service: Option<&ManagedService>, setting: &str, value: &str) -> (String, String) {
+pub fn how_to_set(
+    service: Option<&ManagedService>,
+    setting: &str,
+    value: &str,
+) -> (String, String) {
     match service {
         Some(ManagedService { name, settings_location: place, logical, .. }) => {
-            let what = if setting == "wal_level" { (*logical).to_owned() } else { format!("{setting} = {value}") };
+            let what = if setting == "wal_level" {
+                (*logical).to_owned()
+            } else {
+                format!("{setting} = {value}")
+            };
             (format!("; {name} has it in {place}: {what}"), String::new())
         }
         None => {
@@ -75,8 +109,14 @@ mod tests {
     #[test]
     fn a_setting_is_changed_where_the_service_has_it() {
         let sql = |text: &str| (String::new(), text.to_owned());
-        assert_eq!(how_to_set(None, "wal_level", "logical"), sql("ALTER SYSTEM SET wal_level = 'logical';"));
-        assert_eq!(how_to_set(None, "max_wal_senders", "20"), sql("ALTER SYSTEM SET max_wal_senders = 20;"));
+        assert_eq!(
+            how_to_set(None, "wal_level", "logical"),
+            sql("ALTER SYSTEM SET wal_level = 'logical';")
+        );
+        assert_eq!(
+            how_to_set(None, "max_wal_senders", "20"),
+            sql("ALTER SYSTEM SET max_wal_senders = 20;")
+        );
         let hint = |role: &str, setting, value| {
             let service = SERVICES.iter().find(|service| service.role == role);
             let (hint, sql) = how_to_set(service, setting, value);

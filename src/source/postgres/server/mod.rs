@@ -1,15 +1,17 @@
-//! A source server: connections to it (`session`, `wire`), its properties (`inspect`, `managed`, `citus`), whether a stream may continue after a failover or an upgrade (`failover`, `upgrade`, `tracker`, `consistency`), and its slot (`slot`, `slot_sessions`).
+//! A source server: connections to it (`session`, `wire`), its properties (`inspect`, `managed`,
+//! `citus`), whether a stream may continue after a failover or an upgrade (`failover`, `upgrade`,
+//! `tracker`, `consistency`), and its slot (`slot`, `slot_sessions`).
 
 mod burst_socket;
 pub mod citus;
 pub mod consistency;
 pub mod failover;
 pub mod history;
-pub mod slot_sessions;
 pub mod inspect;
 pub mod managed;
-pub mod tracker;
 mod session;
 pub mod slot;
+pub mod slot_sessions;
+pub mod tracker;
 pub mod upgrade;
 pub mod wire;

@@ -16,23 +16,38 @@ const SOURCE_SETTINGS: [(&str, &str); 3] = [
     ("citus.show_shards_for_app_name_prefixes", "*"),
 ];
 
-/// Caps `wal_sender_timeout` at 60 s. While a server skips unpublished changes, it reads status updates only after half of that timeout. Without a timeout, a silently dead connection keeps its slot in use for hours.
-const CAP_SENDER_TIMEOUT: &str = "SELECT pg_catalog.set_config(name, '60s', false) FROM pg_catalog.pg_settings
+/// Caps `wal_sender_timeout` at 60 s. While a server skips unpublished changes, it reads status
+/// updates only after half of that timeout. Without a timeout, a silently dead connection keeps its
+/// slot in use for hours.
+const CAP_SENDER_TIMEOUT: &str =
+    "SELECT pg_catalog.set_config(name, '60s', false) FROM pg_catalog.pg_settings
      WHERE name = 'wal_sender_timeout' AND setting::int NOT BETWEEN 1 AND 60000";
 
 impl Target {
     /// Opens an SQL session.
     pub async fn session(&self) -> Result<Sql, SourceError> {
         let session = self.sql_with(&SOURCE_SETTINGS).await;
-        session.map_err(|failure| if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure }.to_source_error(&self.label()))
+        session.map_err(|failure| {
+            if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure }
+                .to_source_error(&self.label())
+        })
     }
 
-    /// Opens a replication session. A command fails if it cannot acquire a lock within `lock_timeout`.
-    pub async fn replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, SourceError> {
-        self.open_replication(lock_timeout).await.map_err(|failure| failure.to_source_error(&self.label()))
+    /// Opens a replication session. A command fails if it cannot acquire a lock within
+    /// `lock_timeout`.
+    pub async fn replication(
+        &self,
+        lock_timeout: Duration,
+    ) -> Result<ReplicationSession, SourceError> {
+        self.open_replication(lock_timeout)
+            .await
+            .map_err(|failure| failure.to_source_error(&self.label()))
     }
 
-    async fn open_replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, Failure> {
+    async fn open_replication(
+        &self,
+        lock_timeout: Duration,
+    ) -> Result<ReplicationSession, Failure> {
         let (mut session, process) = match self.open::<ReplicationSession>().await {
             // The response of PgBouncer before version 1.23, and of other poolers.
             Err(failure) if failure.message.contains("unsupported startup parameter") => {
@@ -53,11 +68,13 @@ impl Target {
     }
 }
 
-/// Returns the error for a URL that leads to a connection pooler. `detail` is the pooler's own message.
+/// Returns the error for a URL that leads to a connection pooler. `detail` is the pooler's own
+/// message.
 fn pooler_error(detail: &str) -> Failure {
     let message = format!(
-        "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the like), and changes can only be read from \
-         the server itself: write its own address{detail}"
+        "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the \
+         like), and changes can only be read from the server itself: write its own \
+         address{detail}"
     );
     Failure::new("08P01", message)
 }

@@ -26,7 +26,8 @@ pub struct SlotWithSnapshot {
     pub snapshot: Sql,
 }
 
-/// Tries to take the lock for creating the slot or dropping an unfinished one. Returns the session that holds the lock for its lifetime, or `None` if another session holds it.
+/// Tries to take the lock for creating the slot or dropping an unfinished one. Returns the session
+/// that holds the lock for its lifetime, or `None` if another session holds it.
 pub async fn try_lock_creation(target: &Target, slot: &str) -> Result<Option<Sql>, SourceError> {
     let mut sql = target.session().await?;
     let query = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtextextended($1, 0))";
@@ -40,7 +41,9 @@ pub(super) fn creation_lock_name(slot: &str) -> String {
     format!("untorn makes slot {slot}")
 }
 
-/// Creates the slot. An inactive slot with the same name is left over from an interrupted copy and is dropped first, unless it starts at or after `successor_lsn`. `unfinished` is set as soon as the server may have created the slot, because an interrupted creation continues on the server.
+/// Creates the slot. An inactive slot with the same name is left over from an interrupted copy and
+/// is dropped first, unless it starts at or after `successor_lsn`. `unfinished` is set as soon as
+/// the server may have created the slot, because an interrupted creation continues on the server.
 ///
 /// # Errors
 /// The slot cannot be created. The error has the reason and a remedy.
@@ -59,23 +62,28 @@ pub async fn create(
     server.check_usable(&label, publication)?;
     if let Some(old) = server.slot {
         if let Some(pid) = old.active_pid {
-            return Err(SourceError::Retry(
-                label.problem(Kind::SourceUnavailable, format!("slot {slot:?} is in use by process {pid}")),
-            ));
+            return Err(SourceError::Retry(label.problem(
+                Kind::SourceUnavailable,
+                format!("slot {slot:?} is in use by process {pid}"),
+            )));
         }
         if old.plugin != "pgoutput" {
             return Err(SourceError::Stop(label.problem(
                 Kind::SlotForeign,
-                format!("slot {slot:?} belongs to something else (plugin {:?}); choose another name", old.plugin),
+                format!(
+                    "slot {slot:?} belongs to something else (plugin {:?}); choose another name",
+                    old.plugin
+                ),
             )));
         }
         // One statement, because this process could be frozen between two.
         let drop = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
             WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
         if sql.query(drop, &[&slot, &lsn(successor_lsn)]).await.map_err(to_error)?.is_empty() {
-            return Err(SourceError::Retry(
-                label.problem(Kind::SourceUnavailable, format!("another process has made slot {slot:?} meanwhile")),
-            ));
+            return Err(SourceError::Retry(label.problem(
+                Kind::SourceUnavailable,
+                format!("another process has made slot {slot:?} meanwhile"),
+            )));
         }
     }
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
@@ -83,11 +91,16 @@ pub async fn create(
     create_as(target, sql, slot, &options, timeout, unfinished).await
 }
 
-/// Takes a snapshot with a known position by creating a temporary slot. That waits until all running and prepared transactions have ended: only a slot that has waited exports a snapshot.
+/// Takes a snapshot with a known position by creating a temporary slot. That waits until all
+/// running and prepared transactions have ended: only a slot that has waited exports a snapshot.
 ///
 /// # Errors
 /// Same as [`create`].
-pub async fn snapshot(target: &Target, slot: &str, timeout: &GrowingTimeout) -> Result<SlotWithSnapshot, SourceError> {
+pub async fn snapshot(
+    target: &Target,
+    slot: &str,
+    timeout: &GrowingTimeout,
+) -> Result<SlotWithSnapshot, SourceError> {
     let sql = target.session().await?;
     let options = "TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')";
     // A temporary slot is dropped with its session, so it needs no cleanup.
@@ -119,33 +132,39 @@ async fn create_as(
         Err(failure) if failure.code == "55P03" => {
             timeout.grow();
             let blocking = blockers(&mut sql, lock_timeout).await.map_err(to_error)?;
-            return Err(SourceError::Retry(
-                label.problem(Kind::SourceUnavailable, format!("creating slot {slot:?} waits for {blocking}")),
-            ));
+            return Err(SourceError::Retry(label.problem(
+                Kind::SourceUnavailable,
+                format!("creating slot {slot:?} waits for {blocking}"),
+            )));
         }
         Err(failure) => return Err(to_error(failure)),
     };
     timeout.reset();
     let (Some(Some(start)), Some(Some(snapshot))) = (row.get(1), row.get(2)) else {
-        return Err(SourceError::Stop(
-            label.problem(Kind::SourceError, format!("the server created slot {slot:?} without a snapshot")),
-        ));
+        return Err(SourceError::Stop(label.problem(
+            Kind::SourceError,
+            format!("the server created slot {slot:?} without a snapshot"),
+        )));
     };
     let start = parse_lsn(start).ok_or_else(|| {
-        SourceError::Stop(
-            label.problem(Kind::SourceError, format!("slot {slot:?} starts at {start:?}, which is no position")),
-        )
+        SourceError::Stop(label.problem(
+            Kind::SourceError,
+            format!("slot {slot:?} starts at {start:?}, which is no position"),
+        ))
     })?;
     // The session's next command invalidates the snapshot, so import it while the session is idle.
-    let begin =
-        format!("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}", literal(snapshot));
+    let begin = format!(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
+        literal(snapshot)
+    );
     sql.text(&begin).await.map_err(to_error)?;
     Ok(SlotWithSnapshot { start, identity, snapshot: sql })
 }
 
 /// A timeout that doubles after each failed attempt.
 ///
-/// Creating a slot waits twice for all transactions that are running at the time. If long transactions follow one another, a fixed timeout would expire on every attempt.
+/// Creating a slot waits twice for all transactions that are running at the time. If long
+/// transactions follow one another, a fixed timeout would expire on every attempt.
 #[derive(Debug)]
 pub struct GrowingTimeout {
     initial: Duration,
@@ -188,7 +207,8 @@ pub struct PreparedTransaction {
     pub is_in_this_database: bool,
 }
 
-/// Returns the cluster's oldest prepared transactions, oldest first. Slot creation waits for those of every database.
+/// Returns the cluster's oldest prepared transactions, oldest first. Slot creation waits for those
+/// of every database.
 pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure> {
     let rows = sql
         .query(
@@ -198,21 +218,31 @@ pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure
         )
         .await?;
     let describe = |row: &tokio_postgres::Row| {
-        let (gid, database, age, here): (String, String, f64, bool) = (row.get(0), row.get(1), row.get(2), row.get(3));
+        let (gid, database, age, here): (String, String, f64, bool) =
+            (row.get(0), row.get(1), row.get(2), row.get(3));
         let text = format!("prepared transaction {gid:?} of database {database:?}, {age:.0} s old");
         let gid = literal(&gid);
-        let elsewhere = if here { String::new() } else { format!(", in database {}", quote(&database)) };
+        let elsewhere =
+            if here { String::new() } else { format!(", in database {}", quote(&database)) };
         let sql = format!("ROLLBACK PREPARED {gid}; -- or COMMIT PREPARED {gid};{elsewhere}");
-        PreparedTransaction { text, sql, age: Duration::from_secs_f64(age.max(0.0)), is_in_this_database: here }
+        PreparedTransaction {
+            text,
+            sql,
+            age: Duration::from_secs_f64(age.max(0.0)),
+            is_in_this_database: here,
+        }
     };
     Ok(rows.iter().map(describe).collect())
 }
 
-/// Describes the transactions that may have blocked slot creation for so long: running ones, and those that have been prepared for a while, because a blocker may have been prepared during the wait.
+/// Describes the transactions that may have blocked slot creation for so long: running ones, and
+/// those that have been prepared for a while, because a blocker may have been prepared during the
+/// wait.
 async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
     let min_age = (waited / 2).min(SLOT_LOCK_TIMEOUT);
     let prepared = prepared(sql).await?.into_iter().filter(|orphan| orphan.age >= min_age);
-    let mut blocking: Vec<String> = prepared.map(|orphan| format!("{} ({})", orphan.text, orphan.sql)).collect();
+    let mut blocking: Vec<String> =
+        prepared.map(|orphan| format!("{} ({})", orphan.text, orphan.sql)).collect();
     let running = sql
         .query(
             "SELECT pid, EXTRACT(EPOCH FROM now() - xact_start)::float8
@@ -228,7 +258,11 @@ async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
         format!("the transaction of process {pid}{age}")
     };
     blocking.extend(running.iter().map(describe));
-    Ok(if blocking.is_empty() { "a transaction that has ended by now".into() } else { blocking.join(", ") })
+    Ok(if blocking.is_empty() {
+        "a transaction that has ended by now".into()
+    } else {
+        blocking.join(", ")
+    })
 }
 
 /// The options for reading a slot, and the commands that use them.
@@ -236,20 +270,26 @@ async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
 pub struct SlotReadOptions {
     pub slot: String,
     pub publication: String,
-    /// Whether values are requested in binary format, because some are too long for the text format.
+    /// Whether values are requested in binary format, because some are too long for the text
+    /// format.
     pub in_binary: bool,
-    /// Set when the server fails on such a value, so that the next connection requests binary values.
+    /// Set when the server fails on such a value, so that the next connection requests binary
+    /// values.
     pub has_long_value: Arc<AtomicBool>,
 }
 
 impl SlotReadOptions {
-    /// Converts the failure of a connection that read the slot. If it was caused by a value's encoding or length, switches the format for the next attempt.
+    /// Converts the failure of a connection that read the slot. If it was caused by a value's
+    /// encoding or length, switches the format for the next attempt.
     #[must_use]
     pub fn on_failure(&self, failure: &Failure, target: &Target) -> SourceError {
         if !self.in_binary && is_unencodable(failure) && target.enable_raw_text() {
-            let cause = "a text has a character that UTF-8 lacks, and texts are read as they are stored";
+            let cause =
+                "a text has a character that UTF-8 lacks, and texts are read as they are stored";
             return SourceError::Retry(
-                target.label().problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
+                target
+                    .label()
+                    .problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
             );
         }
         if self.in_binary || !is_too_long(failure) {
@@ -257,16 +297,25 @@ impl SlotReadOptions {
         }
         self.has_long_value.store(true, Ordering::Relaxed);
         let cause = "a value is too long to be written as text, and is read in another form";
-        SourceError::Retry(target.label().problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)))
+        SourceError::Retry(
+            target
+                .label()
+                .problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
+        )
     }
 
     /// Returns the command that streams the transactions that end after `after`.
     #[must_use]
     pub fn stream_command(&self, after: u64) -> String {
         // String literals in replication commands have no backslash escapes.
-        let option = |(name, value): (&str, String)| format!("{name} '{}'", value.replace('\'', "''"));
+        let option =
+            |(name, value): (&str, String)| format!("{name} '{}'", value.replace('\'', "''"));
         let options = self.options().map(option).join(", ");
-        format!("START_REPLICATION SLOT {} LOGICAL {} ({options}, streaming 'on')", quote(&self.slot), lsn(after))
+        format!(
+            "START_REPLICATION SLOT {} LOGICAL {} ({options}, streaming 'on')",
+            quote(&self.slot),
+            lsn(after)
+        )
     }
 
     /// Returns the query that creates a temporary copy of the slot and returns its name.
@@ -274,21 +323,32 @@ impl SlotReadOptions {
     pub fn copy_query(&self) -> String {
         let slot = literal(&self.slot);
         let copy = copy_name(&slot);
-        format!("SELECT slot_name FROM pg_catalog.pg_copy_logical_replication_slot({slot}, {copy}, true)")
+        format!(
+            "SELECT slot_name FROM pg_catalog.pg_copy_logical_replication_slot({slot}, {copy}, \
+             true)"
+        )
     }
 
     /// Returns the query that consumes a copy's changes up to `upto`, one row per message.
     #[must_use]
     pub fn block_query(&self, copy: &str, upto: u64) -> String {
-        let options = self.options().map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
+        let options =
+            self.options().map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
         let (copy, upto) = (literal(copy), lsn(upto));
-        format!("SELECT * FROM pg_catalog.pg_logical_slot_get_binary_changes({copy}, '{upto}', NULL, {options})")
+        format!(
+            "SELECT * FROM pg_catalog.pg_logical_slot_get_binary_changes({copy}, '{upto}', NULL, \
+             {options})"
+        )
     }
 
     /// Returns the query that advances the slot to `upto`.
     #[must_use]
     pub fn advance_query(&self, upto: u64) -> String {
-        format!("SELECT pg_catalog.pg_replication_slot_advance({}, '{}')", literal(&self.slot), lsn(upto))
+        format!(
+            "SELECT pg_catalog.pg_replication_slot_advance({}, '{}')",
+            literal(&self.slot),
+            lsn(upto)
+        )
     }
 
     /// Returns the function call that reads the slot's changes up to `upto` without consuming them.
@@ -296,7 +356,8 @@ impl SlotReadOptions {
     pub fn peek_call(&self, upto: u64) -> String {
         // A value may be too long for its text form.
         let options = Self { in_binary: true, ..self.clone() }.options();
-        let options = options.map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
+        let options =
+            options.map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
         let (slot, upto) = (literal(&self.slot), lsn(upto));
         format!("pg_catalog.pg_logical_slot_peek_binary_changes({slot}, '{upto}', NULL, {options})")
     }

@@ -1,4 +1,5 @@
-//! Finds and terminates the sessions that a frozen or unreachable untorn has left on a slot. The server would keep them for a minute, or forever.
+//! Finds and terminates the sessions that a frozen or unreachable untorn has left on a slot. The
+//! server would keep them for a minute, or forever.
 
 use super::inspect::copy_name;
 use super::slot::creation_lock_name;
@@ -31,9 +32,11 @@ pub async fn find(sql: &mut Sql, slot: &str) -> Result<Vec<SlotSession>, Failure
 pub async fn terminate(sql: &mut Sql, targets: &[SlotSession]) -> Result<(), Failure> {
     let sessions: Vec<&str> = targets.iter().map(|session| session.0.as_str()).collect();
     let query = format!(
-        "SELECT pg_catalog.pg_terminate_backend(a.pid) FROM pg_catalog.pg_stat_activity a WHERE {SESSION} = ANY($1)"
+        "SELECT pg_catalog.pg_terminate_backend(a.pid) FROM pg_catalog.pg_stat_activity a WHERE \
+         {SESSION} = ANY($1)"
     );
-    // Repeat the signal: after the first one, a session may block while sending its final message to a client that does not read.
+    // Repeat the signal: after the first one, a session may block while sending its final message
+    // to a client that does not read.
     while !sql.query(&query, &[&sessions]).await?.is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

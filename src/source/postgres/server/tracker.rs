@@ -1,10 +1,12 @@
-//! What this process knows about its source server beyond the transaction log: that it has read from that server, and up to which XID the log is complete.
+//! What this process knows about its source server beyond the transaction log: that it has read
+//! from that server, and up to which XID the log is complete.
 
 use super::failover::ServerIdentity;
 use crate::record::OpId;
 use parking_lot::Mutex;
 
-/// Tracks the server that this process has read, and an operator's confirmation of an unverified one.
+/// Tracks the server that this process has read, and an operator's confirmation of an unverified
+/// one.
 #[derive(Default)]
 pub struct ServerTracker(Mutex<TrackerState>);
 
@@ -32,14 +34,16 @@ impl ServerTracker {
         self.0.lock()
     }
 
-    /// Records that a stream was opened on this server. The transaction log has all transactions before `xmin`.
+    /// Records that a stream was opened on this server. The transaction log has all transactions
+    /// before `xmin`.
     pub fn on_opened(&self, identity: &ServerIdentity, xmin: u64) {
         let mut state = self.state();
         state.last_read = Some(identity.clone());
         state.quiet = Some(QuietPeriod { xmin, wal_end: u64::MAX, is_stable: false });
     }
 
-    /// Records that every transaction before `xmin` had ended when the server's WAL ended at `wal_end`.
+    /// Records that every transaction before `xmin` had ended when the server's WAL ended at
+    /// `wal_end`.
     pub fn observe_xmin(&self, xmin: u64, wal_end: u64) {
         let mut state = self.state();
         match state.quiet.as_mut().filter(|quiet| quiet.xmin == xmin) {
@@ -48,7 +52,8 @@ impl ServerTracker {
         }
     }
 
-    /// Returns the identity to store in the transaction log, which is complete up to `logged`. Returns one only while the server is quiet, so that a busy server causes no extra writes.
+    /// Returns the identity to store in the transaction log, which is complete up to `logged`.
+    /// Returns one only while the server is quiet, so that a busy server causes no extra writes.
     #[must_use]
     pub fn identity_update(&self, logged: u64) -> Option<ServerIdentity> {
         let state = self.state();
@@ -63,23 +68,30 @@ impl ServerTracker {
         }
     }
 
-    /// Returns the server that was read last, if it is the one in the transaction log. This process knows more about it than the log does.
+    /// Returns the server that was read last, if it is the one in the transaction log. This process
+    /// knows more about it than the log does.
     #[must_use]
     pub fn last_read(&self, logged: &ServerIdentity) -> Option<ServerIdentity> {
-        self.state().last_read.clone().filter(|read| read.system == logged.system && read.is_same_database(logged))
+        self.state()
+            .last_read
+            .clone()
+            .filter(|read| read.system == logged.system && read.is_same_database(logged))
     }
 
-    /// Accepts this server as the one in the transaction log, even if the log never gets to record that.
+    /// Accepts this server as the one in the transaction log, even if the log never gets to record
+    /// that.
     pub fn accept(&self, system: &str) {
         self.state().confirmed = Some(system.to_owned());
     }
 
-    /// Records that an operator must confirm that the transaction log is the newest before this server is accepted.
+    /// Records that an operator must confirm that the transaction log is the newest before this
+    /// server is accepted.
     pub fn require_confirmation(&self, system: &str) {
         self.state().unverified = Some(system.to_owned());
     }
 
-    /// Records that an operator has retried the stopped stream, which confirms the unverified server.
+    /// Records that an operator has retried the stopped stream, which confirms the unverified
+    /// server.
     pub fn on_operator_retry(&self) {
         let mut state = self.state();
         state.confirmed = state.unverified.take();

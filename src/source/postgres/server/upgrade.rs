@@ -1,8 +1,18 @@
-//! Checks whether the connected server is the result of running `pg_upgrade` on the followed server.
+//! Checks whether the connected server is the result of running `pg_upgrade` on the followed
+//! server.
 //!
-//! The new cluster has a different system identifier, restarts at timeline 1, and its WAL starts after the end of the old one's. Since PostgreSQL 17, slots are migrated, each to a new position, and `pg_upgrade` refuses to run until all their changes are confirmed. So there is no gap, *if our transaction log is the newest*. An older log, such as a backup, is normally detected by a slot that is ahead of it, but after an upgrade every slot is.
+//! The new cluster has a different system identifier, restarts at timeline 1, and its WAL starts
+//! after the end of the old one's. Since PostgreSQL 17, slots are migrated, each to a new position,
+//! and `pg_upgrade` refuses to run until all their changes are confirmed. So there is no gap, *if
+//! our transaction log is the newest*. An older log, such as a backup, is normally detected by a
+//! slot that is ahead of it, but after an upgrade every slot is.
 //!
-//! **The proof** uses XIDs, which continue across an upgrade. `pg_upgrade` records the old cluster's next XID in `template0`, and migrates the commit status of each transaction. The transaction log stores an XID before which it is complete. If no transaction from that XID on committed before the upgrade, nothing is missing. Nothing is missing either if this process read the old server itself. Otherwise an operator must confirm with `untorn retry` that the data directory is the newest.
+//! **The proof** uses XIDs, which continue across an upgrade. `pg_upgrade` records the old
+//! cluster's next XID in `template0`, and migrates the commit status of each transaction. The
+//! transaction log stores an XID before which it is complete. If no transaction from that XID on
+//! committed before the upgrade, nothing is missing. Nothing is missing either if this process read
+//! the old server itself. Otherwise an operator must confirm with `untorn retry` that the data
+//! directory is the newest.
 
 use super::failover::ServerIdentity;
 use super::inspect::Slot;
@@ -30,7 +40,8 @@ impl UpgradeHistory {
         let numbers = "SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text, datfrozenxid::text
              FROM pg_catalog.pg_database WHERE datname = 'template0'";
         let rows = sql.query(numbers, &[]).await?;
-        let number = |column| rows.first().and_then(|row| row.get::<_, &str>(column).parse::<u64>().ok());
+        let number =
+            |column| rows.first().and_then(|row| row.get::<_, &str>(column).parse::<u64>().ok());
         let upgraded_at = number(0).zip(number(1)).map_or(0, |(next, low)| widen_xid(next, low));
         let span = since..upgraded_at.min(since.saturating_add(CHECKED_XIDS_MAX));
         let committed = format!(
@@ -40,7 +51,9 @@ impl UpgradeHistory {
         );
         let committed_since = match span.is_empty() {
             true => 0,
-            false => sql.text(&committed).await?.and_then(|count| count.parse().ok()).unwrap_or(u64::MAX),
+            false => {
+                sql.text(&committed).await?.and_then(|count| count.parse().ok()).unwrap_or(u64::MAX)
+            }
         };
         Ok(Self { upgraded_at, committed_since })
     }
@@ -59,22 +72,26 @@ pub enum UpgradeError {
     DifferentServer,
     /// It may be the upgraded server, but has no slot.
     NoSlot,
-    /// It may be the upgraded server, but an operator must confirm that the transaction log is the newest.
+    /// It may be the upgraded server, but an operator must confirm that the transaction log is the
+    /// newest.
     Unproven,
 }
 
 /// Further evidence, besides the identities of the old and the new server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Evidence {
-    /// Whether this process read the old server, which proves that its transaction log is the newest.
+    /// Whether this process read the old server, which proves that its transaction log is the
+    /// newest.
     pub has_read_old_server: bool,
     /// Whether an operator confirmed that the transaction log is the newest.
     pub is_confirmed: bool,
-    /// Whether the transaction log has open prepared transactions, which `pg_upgrade` does not allow.
+    /// Whether the transaction log has open prepared transactions, which `pg_upgrade` does not
+    /// allow.
     pub has_prepared: bool,
 }
 
-/// Checks that the `current` server continues where the `logged` one ended. `after` is the last position in the transaction log.
+/// Checks that the `current` server continues where the `logged` one ended. `after` is the last
+/// position in the transaction log.
 pub fn check_upgrade(
     current: &ServerIdentity,
     logged: &ServerIdentity,
@@ -96,29 +113,45 @@ pub fn check_upgrade(
         return Ok(());
     }
     let was_migrated = logged.version >= SLOTS_MIGRATE_FROM && logged.xmin > 0 && !slot.was_read;
-    let has_everything = evidence.has_read_old_server || history.committed_since == 0 && !evidence.has_prepared;
+    let has_everything =
+        evidence.has_read_old_server || history.committed_since == 0 && !evidence.has_prepared;
     if was_migrated && has_everything { Ok(()) } else { Err(UpgradeError::Unproven) }
 }
 
 impl UpgradeError {
     /// Returns the problem to report to operators.
     #[must_use]
-    pub fn problem(&self, current: &ServerIdentity, logged: &ServerIdentity, tablet: &str, slot: &str) -> Problem {
+    pub fn problem(
+        &self,
+        current: &ServerIdentity,
+        logged: &ServerIdentity,
+        tablet: &str,
+        slot: &str,
+    ) -> Problem {
         let message = format!("another server answers: {current} instead of {logged}");
         let recopy = command("recopy --server", tablet);
         match self {
-            Self::DifferentServer => Problem::from(message).with_remedy("correct the URL, or remove this source server and add it again"),
-            Self::NoSlot => Problem::new(Kind::SlotLost, format!("{message}, and it has no slot {slot:?}")).with_remedy(format!(
-                "correct the URL if it is wrong. If the server was upgraded by pg_upgrade, which leaves slots behind before \
-                 PostgreSQL 17, and nothing was written since: run SELECT pg_create_logical_replication_slot({}, 'pgoutput', \
-                 false, true); there, then untorn retry",
+            Self::DifferentServer => Problem::from(message)
+                .with_remedy("correct the URL, or remove this source server and add it again"),
+            Self::NoSlot => Problem::new(
+                Kind::SlotLost,
+                format!("{message}, and it has no slot {slot:?}"),
+            )
+            .with_remedy(format!(
+                "correct the URL if it is wrong. If the server was upgraded by pg_upgrade, which \
+                 leaves slots behind before PostgreSQL 17, and nothing was written since: run \
+                 SELECT pg_create_logical_replication_slot({}, 'pgoutput', false, true); there, \
+                 then untorn retry",
                 literal(slot)
             )),
             Self::Unproven => Problem::from(format!(
-                "{message}. It looks like the same one after pg_upgrade, and has slot {slot:?}. But this data folder may lack a \
-                 commit from before the upgrade"
+                "{message}. It looks like the same one after pg_upgrade, and has slot {slot:?}. \
+                 But this data folder may lack a commit from before the upgrade"
             ))
-            .with_remedy(format!("if it is the newest folder and not a backup, run untorn retry; otherwise `{recopy}`")),
+            .with_remedy(format!(
+                "if it is the newest folder and not a backup, run untorn retry; otherwise \
+                 `{recopy}`"
+            )),
         }
     }
 }
@@ -149,7 +182,12 @@ mod tests {
     const NOTHING_SINCE: UpgradeHistory = UpgradeHistory { upgraded_at: 741, committed_since: 0 };
     const SOME_SINCE: UpgradeHistory = UpgradeHistory { upgraded_at: 750, committed_since: 3 };
 
-    fn check(logged: &ServerIdentity, slot: Option<&Slot>, history: UpgradeHistory, evidence: Evidence) -> Result<(), UpgradeError> {
+    fn check(
+        logged: &ServerIdentity,
+        slot: Option<&Slot>,
+        history: UpgradeHistory,
+        evidence: Evidence,
+    ) -> Result<(), UpgradeError> {
         check_upgrade(&server("2", 18), logged, slot, 800, history, evidence)
     }
 
@@ -157,9 +195,19 @@ mod tests {
     fn an_upgraded_server_continues_if_nothing_can_be_missing() {
         let (old, slot, alone) = (server("1", 17), slot(), Evidence::default());
         assert_eq!(check(&old, Some(&slot), NOTHING_SINCE, alone), Ok(()));
-        assert_eq!(check(&old, Some(&slot), SOME_SINCE, alone), Err(UpgradeError::Unproven), "an older data folder, perhaps");
-        assert_eq!(check(&old, Some(&slot), SOME_SINCE, Evidence { has_read_old_server: true, ..alone }), Ok(()));
-        assert_eq!(check(&old, Some(&slot), SOME_SINCE, Evidence { is_confirmed: true, ..alone }), Ok(()));
+        assert_eq!(
+            check(&old, Some(&slot), SOME_SINCE, alone),
+            Err(UpgradeError::Unproven),
+            "an older data folder, perhaps"
+        );
+        assert_eq!(
+            check(&old, Some(&slot), SOME_SINCE, Evidence { has_read_old_server: true, ..alone }),
+            Ok(())
+        );
+        assert_eq!(
+            check(&old, Some(&slot), SOME_SINCE, Evidence { is_confirmed: true, ..alone }),
+            Ok(())
+        );
         let prepared = Evidence { has_prepared: true, ..alone };
         assert_eq!(check(&old, Some(&slot), NOTHING_SINCE, prepared), Err(UpgradeError::Unproven));
     }
@@ -168,20 +216,37 @@ mod tests {
     fn a_slot_that_was_not_migrated_needs_an_operator() {
         let (slot, read) = (slot(), Evidence { has_read_old_server: true, ..Evidence::default() });
         assert_eq!(check(&server("1", 15), None, NOTHING_SINCE, read), Err(UpgradeError::NoSlot));
-        assert_eq!(check(&server("1", 15), Some(&slot), NOTHING_SINCE, read), Err(UpgradeError::Unproven));
+        assert_eq!(
+            check(&server("1", 15), Some(&slot), NOTHING_SINCE, read),
+            Err(UpgradeError::Unproven)
+        );
         let was_read = Slot { was_read: true, ..slot };
-        assert_eq!(check(&server("1", 17), Some(&was_read), NOTHING_SINCE, read), Err(UpgradeError::Unproven));
+        assert_eq!(
+            check(&server("1", 17), Some(&was_read), NOTHING_SINCE, read),
+            Err(UpgradeError::Unproven)
+        );
     }
 
     #[test]
     fn a_different_server_is_not_accepted_as_upgraded() {
-        let confirmed = Evidence { has_read_old_server: true, is_confirmed: true, has_prepared: false };
+        let confirmed =
+            Evidence { has_read_old_server: true, is_confirmed: true, has_prepared: false };
         let young = UpgradeHistory { upgraded_at: 730, committed_since: 0 };
-        assert_eq!(check(&server("1", 17), Some(&slot()), young, confirmed), Err(UpgradeError::DifferentServer), "it was never upgraded");
+        assert_eq!(
+            check(&server("1", 17), Some(&slot()), young, confirmed),
+            Err(UpgradeError::DifferentServer),
+            "it was never upgraded"
+        );
         let elsewhere = ServerIdentity { database_oid: 6, ..server("1", 17) };
-        assert_eq!(check(&elsewhere, Some(&slot()), NOTHING_SINCE, confirmed), Err(UpgradeError::DifferentServer));
+        assert_eq!(
+            check(&elsewhere, Some(&slot()), NOTHING_SINCE, confirmed),
+            Err(UpgradeError::DifferentServer)
+        );
         let behind = Slot { confirmed: 700, ..slot() };
-        assert_eq!(check(&server("1", 17), Some(&behind), NOTHING_SINCE, confirmed), Err(UpgradeError::DifferentServer));
+        assert_eq!(
+            check(&server("1", 17), Some(&behind), NOTHING_SINCE, confirmed),
+            Err(UpgradeError::DifferentServer)
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! A minimal client for the replication protocol, which tokio-postgres does not support: it logs in, runs commands, and exchanges frames.
+//! A minimal client for the replication protocol, which tokio-postgres does not support: it logs
+//! in, runs commands, and exchanges frames.
 
 use super::burst_socket::{BurstSocket, READ_BYTES};
 use super::consistency::ConsistencyWatch;
@@ -9,14 +10,17 @@ use crate::postgres::login::{BindingMode, Login, Session};
 use crate::postgres::socket::{Socket, Wire};
 use crate::source::postgres::decoding::frame;
 use bytes::{Buf, Bytes, BytesMut};
-use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256};
+use postgres_protocol::authentication::sasl::{
+    ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256,
+};
 use postgres_protocol::message::backend::{AuthenticationSaslBody, ErrorFields, Message};
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
-/// PostgreSQL limits a message to 1 GiB. A greater length means corrupt data, and must not cause an allocation.
+/// PostgreSQL limits a message to 1 GiB. A greater length means corrupt data, and must not cause an
+/// allocation.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
 /// The largest frame that may share its allocation with the data that follows it.
@@ -40,8 +44,16 @@ impl Session for ReplicationSession {
     }
 
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
-        let (input, consistency) = (BytesMut::with_capacity(READ_BYTES), ConsistencyWatch::default());
-        let mut session = Self { socket: wire, input, process: 0, copy_ended: false, consistency, standby_warning: None };
+        let (input, consistency) =
+            (BytesMut::with_capacity(READ_BYTES), ConsistencyWatch::default());
+        let mut session = Self {
+            socket: wire,
+            input,
+            process: 0,
+            copy_ended: false,
+            consistency,
+            standby_warning: None,
+        };
         let mut parameters = vec![
             ("user", &login.user[..]),
             ("database", &login.database),
@@ -74,12 +86,15 @@ impl ReplicationSession {
             match self.message().await? {
                 Message::DataRow(row) if first.is_none() => {
                     let text = |range: Option<std::ops::Range<usize>>| {
-                        range.map(|range| String::from_utf8_lossy(&row.buffer()[range]).into_owned())
+                        range
+                            .map(|range| String::from_utf8_lossy(&row.buffer()[range]).into_owned())
                     };
                     first = Some(row.ranges().map(|range| Ok(text(range))).collect()?);
                 }
                 Message::ErrorResponse(body) => failure = Some(server_failure(body.fields())),
-                Message::ReadyForQuery(_) => return failure.map_or_else(|| Ok(first.unwrap_or_default()), Err),
+                Message::ReadyForQuery(_) => {
+                    return failure.map_or_else(|| Ok(first.unwrap_or_default()), Err);
+                }
                 _ => {}
             }
         }
@@ -91,7 +106,8 @@ impl ReplicationSession {
         self.command("SET client_min_messages = log").await.map(drop)
     }
 
-    /// Starts streaming with `START_REPLICATION`. After this, only [`Self::read`] and [`Self::write`] may be used.
+    /// Starts streaming with `START_REPLICATION`. After this, only [`Self::read`] and
+    /// [`Self::write`] may be used.
     pub async fn start(&mut self, sql: &str) -> Result<(), Failure> {
         self.send_query(sql).await?;
         loop {
@@ -106,7 +122,9 @@ impl ReplicationSession {
             }
             match self.message().await? {
                 Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
-                Message::NoticeResponse(body) => self.consistency.on_notice(&server_message_from(body.fields()))?,
+                Message::NoticeResponse(body) => {
+                    self.consistency.on_notice(&server_message_from(body.fields()))?
+                }
                 _ => {}
             }
         }
@@ -138,7 +156,8 @@ impl ReplicationSession {
         }
     }
 
-    /// Sends a `COPY ... TO STDOUT`. [`Self::rows`] returns its rows after those of earlier requests.
+    /// Sends a `COPY ... TO STDOUT`. [`Self::rows`] returns its rows after those of earlier
+    /// requests.
     ///
     /// # Errors
     /// The connection is lost.
@@ -146,7 +165,8 @@ impl ReplicationSession {
         self.send_query(sql).await
     }
 
-    /// Waits for at least one row of a COPY, and returns all that have arrived. Returns no rows at its end. Cancel-safe.
+    /// Waits for at least one row of a COPY, and returns all that have arrived. Returns no rows at
+    /// its end. Cancel-safe.
     ///
     /// # Errors
     /// The server or the connection failed. The session is then unusable.
@@ -202,7 +222,8 @@ impl ReplicationSession {
             }
         };
         // The loop ends with an error when the server closes the connection.
-        let _: Result<Result<(), Failure>, _> = tokio::time::timeout(limits::CONNECT_TIMEOUT, ending).await;
+        let _: Result<Result<(), Failure>, _> =
+            tokio::time::timeout(limits::CONNECT_TIMEOUT, ending).await;
     }
 
     fn on_notice(&mut self, body: &[u8]) -> Result<(), Failure> {
@@ -224,19 +245,29 @@ impl ReplicationSession {
             match self.message().await? {
                 Message::AuthenticationOk if login.binding == BindingMode::Require && !is_bound => {
                     return Err(login_error(
-                        "the login is not bound to the server's certificate, as channel_binding=require asks",
+                        "the login is not bound to the server's certificate, as \
+                         channel_binding=require asks",
                     ));
                 }
                 Message::AuthenticationOk => {}
-                Message::AuthenticationCleartextPassword | Message::AuthenticationMd5Password(_)
+                Message::AuthenticationCleartextPassword
+                | Message::AuthenticationMd5Password(_)
                     if login.binding == BindingMode::Require =>
                 {
-                    return Err(login_error("the server asks for a way to log in that channel_binding=require excludes"));
+                    return Err(login_error(
+                        "the server asks for a way to log in that channel_binding=require excludes",
+                    ));
                 }
-                Message::AuthenticationCleartextPassword => frontend::password_message(login.password()?, &mut out)?,
+                Message::AuthenticationCleartextPassword => {
+                    frontend::password_message(login.password()?, &mut out)?
+                }
                 Message::AuthenticationMd5Password(body) => {
                     let user = login.user.as_bytes();
-                    let hash = postgres_protocol::authentication::md5_hash(user, login.password()?, body.salt());
+                    let hash = postgres_protocol::authentication::md5_hash(
+                        user,
+                        login.password()?,
+                        body.salt(),
+                    );
                     frontend::password_message(hash.as_bytes(), &mut out)?;
                 }
                 Message::AuthenticationSasl(body) => {
@@ -247,19 +278,27 @@ impl ReplicationSession {
                     scram = Some(started);
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| Failure::connection("SASL goes on before it began"))?;
+                    let scram = scram
+                        .as_mut()
+                        .ok_or_else(|| Failure::connection("SASL goes on before it began"))?;
                     scram.update(body.data())?;
                     frontend::sasl_response(scram.message(), &mut out)?;
                 }
                 Message::AuthenticationSaslFinal(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| Failure::connection("SASL ends before it began"))?;
+                    let scram = scram
+                        .as_mut()
+                        .ok_or_else(|| Failure::connection("SASL ends before it began"))?;
                     scram.finish(body.data()).map_err(|e| login_error(&e.to_string()))?;
                 }
                 Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
                 Message::ReadyForQuery(_) => return Ok(()),
                 Message::BackendKeyData(body) => self.process = body.process_id(),
                 Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
-                _ => return Err(Failure::connection("the server asks for a way to log in that is not known")),
+                _ => {
+                    return Err(Failure::connection(
+                        "the server asks for a way to log in that is not known",
+                    ));
+                }
             }
             if !out.is_empty() {
                 self.send(&out).await?;
@@ -274,17 +313,19 @@ impl ReplicationSession {
         login: &Login,
     ) -> Result<(&'static str, ChannelBinding), Failure> {
         let offered: Vec<&str> = offered.mechanisms().collect()?;
-        let end_point = self.socket.server_end_point.clone().filter(|_| login.binding != BindingMode::Disable);
+        let end_point =
+            self.socket.server_end_point.clone().filter(|_| login.binding != BindingMode::Disable);
         match end_point {
             Some(end_point) if offered.contains(&SCRAM_SHA_256_PLUS) => {
                 Ok((SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point)))
             }
-            _ if login.binding == BindingMode::Require => {
-                Err(login_error("the login cannot be bound to the server's certificate, as channel_binding=require asks"))
-            }
-            _ if !offered.contains(&SCRAM_SHA_256) => {
-                Err(Failure::connection("the server asks for a way to log in other than SCRAM-SHA-256"))
-            }
+            _ if login.binding == BindingMode::Require => Err(login_error(
+                "the login cannot be bound to the server's certificate, as \
+                 channel_binding=require asks",
+            )),
+            _ if !offered.contains(&SCRAM_SHA_256) => Err(Failure::connection(
+                "the server asks for a way to log in other than SCRAM-SHA-256",
+            )),
             Some(_) => Ok((SCRAM_SHA_256, ChannelBinding::unrequested())),
             None => Ok((SCRAM_SHA_256, ChannelBinding::unsupported())),
         }
@@ -313,7 +354,8 @@ impl ReplicationSession {
     /// Removes one complete frame from the input, and returns its tag and body.
     fn frame(&mut self) -> Result<Option<(u8, BytesMut)>, Failure> {
         let Some(header) = self.input.get(..5) else { return Ok(None) };
-        let (tag, length) = (header[0], u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize);
+        let (tag, length) =
+            (header[0], u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize);
         if !(4..=FRAME_BYTES_MAX).contains(&length) {
             return Err(Failure::connection(format!("a frame that says it has {length} bytes")));
         }
@@ -351,7 +393,8 @@ fn failure_of(body: &[u8]) -> Failure {
 fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
     let mut framed = BytesMut::with_capacity(body.len() + 5);
     framed.extend_from_slice(b"E");
-    framed.extend_from_slice(&(u32::try_from(body.len()).unwrap_or(u32::MAX - 4) + 4).to_be_bytes());
+    framed
+        .extend_from_slice(&(u32::try_from(body.len()).unwrap_or(u32::MAX - 4) + 4).to_be_bytes());
     framed.extend_from_slice(body);
     match Message::parse(&mut framed) {
         Ok(Some(Message::ErrorResponse(body))) => Ok(server_message_from(body.fields())),
@@ -359,7 +402,8 @@ fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
     }
 }
 
-/// Since PostgreSQL 18, a server that finds no publication while decoding only sends a notice, and skips the changes. This turns that notice into an error.
+/// Since PostgreSQL 18, a server that finds no publication while decoding only sends a notice, and
+/// skips the changes. This turns that notice into an error.
 fn check_publication(notice: &Failure) -> Result<(), Failure> {
     if notice.code != "55000" {
         return Ok(());

@@ -1,21 +1,38 @@
 //! Reading in blocks: how a stream that is far behind catches up.
 //!
-//! A streaming server sends every change separately, and checks for client messages after each. These system calls cost more than decoding the WAL, and limit the stream's speed. Query results, by contrast, are sent 8 KiB at a time. A large backlog is therefore read with `pg_logical_slot_get_binary_changes`, several MiB of WAL at a time, and streaming starts where the last block ended. The rows are converted to the frames that streaming would have delivered, so code downstream of the connection task sees no difference.
+//! A streaming server sends every change separately, and checks for client messages after each.
+//! These system calls cost more than decoding the WAL, and limit the stream's speed. Query results,
+//! by contrast, are sent 8 KiB at a time. A large backlog is therefore read with
+//! `pg_logical_slot_get_binary_changes`, several MiB of WAL at a time, and streaming starts where
+//! the last block ended. The rows are converted to the frames that streaming would have delivered,
+//! so code downstream of the connection task sees no difference.
 //!
 //! Three sessions are involved:
 //!
-//! - The connection's own session has **a temporary copy of the slot**, and returns the blocks. Such a query consumes changes whether or not they are stored, so the slot itself must not be read this way.
+//! - The connection's own session has **a temporary copy of the slot**, and returns the blocks.
+//!   Such a query consumes changes whether or not they are stored, so the slot itself must not be
+//!   read this way.
 //! - A **control** session reads the server's progress, and lets it remove WAL.
-//! - A **streaming** session uses the slot itself. Only such a session can confirm what is stored, so one is opened briefly every two seconds. Another starts while the last blocks are read, and continues after them.
+//! - A **streaming** session uses the slot itself. Only such a session can confirm what is stored,
+//!   so one is opened briefly every two seconds. Another starts while the last blocks are read, and
+//!   continues after them.
 //!
-//! **Duplicates** are dropped by the assembler: changes that were not confirmed when the slot was copied, and any branch that was prepared before then and is resent in full with its COMMIT PREPARED.
+//! **Duplicates** are dropped by the assembler: changes that were not confirmed when the slot was
+//! copied, and any branch that was prepared before then and is resent in full with its COMMIT
+//! PREPARED.
 //!
-//! **The cost of a block.** Its query starts at the slot's restart position, and rereads the WAL from there. That position advances about once per 15 s of WAL, and a long transaction holds it back. Blocks then grow, until streaming is cheaper. Streaming is also cheaper during a large transaction, because blocks return none of it before its end. In both cases the connection switches to streaming. If it is still far behind after a while, the stream is reopened and starts with blocks again.
+//! **The cost of a block.** Its query starts at the slot's restart position, and rereads the WAL
+//! from there. That position advances about once per 15 s of WAL, and a long transaction holds it
+//! back. Blocks then grow, until streaming is cheaper. Streaming is also cheaper during a large
+//! transaction, because blocks return none of it before its end. In both cases the connection
+//! switches to streaming. If it is still far behind after a while, the stream is reopened and
+//! starts with blocks again.
 
 use super::connection::{Connection, StatusUpdate, send_status};
 use crate::limits::{
-    BLOCK_BYTES, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_TIMEOUT, BLOCK_REREAD_FACTOR, BLOCK_STALL_TIMEOUT, BLOCKS_RELEASE_BYTES,
-    BLOCKS_CONFIRM_INTERVAL, CONNECT_TIMEOUT, CONNECTION_DEAD_AFTER, SLOT_LOCK_TIMEOUT,
+    BLOCK_BYTES, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_REREAD_FACTOR, BLOCK_STALL_TIMEOUT,
+    BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, CONNECT_TIMEOUT,
+    CONNECTION_DEAD_AFTER, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::{Failure, Sql, literal};
 use crate::problem::Kind;
@@ -57,16 +74,24 @@ impl SlotProgress {
             literal(slot)
         );
         let rows = timeout(CONNECT_TIMEOUT, sql.rows(&query)).await;
-        let rows = rows.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")))?;
+        let rows =
+            rows.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")))?;
         let text = |column: usize| rows.first()?.get(column)?.as_deref();
         let parse = || {
-            let [flushed, confirmed, restart] = [0, 1, 2].map(|column| text(column).and_then(parse_lsn));
-            Some(Self { flushed: flushed?, confirmed: confirmed?, restart: restart?, clock: text(3)?.parse().ok()? })
+            let [flushed, confirmed, restart] =
+                [0, 1, 2].map(|column| text(column).and_then(parse_lsn));
+            Some(Self {
+                flushed: flushed?,
+                confirmed: confirmed?,
+                restart: restart?,
+                clock: text(3)?.parse().ok()?,
+            })
         };
         Ok(parse())
     }
 
-    /// Returns the next block after `after`, covering at least `bytes` of WAL, or `None` if streaming is cheaper.
+    /// Returns the next block after `after`, covering at least `bytes` of WAL, or `None` if
+    /// streaming is cheaper.
     fn next_block(&self, after: u64, bytes: u64) -> Option<Block> {
         let bytes = bytes.max(after.saturating_sub(self.restart) / BLOCK_REREAD_FACTOR);
         // Include a remainder that is too small for a block of its own.
@@ -78,7 +103,8 @@ impl SlotProgress {
 }
 
 impl Connection {
-    /// Copies the slot and returns the copy's name, or `None` if the server refuses, for example for lack of a free slot. From then on the slot counts as active.
+    /// Copies the slot and returns the copy's name, or `None` if the server refuses, for example
+    /// for lack of a free slot. From then on the slot counts as active.
     ///
     /// # Errors
     /// The connection is lost.
@@ -90,7 +116,10 @@ impl Connection {
         match self.session.command(&self.read_options.copy_query()).await {
             Ok(row) => Ok(row.into_iter().flatten().next()),
             Err(failure) if !failure.code.is_empty() => {
-                tracing::info!(cause = failure.message, "catching up in blocks failed; streaming instead");
+                tracing::info!(
+                    cause = failure.message,
+                    "catching up in blocks failed; streaming instead"
+                );
                 Ok(None)
             }
             Err(failure) => Err(self.source_error(&failure)),
@@ -117,10 +146,14 @@ impl Connection {
         let _ = self.groups.send(Err(error)).await;
     }
 
-    /// Confirms the stored position in a session that acquires the slot briefly. Returns whether that succeeded.
+    /// Confirms the stored position in a session that acquires the slot briefly. Returns whether
+    /// that succeeded.
     async fn confirm_in_new_session(&self) -> bool {
         let Ok(mut session) = self.open_streaming(self.received).await else { return false };
-        let is_sent = send_status(&mut session, &self.positions, self.received, StatusUpdate::Feedback).await.is_ok();
+        let is_sent =
+            send_status(&mut session, &self.positions, self.received, StatusUpdate::Feedback)
+                .await
+                .is_ok();
         // Otherwise this session might still hold the slot when it is needed next.
         session.end().await;
         is_sent
@@ -134,8 +167,15 @@ impl Connection {
         let mut control = self.target.session().await?;
         self.check_same_server(ServerIdentity::query(&mut control).await)?;
         let confirm_at = Instant::now() + BLOCKS_CONFIRM_INTERVAL;
-        let mut blocks =
-            BlockReader { connection: self, copy, control, successor: None, confirm_at, failed_confirms: 0, released_upto: 0 };
+        let mut blocks = BlockReader {
+            connection: self,
+            copy,
+            control,
+            successor: None,
+            confirm_at,
+            failed_confirms: 0,
+            released_upto: 0,
+        };
         blocks.read().await?;
         if let Some(successor) = blocks.successor {
             self.session = successor;
@@ -157,22 +197,30 @@ impl Connection {
     async fn open_streaming(&self, after: u64) -> Result<ReplicationSession, SourceError> {
         let mut session = self.target.replication(SLOT_LOCK_TIMEOUT).await?;
         self.check_same_server(ServerIdentity::identify(&mut session).await)?;
-        session.watch_after(after.max(self.resumed_at)).await.map_err(|failure| self.source_error(&failure))?;
+        session
+            .watch_after(after.max(self.resumed_at))
+            .await
+            .map_err(|failure| self.source_error(&failure))?;
         let started = session.start(&self.read_options.stream_command(after)).await;
         started.map_err(|failure| self.source_error(&failure))?;
         Ok(session)
     }
 
-    /// Checks that the server is unchanged. After a failover, the received changes must first be compared with the new server's history.
-    fn check_same_server(&self, identity: Result<ServerIdentity, Failure>) -> Result<(), SourceError> {
+    /// Checks that the server is unchanged. After a failover, the received changes must first be
+    /// compared with the new server's history.
+    fn check_same_server(
+        &self,
+        identity: Result<ServerIdentity, Failure>,
+    ) -> Result<(), SourceError> {
         let identity = identity.map_err(|failure| self.source_error(&failure))?;
         if identity.is_same_server(&self.identity) && identity.timeline == self.identity.timeline {
             return Ok(());
         }
         let label = self.target.label();
-        Err(SourceError::Retry(
-            label.problem(Kind::SourceUnavailable, format!("another server answers than at the beginning: {identity}")),
-        ))
+        Err(SourceError::Retry(label.problem(
+            Kind::SourceUnavailable,
+            format!("another server answers than at the beginning: {identity}"),
+        )))
     }
 }
 
@@ -194,17 +242,21 @@ struct BlockReader<'a> {
 }
 
 impl BlockReader<'_> {
-    /// Repeatedly requests a block, delivers the previous one and confirms the stored position, until the end of the WAL is near or streaming is cheaper.
+    /// Repeatedly requests a block, delivers the previous one and confirms the stored position,
+    /// until the end of the WAL is near or streaming is cheaper.
     async fn read(&mut self) -> Result<(), SourceError> {
         let mut progress = self.progress().await?;
         let from = progress.map_or(0, |progress| progress.confirmed);
         self.released_upto = from;
         let (mut bytes, mut empty) = (BLOCK_BYTES_MIN, 0);
-        let mut next = self.request(progress.and_then(|progress| progress.next_block(from, bytes))).await?;
+        let mut next =
+            self.request(progress.and_then(|progress| progress.next_block(from, bytes))).await?;
         while let Some(block) = next {
             // The server decodes the next block while this one is delivered.
             bytes = (bytes * 2).min(BLOCK_BYTES);
-            next = self.request(progress.and_then(|progress| progress.next_block(block.upto, bytes))).await?;
+            next = self
+                .request(progress.and_then(|progress| progress.next_block(block.upto, bytes)))
+                .await?;
             let last = next.unwrap_or(block);
             let reaches_the_end = progress.is_some_and(|progress| progress.flushed == last.upto);
             if reaches_the_end && self.successor.is_none() {
@@ -221,7 +273,8 @@ impl BlockReader<'_> {
             if self.successor.is_some() {
                 continue;
             }
-            // An empty block means that the WAL is unrelated to this stream, or that a large transaction is in progress.
+            // An empty block means that the WAL is unrelated to this stream, or that a large
+            // transaction is in progress.
             empty = if is_empty { empty + 1 } else { 0 };
             if empty > 1 || self.failed_confirms > 2 {
                 break;
@@ -229,7 +282,9 @@ impl BlockReader<'_> {
             self.release_wal().await?;
             progress = self.progress().await?;
             if next.is_none() {
-                next = self.request(progress.and_then(|progress| progress.next_block(block.upto, bytes))).await?;
+                next = self
+                    .request(progress.and_then(|progress| progress.next_block(block.upto, bytes)))
+                    .await?;
             }
         }
         Ok(())
@@ -244,7 +299,11 @@ impl BlockReader<'_> {
     async fn request(&mut self, block: Option<Block>) -> Result<Option<Block>, SourceError> {
         if let Some(block) = &block {
             let query = self.connection.read_options.block_query(&self.copy, block.upto);
-            let sent = self.connection.session.copy(&format!("COPY ({query}) TO STDOUT (FORMAT binary)")).await;
+            let sent = self
+                .connection
+                .session
+                .copy(&format!("COPY ({query}) TO STDOUT (FORMAT binary)"))
+                .await;
             sent.map_err(|failure| self.connection.source_error(&failure))?;
         }
         Ok(block)
@@ -267,12 +326,17 @@ impl BlockReader<'_> {
             let ended = rows.is_empty();
             let frames: Vec<Bytes> = match ended {
                 true => vec![keepalive(block.upto, block.clock)],
-                false => rows.into_iter().filter_map(|row| row_to_frame(row, block.clock)).collect(),
+                false => {
+                    rows.into_iter().filter_map(|row| row_to_frame(row, block.clock)).collect()
+                }
             };
             brought += frames.iter().map(|frame| frame.len() as u64).sum::<u64>();
             let deadline = (Instant::now() + BLOCK_STALL_TIMEOUT).min(started_at + BLOCK_TIMEOUT);
-            let Ok(sent) = timeout_at(deadline, self.connection.groups.send(Ok(frames))).await else {
-                let stalled = Failure::connection("a query for changes was given up while the applier stalls");
+            let Ok(sent) = timeout_at(deadline, self.connection.groups.send(Ok(frames))).await
+            else {
+                let stalled = Failure::connection(
+                    "a query for changes was given up while the applier stalls",
+                );
                 return Err(self.connection.source_error(&stalled));
             };
             if ended || sent.is_err() {
@@ -284,7 +348,8 @@ impl BlockReader<'_> {
         }
     }
 
-    /// Periodically confirms the stored position, because the transaction leader retains state for everything that may be sent again.
+    /// Periodically confirms the stored position, because the transaction leader retains state for
+    /// everything that may be sent again.
     async fn confirm_stored(&mut self) {
         let started_at = Instant::now();
         if started_at < self.confirm_at {
@@ -298,19 +363,29 @@ impl BlockReader<'_> {
             }
             return;
         }
-        self.failed_confirms = if self.connection.confirm_in_new_session().await { 0 } else { self.failed_confirms + 1 };
+        self.failed_confirms = if self.connection.confirm_in_new_session().await {
+            0
+        } else {
+            self.failed_confirms + 1
+        };
         // Back off for a server with high latency.
         self.confirm_at = Instant::now() + BLOCKS_CONFIRM_INTERVAL.max(4 * started_at.elapsed());
     }
 
-    /// Lets the server remove WAL that is no longer needed. A streaming slot does this as it decodes. Here it requires advancing the slot, which rereads the WAL.
+    /// Lets the server remove WAL that is no longer needed. A streaming slot does this as it
+    /// decodes. Here it requires advancing the slot, which rereads the WAL.
     async fn release_wal(&mut self) -> Result<(), SourceError> {
         let confirmed = self.connection.positions.confirmed();
         if confirmed < self.released_upto.saturating_add(BLOCKS_RELEASE_BYTES) {
             return Ok(());
         }
-        let releasing = timeout(CONNECTION_DEAD_AFTER, self.control.text(&self.connection.read_options.advance_query(confirmed))).await;
-        let released = releasing.unwrap_or_else(|_| Err(Failure::connection("the slot does not move")));
+        let releasing = timeout(
+            CONNECTION_DEAD_AFTER,
+            self.control.text(&self.connection.read_options.advance_query(confirmed)),
+        )
+        .await;
+        let released =
+            releasing.unwrap_or_else(|_| Err(Failure::connection("the slot does not move")));
         released.map_err(|failure| self.connection.source_error(&failure))?;
         self.released_upto = confirmed;
         Ok(())
@@ -320,7 +395,9 @@ impl BlockReader<'_> {
 /// The signature of a binary COPY. Eight more header bytes follow, and are ignored.
 const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0";
 
-/// Converts a row of three columns (position, XID, message) to the frame that streaming would have delivered. This works in place, because a frame's header fits in the bytes that precede the row's message. Returns `None` for anything but a row.
+/// Converts a row of three columns (position, XID, message) to the frame that streaming would have
+/// delivered. This works in place, because a frame's header fits in the bytes that precede the
+/// row's message. Returns `None` for anything but a row.
 fn row_to_frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
     // The column count, the position and the XID with their lengths, and the length of the message.
     const HEADER_BYTES: usize = 2 + 12 + 8 + 4;
@@ -363,7 +440,9 @@ mod tests {
         for row in [first, row(77, &[b'I', 0, 0, 0, 5, b'N', 0, 1, b'n'])] {
             let frame = row_to_frame(row, 5).unwrap();
             assert_eq!(header(&frame), (false, 77));
-            let Frame::Message { sent_at, wal_at, message, .. } = Decoder::new().decode(frame).unwrap() else {
+            let Frame::Message { sent_at, wal_at, message, .. } =
+                Decoder::new().decode(frame).unwrap()
+            else {
                 panic!()
             };
             assert_eq!((sent_at.micros(), wal_at), (946_684_800_000_005, 77));
@@ -375,13 +454,32 @@ mod tests {
     #[test]
     fn blocks_grow_with_the_wal_that_is_reread() {
         let mib = 1 << 20;
-        let progress = SlotProgress { flushed: 1000 * mib + 5, confirmed: 100 * mib, restart: 100 * mib, clock: 0 };
-        let upto = |progress: &SlotProgress, after, bytes| progress.next_block(after, bytes).map(|block| block.upto);
+        let progress = SlotProgress {
+            flushed: 1000 * mib + 5,
+            confirmed: 100 * mib,
+            restart: 100 * mib,
+            clock: 0,
+        };
+        let upto = |progress: &SlotProgress, after, bytes| {
+            progress.next_block(after, bytes).map(|block| block.upto)
+        };
         assert_eq!(upto(&progress, 100 * mib, 8 * mib), Some(108 * mib));
-        assert_eq!(upto(&progress, 995 * mib, 8 * mib), Some(1000 * mib + 5), "no farther than the log");
-        assert_eq!(upto(&progress, 990 * mib, 8 * mib), Some(1000 * mib + 5), "with a rest too small for a block");
+        assert_eq!(
+            upto(&progress, 995 * mib, 8 * mib),
+            Some(1000 * mib + 5),
+            "no farther than the log"
+        );
+        assert_eq!(
+            upto(&progress, 990 * mib, 8 * mib),
+            Some(1000 * mib + 5),
+            "with a rest too small for a block"
+        );
         assert_eq!(upto(&progress, 999 * mib, 8 * mib), None, "what is near is streamed");
-        assert_eq!(upto(&progress, 500 * mib, 8 * mib), Some(540 * mib), "what is read again makes it larger");
+        assert_eq!(
+            upto(&progress, 500 * mib, 8 * mib),
+            Some(540 * mib),
+            "what is read again makes it larger"
+        );
         let progress = SlotProgress { flushed: 4000 * mib, ..progress };
         assert_eq!(upto(&progress, 2600 * mib, 8 * mib), Some(2850 * mib));
         assert_eq!(upto(&progress, 2700 * mib, 8 * mib), None, "and at last the stream cheaper");

@@ -1,8 +1,14 @@
-//! The stream of a Citus node: maps shards to their distributed table, and interprets changes to Citus's catalog.
+//! The stream of a Citus node: maps shards to their distributed table, and interprets changes to
+//! Citus's catalog.
 //!
-//! A connection reads the shard placements once, and reports every distributed table before it processes any change. If a shard has moved since a table was copied, the table is hidden until it is recopied, so it does not matter how far the stream lags. A later transaction that moves or creates shards ends the connection before it is processed, and the next connection reads the placements again.
+//! A connection reads the shard placements once, and reports every distributed table before it
+//! processes any change. If a shard has moved since a table was copied, the table is hidden until
+//! it is recopied, so it does not matter how far the stream lags. A later transaction that moves or
+//! creates shards ends the connection before it is processed, and the next connection reads the
+//! placements again.
 //!
-//! The node where a transaction started commits its own branch with an ordinary COMMIT, which also inserts the other branches' gids into `pg_dist_transaction`.
+//! The node where a transaction started commits its own branch with an ordinary COMMIT, which also
+//! inserts the other branches' gids into `pg_dist_transaction`.
 
 use crate::postgres::{Failure, Sql};
 use crate::record::XidSnapshot;
@@ -15,10 +21,11 @@ use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 /// The message for a connection that ends because shards changed.
-pub const SHARDS_CHANGE: &str = "a transaction changes the shards of Citus; the stream continues once that has ended";
+pub const SHARDS_CHANGE: &str =
+    "a transaction changes the shards of Citus; the stream continues once that has ended";
 
-const SHELL_WRITTEN: &str = "a change came under the name of a distributed table, not of a shard. If \
-     citus.enable_change_data_capture was on since the server started, restart it";
+const SHELL_WRITTEN: &str = "a change came under the name of a distributed table, not of a \
+     shard. If citus.enable_change_data_capture was on since the server started, restart it";
 
 /// Relations whose changes need special handling.
 #[derive(Clone, Copy)]
@@ -37,7 +44,8 @@ pub enum MessageAction {
     Reconnect,
 }
 
-/// One connection's Citus state. Every server has one, because Citus may be installed while it is being read.
+/// One connection's Citus state. Every server has one, because Citus may be installed while it is
+/// being read.
 pub struct CitusStream {
     node: Option<CitusNode>,
     /// The transactions that had ended before the node's metadata was read.
@@ -52,19 +60,32 @@ impl CitusStream {
     pub async fn load(sql: &mut Sql) -> Result<Self, Failure> {
         let visible_xids = copy::current_snapshot(sql).await?;
         let node = CitusNode::load(sql).await?;
-        Ok(Self { node, visible_xids, watched: FxHashMap::default(), invalidating_xids: FxHashSet::default() })
+        Ok(Self {
+            node,
+            visible_xids,
+            watched: FxHashMap::default(),
+            invalidating_xids: FxHashSet::default(),
+        })
     }
 
-    /// Replaces a shard with its distributed table. Returns the ID that identifies the table in the transaction log, or `None` if the relation is not replicated.
-    pub fn relation(&mut self, relation: &mut Relation, assembler: &TransactionAssembler) -> Option<u32> {
+    /// Replaces a shard with its distributed table. Returns the ID that identifies the table in the
+    /// transaction log, or `None` if the relation is not replicated.
+    pub fn relation(
+        &mut self,
+        relation: &mut Relation,
+        assembler: &TransactionAssembler,
+    ) -> Option<u32> {
         let Relation { id, namespace, name, columns, .. } = &*relation;
         let id = *id;
         if namespace == "pg_catalog" && name.starts_with("pg_dist_") {
-            let watched = match (name.as_str(), columns.iter().position(|column| &*column.name == "gid")) {
-                ("pg_dist_placement", _) => CitusRelation::Placements,
-                ("pg_dist_transaction", Some(gid_column)) => CitusRelation::Transactions { gid_column },
-                _ => return None,
-            };
+            let watched =
+                match (name.as_str(), columns.iter().position(|column| &*column.name == "gid")) {
+                    ("pg_dist_placement", _) => CitusRelation::Placements,
+                    ("pg_dist_transaction", Some(gid_column)) => {
+                        CitusRelation::Transactions { gid_column }
+                    }
+                    _ => return None,
+                };
             self.watched.insert(id, watched);
             return None;
         }
@@ -85,7 +106,8 @@ impl CitusStream {
     }
 
     fn invalidate(&mut self, assembler: &TransactionAssembler) {
-        self.invalidating_xids.extend(assembler.open_xid().filter(|xid| !self.visible_xids.contains(*xid)));
+        self.invalidating_xids
+            .extend(assembler.open_xid().filter(|xid| !self.visible_xids.contains(*xid)));
     }
 
     /// Inspects a message before the assembler receives it.
@@ -104,8 +126,12 @@ impl CitusStream {
         let ended_xid = match message {
             &mut (Message::Insert { relation_id, .. }
             | Message::Update { relation_id, .. }
-            | Message::Delete { relation_id, .. }) => return self.row(change, relation_id, message, assembler),
-            Message::Truncate { relation_ids, .. } => return self.truncate(change, relation_ids, assembler),
+            | Message::Delete { relation_id, .. }) => {
+                return self.row(change, relation_id, message, assembler);
+            }
+            Message::Truncate { relation_ids, .. } => {
+                return self.truncate(change, relation_ids, assembler);
+            }
             Message::Commit { .. } | Message::Prepare { .. } => assembler.open_xid(),
             Message::StreamCommit { xid, .. } | Message::StreamPrepare { xid, .. } => Some(*xid),
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid == subtransaction_xid => {
@@ -114,7 +140,11 @@ impl CitusStream {
             }
             _ => None,
         };
-        Ok(if ended_xid.is_some_and(|xid| self.invalidating_xids.contains(&xid)) { MessageAction::Reconnect } else { MessageAction::Forward })
+        Ok(if ended_xid.is_some_and(|xid| self.invalidating_xids.contains(&xid)) {
+            MessageAction::Reconnect
+        } else {
+            MessageAction::Forward
+        })
     }
 
     fn row(
@@ -126,11 +156,17 @@ impl CitusStream {
     ) -> Result<MessageAction, String> {
         match (self.watched.get(&relation), message) {
             (None | Some(CitusRelation::Shard), _) => return Ok(MessageAction::Forward),
-            // The change either predates the table's distribution, in which case a copy has it, or comes from Citus's own decoder.
-            (Some(CitusRelation::Shell), _) => assembler.leave_out_change(relation, change, SHELL_WRITTEN.into())?,
+            // The change either predates the table's distribution, in which case a copy has it, or
+            // comes from Citus's own decoder.
+            (Some(CitusRelation::Shell), _) => {
+                assembler.leave_out_change(relation, change, SHELL_WRITTEN.into())?
+            }
             (Some(CitusRelation::Placements), _) => self.invalidate(assembler),
             (Some(CitusRelation::Transactions { gid_column }), Message::Insert { tuple, .. }) => {
-                let gid = tuple.columns.get(*gid_column).ok_or("a row of pg_dist_transaction has no gid")?;
+                let gid = tuple
+                    .columns
+                    .get(*gid_column)
+                    .ok_or("a row of pg_dist_transaction has no gid")?;
                 assembler.join(&String::from_utf8_lossy(gid.as_bytes()));
             }
             (Some(CitusRelation::Transactions { .. }), _) => {}
@@ -138,7 +174,8 @@ impl CitusStream {
         Ok(MessageAction::Consume)
     }
 
-    /// Handles a TRUNCATE. The replica does not know which rows belong to a shard, so the table is recopied.
+    /// Handles a TRUNCATE. The replica does not know which rows belong to a shard, so the table is
+    /// recopied.
     fn truncate(
         &self,
         change: Change,
@@ -147,7 +184,10 @@ impl CitusStream {
     ) -> Result<MessageAction, String> {
         for relation in relations.extract_if(.., |relation| self.watched.contains_key(relation)) {
             if matches!(self.watched.get(&relation), Some(CitusRelation::Shard)) {
-                let truncated = UnreadableChange { cause: "a shard is truncated".into(), is_row_specific: true };
+                let truncated = UnreadableChange {
+                    cause: "a shard is truncated".into(),
+                    is_row_specific: true,
+                };
                 assembler.leave_out_change(relation, change, truncated)?;
             }
         }

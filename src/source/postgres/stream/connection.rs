@@ -1,4 +1,5 @@
-//! A replication connection. It reads the socket and confirms positions to the server, even while its consumer is stalled.
+//! A replication connection. It reads the socket and confirms positions to the server, even while
+//! its consumer is stalled.
 
 use crate::limits;
 use crate::postgres::{Failure, Target};
@@ -16,25 +17,29 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-/// The state shared by a stream, its connection task and its source. All positions are end positions and only increase.
+/// The state shared by a stream, its connection task and its source. All positions are end
+/// positions and only increase.
 #[derive(Default)]
 pub struct Positions {
     /// The position that may be confirmed to the server.
     confirmable: AtomicU64,
     /// The position that has been confirmed to the server.
     confirmed: AtomicU64,
-    /// Everything that the server sent up to this position is durable on the replica and in the transaction log.
+    /// Everything that the server sent up to this position is durable on the replica and in the
+    /// transaction log.
     logged: AtomicU64,
     /// The highest position that a caller is waiting for the stream to reach.
     requested: AtomicU64,
     /// The stream has read everything up to here.
     reached: AtomicU64,
-    /// `reached` at the last call of [`Self::has_newly_stalled`], and at the last one that returned true.
+    /// `reached` at the last call of [`Self::has_newly_stalled`], and at the last one that returned
+    /// true.
     last_checked: AtomicU64,
     last_stalled: AtomicU64,
     /// The server's warning that it is waiting for a standby. Cleared when it sends more.
     standby_warning: parking_lot::Mutex<Option<String>>,
-    /// Whether a large transaction is being streamed before its end. A new connection would receive it again from the start.
+    /// Whether a large transaction is being streamed before its end. A new connection would receive
+    /// it again from the start.
     in_large_transaction: AtomicBool,
     changed: Notify,
 }
@@ -55,7 +60,8 @@ impl Positions {
         self.reached.fetch_max(position, Ordering::Relaxed);
     }
 
-    /// Whether the stream has not advanced since the last call. Returns true only once per position.
+    /// Whether the stream has not advanced since the last call. Returns true only once per
+    /// position.
     pub fn has_newly_stalled(&self) -> bool {
         let reached = self.reached();
         self.last_checked.swap(reached, Ordering::Relaxed) == reached
@@ -114,7 +120,10 @@ pub type FrameGroup = Result<Vec<Bytes>, SourceError>;
 pub enum StatusUpdate {
     /// The feedback interval has elapsed, or there is a new position to confirm.
     Feedback,
-    /// The server requested a reply. During shutdown it repeats the request until its client has *flushed* everything, but uses the received position if no flush position is given. A reply with nothing new to confirm therefore omits it, so that a shutdown never waits for the applier.
+    /// The server requested a reply. During shutdown it repeats the request until its client has
+    /// *flushed* everything, but uses the received position if no flush position is given. A reply
+    /// with nothing new to confirm therefore omits it, so that a shutdown never waits for the
+    /// applier.
     Reply,
     /// Requests the server's position.
     Ping,
@@ -123,15 +132,20 @@ pub enum StatusUpdate {
 /// The outcome of reading in blocks, carried from one connection of a stream to the next.
 #[derive(Debug)]
 pub struct BlockAttempts {
-    /// Whether an attempt failed while the stream had a consumer. The next connection then streams, which shows whether the error persists.
+    /// Whether an attempt failed while the stream had a consumer. The next connection then streams,
+    /// which shows whether the error persists.
     pub failed: AtomicBool,
-    /// How long a connection streams before it switches to blocks. Grows after attempts that returned nothing.
+    /// How long a connection streams before it switches to blocks. Grows after attempts that
+    /// returned nothing.
     pub streaming_limit: GrowingTimeout,
 }
 
 impl Default for BlockAttempts {
     fn default() -> Self {
-        Self { failed: AtomicBool::new(false), streaming_limit: GrowingTimeout::new(limits::STREAMS_BEFORE_BLOCKS) }
+        Self {
+            failed: AtomicBool::new(false),
+            streaming_limit: GrowingTimeout::new(limits::STREAMS_BEFORE_BLOCKS),
+        }
     }
 }
 
@@ -154,9 +168,11 @@ pub struct Connection {
     pub groups: mpsc::Sender<FrameGroup>,
     /// Everything that ends at or before this position has been received.
     pub received: u64,
-    /// The same position at the start of the connection, even if it resumes within a transaction. `received` is 0 in that case.
+    /// The same position at the start of the connection, even if it resumes within a transaction.
+    /// `received` is 0 in that case.
     pub resumed_at: u64,
-    /// The maximum interval between status updates. The server is pinged as often, so that the age of its last response indicates its health.
+    /// The maximum interval between status updates. The server is pinged as often, so that the age
+    /// of its last response indicates its health.
     pub feedback_interval: Duration,
     /// The outcome of reading in blocks, or `None` if blocks cannot be used with this server.
     pub attempts: Option<Arc<BlockAttempts>>,
@@ -204,7 +220,12 @@ struct Feed {
 impl Feed {
     fn new(connection: Connection) -> Self {
         let limit = connection.attempts.as_ref().map(|attempts| attempts.streaming_limit.current());
-        let time = StreamingTime { limit, resumed_at: connection.received, started_at: None, stalled: Duration::ZERO };
+        let time = StreamingTime {
+            limit,
+            resumed_at: connection.received,
+            started_at: None,
+            stalled: Duration::ZERO,
+        };
         let now = Instant::now();
         Self {
             connection,
@@ -221,11 +242,14 @@ impl Feed {
     /// Runs until the stream is dropped or the connection fails.
     async fn run(&mut self) -> Result<(), SourceError> {
         loop {
-            // While the stream is stalled, a response would only queue up behind its unprocessed frames.
+            // While the stream is stalled, a response would only queue up behind its unprocessed
+            // frames.
             let reads = self.waiting.is_none() && !self.is_large;
             let is_behind = reads && self.ping_if_behind().await?;
-            let soon = (is_behind && self.got_response) || self.connection.positions.has_unconfirmed();
-            let due = self.last_status_at + if soon { limits::PING_INTERVAL } else { self.connection.feedback_interval };
+            let soon =
+                (is_behind && self.got_response) || self.connection.positions.has_unconfirmed();
+            let due = self.last_status_at
+                + if soon { limits::PING_INTERVAL } else { self.connection.feedback_interval };
             let Connection { session, positions, groups, received, .. } = &mut self.connection;
             let read = tokio::select! {
                 () = groups.closed() => {
@@ -269,7 +293,8 @@ impl Feed {
         }
     }
 
-    /// Returns whether the stream has yet to reach a requested position, and pings the server if so.
+    /// Returns whether the stream has yet to reach a requested position, and pings the server if
+    /// so.
     ///
     /// # Errors
     /// The server does not respond, or is so far ahead that blocks are faster.
@@ -278,19 +303,22 @@ impl Feed {
         if !self.got_response && self.last_received_at.elapsed() > limits::CONNECTION_DEAD_AFTER {
             // A proxy or firewall may keep a connection open after its other end has died.
             let seconds = limits::CONNECTION_DEAD_AFTER.as_secs();
-            let silent = Failure::connection(format!("the server has not answered for {seconds} s"));
+            let silent =
+                Failure::connection(format!("the server has not answered for {seconds} s"));
             return Err(self.connection.source_error(&silent));
         }
         let requested = positions.requested.load(Ordering::Relaxed);
         if requested <= *received {
             return Ok(false);
         }
-        let far_behind = requested > received + limits::BLOCK_BYTES && !positions.in_large_transaction.load(Ordering::Relaxed);
+        let far_behind = requested > received + limits::BLOCK_BYTES
+            && !positions.in_large_transaction.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
             let mib = (requested - received) >> 20;
-            return Err(SourceError::Retry(
-                target.label().problem(Kind::SourceUnavailable, format!("{mib} MiB behind: to be read in blocks")),
-            ));
+            return Err(SourceError::Retry(target.label().problem(
+                Kind::SourceUnavailable,
+                format!("{mib} MiB behind: to be read in blocks"),
+            )));
         }
         if requested > self.pinged_for {
             self.send_status(StatusUpdate::Ping).await?;
@@ -329,12 +357,15 @@ impl Feed {
 
 /// How long a connection has been streaming, and how much of that time was not the server's fault.
 struct StreamingTime {
-    /// How long to stream before switching to blocks, if far behind. `None` if blocks cannot be used with this server.
+    /// How long to stream before switching to blocks, if far behind. `None` if blocks cannot be
+    /// used with this server.
     limit: Option<Duration>,
     resumed_at: u64,
-    /// When the server reached new WAL. The time before that is spent rereading, which every connection would repeat.
+    /// When the server reached new WAL. The time before that is spent rereading, which every
+    /// connection would repeat.
     started_at: Option<Instant>,
-    /// How long the applier has stalled the connection since then. If that is most of the time, blocks would not help.
+    /// How long the applier has stalled the connection since then. If that is most of the time,
+    /// blocks would not help.
     stalled: Duration,
 }
 
@@ -368,10 +399,13 @@ pub async fn send_status(
     update: StatusUpdate,
 ) -> Result<(), Failure> {
     let confirmable = positions.confirmable.load(Ordering::Relaxed);
-    let flushed = if update == StatusUpdate::Reply && !positions.has_unconfirmed() { 0 } else { confirmable };
+    let flushed =
+        if update == StatusUpdate::Reply && !positions.has_unconfirmed() { 0 } else { confirmable };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = HybridTime::from_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
-    session.write(&frame::status_update(received, flushed, now, update == StatusUpdate::Ping)).await?;
+    session
+        .write(&frame::status_update(received, flushed, now, update == StatusUpdate::Ping))
+        .await?;
     positions.confirmed.fetch_max(confirmable, Ordering::Relaxed);
     Ok(())
 }

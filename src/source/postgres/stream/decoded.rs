@@ -1,4 +1,5 @@
-//! A running stream: decodes its connection's frames, resolves table layouts, and assembles batches.
+//! A running stream: decodes its connection's frames, resolves table layouts, and assembles
+//! batches.
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
@@ -73,7 +74,8 @@ pub struct DecodeState {
     /// A change whose binary values must first be converted to text.
     binary_row: Option<(Change, HybridTime, Box<LogicalReplicationMessage>)>,
     converter: TextConverter,
-    /// Present while values arrive in binary format. The flag is cleared once that is no longer needed.
+    /// Present while values arrive in binary format. The flag is cleared once that is no longer
+    /// needed.
     in_binary: Option<Arc<AtomicBool>>,
     /// Once this position is acknowledged, values may be requested as text again.
     text_from: Option<OpId>,
@@ -102,7 +104,8 @@ impl DecodeState {
         }
     }
 
-    /// Whether a message is waiting for a query that must finish before the next frame is processed.
+    /// Whether a message is waiting for a query that must finish before the next frame is
+    /// processed.
     fn has_pending(&self) -> bool {
         self.relation.is_some() || self.binary_row.is_some() || self.missing.is_some()
     }
@@ -117,7 +120,11 @@ impl PostgresStream {
             }
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
                 self.commits.observe(&message, sub_xid);
-                match self.citus.message(Change { wal_at, sub_xid }, &mut message, &mut self.assembler)? {
+                match self.citus.message(
+                    Change { wal_at, sub_xid },
+                    &mut message,
+                    &mut self.assembler,
+                )? {
                     MessageAction::Forward => {}
                     MessageAction::Consume => return Ok(()),
                     MessageAction::Reconnect => {
@@ -142,7 +149,8 @@ impl PostgresStream {
                     self.state.binary_row = Some((Change { wal_at, sub_xid }, sent_at, message));
                     return Ok(());
                 }
-                let (change, missing) = (Change { wal_at, sub_xid }, self.assembler.left_out(&message));
+                let (change, missing) =
+                    (Change { wal_at, sub_xid }, self.assembler.left_out(&message));
                 if missing.is_empty() {
                     self.assembler.message(change, sent_at, *message)?;
                 } else {
@@ -171,7 +179,9 @@ impl PostgresStream {
         {
             let cause = cause.clone().at(&self.target.label()).with_table(table);
             let cause = match is_of_row {
-                true => cause.with_remedy("the table is copied again, which works once that is done"),
+                true => {
+                    cause.with_remedy("the table is copied again, which works once that is done")
+                }
                 false => cause.with_recopy(table),
             };
             self.catalog.leave_out(table, *end, (&cause, *is_of_row)).await?;
@@ -181,7 +191,9 @@ impl PostgresStream {
         }
         let Some((_, change, sent_at, message)) = self.state.missing.take() else { return Ok(()) };
         let ended = self.assembler.message(change, sent_at, *message);
-        ended.map_err(|violation| SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string())))
+        ended.map_err(|violation| {
+            SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string()))
+        })
     }
 
     /// Converts the pending change's binary values to text, and passes it to the assembler.
@@ -193,11 +205,15 @@ impl PostgresStream {
         };
         let Some((.., message)) = &mut state.binary_row else { return Ok(()) };
         let (relation, tuples) = match &mut **message {
-            LogicalReplicationMessage::Insert { relation_id, tuple } => (*relation_id, [Some(tuple), None]),
+            LogicalReplicationMessage::Insert { relation_id, tuple } => {
+                (*relation_id, [Some(tuple), None])
+            }
             LogicalReplicationMessage::Update { relation_id, old_tuple, new_tuple, .. } => {
                 (*relation_id, [old_tuple.as_mut(), Some(new_tuple)])
             }
-            LogicalReplicationMessage::Delete { relation_id, old_tuple, .. } => (*relation_id, [Some(old_tuple), None]),
+            LogicalReplicationMessage::Delete { relation_id, old_tuple, .. } => {
+                (*relation_id, [Some(old_tuple), None])
+            }
             _ => return Ok(()),
         };
         for tuple in tuples.into_iter().flatten() {
@@ -208,16 +224,24 @@ impl PostgresStream {
         }
         let Some((change, sent_at, message)) = state.binary_row.take() else { return Ok(()) };
         let result = self.assembler.message(change, sent_at, *message);
-        result.map_err(|violation| SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string())))
+        result.map_err(|violation| {
+            SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string()))
+        })
     }
 
-    /// Resolves the layout of the pending relation. If canceled, it restarts but keeps its session. Otherwise a server whose latency exceeds the caller's timeout would be reconnected to forever.
+    /// Resolves the layout of the pending relation. If canceled, it restarts but keeps its session.
+    /// Otherwise a server whose latency exceeds the caller's timeout would be reconnected to
+    /// forever.
     async fn resolve_layout(&mut self) -> Result<(), SourceError> {
         let Self { target, catalog, rules, publication, sql, state, .. } = self;
-        let Some(mut relation) = state.relation.as_deref().and_then(Relation::from_message) else { return Ok(()) };
+        let Some(mut relation) = state.relation.as_deref().and_then(Relation::from_message) else {
+            return Ok(());
+        };
         let id = relation.id;
         if state.in_binary.is_some() {
-            state.converter.set_types(id, relation.columns.iter().map(|column| column.type_id).collect());
+            state
+                .converter
+                .set_types(id, relation.columns.iter().map(|column| column.type_id).collect());
         }
         let relation_id = self.citus.relation(&mut relation, &self.assembler);
         if relation_id.is_none() || rules.name_of(&relation.namespace, &relation.name).is_none() {
@@ -231,7 +255,10 @@ impl PostgresStream {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
-        let loaded = relation.load_key(session, publication).await.map_err(|failure| failure.to_source_error(&server));
+        let loaded = relation
+            .load_key(session, publication)
+            .await
+            .map_err(|failure| failure.to_source_error(&server));
         let layout = match loaded {
             Ok(()) => relation.layout(session, &server, catalog.as_ref(), relation_id).await,
             Err(error) => Err(error),
@@ -250,7 +277,12 @@ impl PostgresStream {
                 self.state.frames = frames.into();
             }
             Some(Err(error)) => self.state.failed = Some(error),
-            None => self.state.failed = Some(Failure::connection("nobody reads it any more").to_source_error(&self.target.label())),
+            None => {
+                self.state.failed = Some(
+                    Failure::connection("nobody reads it any more")
+                        .to_source_error(&self.target.label()),
+                )
+            }
         }
     }
 
@@ -267,10 +299,11 @@ impl PostgresStream {
 
     fn count_ignored_markers(&mut self) {
         let ignored @ 1.. = self.assembler.take_ignored_markers() else { return };
-        ::metrics::counter!(MARKER_FAULTS, CAUSE => MarkerError::Ignored.to_string()).increment(ignored);
+        ::metrics::counter!(MARKER_FAULTS, CAUSE => MarkerError::Ignored.to_string())
+            .increment(ignored);
         if !std::mem::replace(&mut self.state.has_logged_markers, true) {
-            let remedy =
-                "write it by pg_logical_emit_message(true, …) in a transaction that ends with COMMIT, not PREPARE";
+            let remedy = "write it by pg_logical_emit_message(true, …) in a transaction that ends with \
+                 COMMIT, not PREPARE";
             tracing::warn!(cause = %MarkerError::Ignored, "{}: a marker has no effect; {remedy}", self.target.label());
         }
     }
@@ -305,8 +338,9 @@ impl Stream for PostgresStream {
                 && let Some(frame) = self.state.frames.pop_front()
             {
                 if let Err(violation) = self.process_frame(frame) {
-                    self.state.failed =
-                        Some(SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string())));
+                    self.state.failed = Some(SourceError::Stop(
+                        self.target.label().problem(Kind::SourceError, violation.to_string()),
+                    ));
                 }
                 continue;
             }
@@ -335,10 +369,11 @@ impl Stream for PostgresStream {
             && self.state.text_from.take_if(|from| *from <= upto).is_some()
         {
             in_binary.store(false, Ordering::Relaxed);
-            let cause = "the value that was too long is passed, and the others are read as text again";
-            self.state
-                .failed
-                .get_or_insert(SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, cause)));
+            let cause =
+                "the value that was too long is passed, and the others are read as text again";
+            self.state.failed.get_or_insert(SourceError::Retry(
+                self.target.label().problem(Kind::SourceUnavailable, cause),
+            ));
         }
     }
 

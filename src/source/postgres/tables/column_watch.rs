@@ -1,5 +1,6 @@
-//! Notices that a table's columns have changed, in the stream or in the publication, whichever is first. From then on the
-//! last comparison with the replica proves nothing: a column there may already have rounded the new rows.
+//! Notices that a table's columns have changed, in the stream or in the publication, whichever is
+//! first. From then on the last comparison with the replica proves nothing: a column there may
+//! already have rounded the new rows.
 
 use super::relation::Relation;
 use parking_lot::Mutex;
@@ -21,7 +22,11 @@ struct State {
 }
 
 fn columns(table: &Relation) -> Columns {
-    table.columns.iter().map(|column| (column.name.clone(), column.type_id, column.modifier)).collect()
+    table
+        .columns
+        .iter()
+        .map(|column| (column.name.clone(), column.type_id, column.modifier))
+        .collect()
 }
 
 impl State {
@@ -35,7 +40,10 @@ impl State {
 impl ColumnWatch {
     pub fn note_published<'a>(&self, tables: impl Iterator<Item = &'a Relation>) {
         let mut state = self.0.lock();
-        let tables = tables.inspect(|table| state.compare(table)).map(|table| (table.id, columns(table))).collect();
+        let tables = tables
+            .inspect(|table| state.compare(table))
+            .map(|table| (table.id, columns(table)))
+            .collect();
         state.tables = tables;
     }
 
@@ -57,8 +65,14 @@ mod tests {
     use crate::source::postgres::decoding::tuple::ReplicaIdentity;
 
     fn table(modifier: i32) -> Relation {
-        let price =
-            RelationColumn { number: 1, filled: false, name: "price".into(), type_id: 1700, modifier, key: true };
+        let price = RelationColumn {
+            number: 1,
+            filled: false,
+            name: "price".into(),
+            type_id: 1700,
+            modifier,
+            key: true,
+        };
         Relation {
             id: 16384,
             namespace: "public".into(),

@@ -1,13 +1,13 @@
 //! Copies the publication's tables from a snapshot that creating a slot exported.
 
-use super::relation::{self, PublishedRelation, RelationColumn};
 use super::privileges;
+use super::relation::{self, PublishedRelation, RelationColumn};
 use super::rules::{RenamingCatalog, TableRules};
 use crate::limits::COPY_PAGE_BYTES;
 use crate::postgres::copy_text::{cells, lines};
 use crate::postgres::{Failure, Sql, Target, literal, quote};
 use crate::problem::Kind;
-use crate::record::{Key, OpId, Row, XidSnapshot, TableSchema};
+use crate::record::{Key, OpId, Row, TableSchema, XidSnapshot};
 use crate::source::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::source::postgres::decoding::long_values::is_too_long;
 use crate::source::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
@@ -20,12 +20,14 @@ use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
 use tokio_postgres::types::Type;
 
-/// The snapshot from creating a slot: a transaction that sees exactly what had committed at the slot's position. Each reader imports it into its own session.
+/// The snapshot from creating a slot: a transaction that sees exactly what had committed at the
+/// slot's position. Each reader imports it into its own session.
 pub struct PostgresSnapshot {
     target: Target,
     position: u64,
     visible_xids: XidSnapshot,
-    /// The name by which other sessions import the snapshot while the exporting transaction is open.
+    /// The name by which other sessions import the snapshot while the exporting transaction is
+    /// open.
     name: String,
     rules: Arc<TableRules>,
     published: Vec<PublishedRelation>,
@@ -44,16 +46,32 @@ impl PostgresSnapshot {
     ) -> Result<Self, SourceError> {
         let label = target.label();
         let to_error = |failure: Failure| failure.to_source_error(&label);
-        let mut published = relation::published(&mut exporter, publication).await.map_err(to_error)?;
+        let mut published =
+            relation::published(&mut exporter, publication).await.map_err(to_error)?;
         relation::retain_replicated(&mut published, &rules)
             .map_err(|clash| SourceError::Stop(label.problem(Kind::SourceError, clash)))?;
         exporter.text("SET idle_in_transaction_session_timeout = 0").await.map_err(to_error)?;
-        let name = exporter.text("SELECT pg_catalog.pg_export_snapshot()").await.map_err(to_error)?.unwrap_or_default();
+        let name = exporter
+            .text("SELECT pg_catalog.pg_export_snapshot()")
+            .await
+            .map_err(to_error)?
+            .unwrap_or_default();
         let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
-        let tables =
-            published.iter().map(|table| SnapshotTable { published: table.to_published_table(), estimate: table.estimate });
+        let tables = published.iter().map(|table| SnapshotTable {
+            published: table.to_published_table(),
+            estimate: table.estimate,
+        });
         let tables = tables.collect();
-        Ok(Self { target, position, visible_xids, name, rules, published, tables, _exporter: Mutex::new(exporter) })
+        Ok(Self {
+            target,
+            position,
+            visible_xids,
+            name,
+            rules,
+            published,
+            tables,
+            _exporter: Mutex::new(exporter),
+        })
     }
 }
 
@@ -71,13 +89,18 @@ impl SourceSnapshot for PostgresSnapshot {
         &self.tables
     }
 
-    async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError> {
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError> {
         let label = self.target.label();
         let found = self.published.iter().find(|published| published.name == table);
         let Some(published) = found else {
-            return Err(SourceError::Retry(
-                label.problem(Kind::SourceUnavailable, format!("table {table} has left the publication")),
-            ));
+            return Err(SourceError::Retry(label.problem(
+                Kind::SourceUnavailable,
+                format!("table {table} has left the publication"),
+            )));
         };
         let mut sql = self.target.session().await?;
         let begin = format!(
@@ -88,37 +111,54 @@ impl SourceSnapshot for PostgresSnapshot {
         if let Some(distributed) = &published.distributed {
             match distributed.misplaced_row(&mut sql).await {
                 Ok(None) => {}
-                Ok(Some(cause)) => return Err(SourceError::Stop(label.problem(Kind::SourceError, cause))),
+                Ok(Some(cause)) => {
+                    return Err(SourceError::Stop(label.problem(Kind::SourceError, cause)));
+                }
                 Err(failure) => return Err(read_error(&self.target, published, failure).await),
             }
         }
         let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
-        Ok(Box::new(TableReader::begin(self.target.clone(), sql, published.clone(), &catalog).await?))
+        Ok(Box::new(
+            TableReader::begin(self.target.clone(), sql, published.clone(), &catalog).await?,
+        ))
     }
 }
 
-/// If the failure is due to missing privileges, returns an error with the statements that grant them.
-async fn privilege_error(target: &Target, table: &PublishedRelation, failure: &Failure) -> Option<SourceError> {
+/// If the failure is due to missing privileges, returns an error with the statements that grant
+/// them.
+async fn privilege_error(
+    target: &Target,
+    table: &PublishedRelation,
+    failure: &Failure,
+) -> Option<SourceError> {
     if failure.code != "42501" {
         return None;
     }
     // Use a new session, because the original one's transaction has failed.
     let mut sql = target.session().await.ok()?;
-    let privileges = privileges::load(&mut sql, std::slice::from_ref(table)).await.ok()?.remove(&table.relation.id)?;
+    let privileges = privileges::load(&mut sql, std::slice::from_ref(table))
+        .await
+        .ok()?
+        .remove(&table.relation.id)?;
     let (causes, grants): (Vec<_>, Vec<_>) = privileges.missing(target, table).into_iter().unzip();
-    let problem = target.label().problem(Kind::SourcePrivilege, causes.join("; ")).with_sql(grants.join("\n"));
+    let problem = target
+        .label()
+        .problem(Kind::SourcePrivilege, causes.join("; "))
+        .with_sql(grants.join("\n"));
     (!causes.is_empty()).then(|| SourceError::Stop(problem.with_table(&table.name)))
 }
 
 /// Converts a failure to read a table.
 async fn read_error(target: &Target, table: &PublishedRelation, failure: Failure) -> SourceError {
     let (label, name) = (target.label(), table.relation.quoted());
-    // Undefined table, schema or column: the retry reads the publication again and finds its current tables.
+    // Undefined table, schema or column: the retry reads the publication again and finds its
+    // current tables.
     if matches!(&*failure.code, "42P01" | "3F000" | "42703") {
         let cause = "was altered, renamed or dropped before its copy began";
-        return SourceError::Retry(
-            label.problem(Kind::SourceUnavailable, format!("table {name} {cause}: {}", failure.message)),
-        );
+        return SourceError::Retry(label.problem(
+            Kind::SourceUnavailable,
+            format!("table {name} {cause}: {}", failure.message),
+        ));
     }
     if let Some(error) = privilege_error(target, table, &failure).await {
         return error;
@@ -132,7 +172,9 @@ async fn read_error(target: &Target, table: &PublishedRelation, failure: Failure
     }
 }
 
-/// Returns whether a table has generated columns, and a `search_path` under which the functions in its indexes, constraints and statistics are likely to resolve their names: their own schemas, then the role's default. The path is NULL without such functions.
+/// Returns whether a table has generated columns, and a `search_path` under which the functions in
+/// its indexes, constraints and statistics are likely to resolve their names: their own schemas,
+/// then the role's default. The path is NULL without such functions.
 const PLANNING: &str = "
     WITH RECURSIVE tree(part) AS (
         SELECT pg_catalog.unnest($1::oid[])
@@ -147,28 +189,47 @@ const PLANNING: &str = "
 
 /// Returns the source clause of the COPY for a table's rows on this server.
 ///
-/// A query makes the planner inline the functions in the table's indexes, whose bodies may use unqualified names. So a complete table is read without a query. If a query is needed, it is planned under a `search_path` that suits such functions, and restores the session's own before it outputs any value.
+/// A query makes the planner inline the functions in the table's indexes, whose bodies may use
+/// unqualified names. So a complete table is read without a query. If a query is needed, it is
+/// planned under a `search_path` that suits such functions, and restores the session's own before
+/// it outputs any value.
 async fn copy_source(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
     let stored_in = table.stored_in();
     let oids: Vec<u32> = stored_in.iter().map(|(oid, _)| *oid).collect();
     let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
     let rows = sql.query(PLANNING, &[&oids, &names]).await?;
     let Some(row) = rows.first() else { return Ok(format!("({})", select(table))) };
-    let (has_generated, own_path, planning_path): (bool, &str, Option<&str>) = (row.get(0), row.get(1), row.get(2));
+    let (has_generated, own_path, planning_path): (bool, &str, Option<&str>) =
+        (row.get(0), row.get(1), row.get(2));
     if let [(_, name)] = &stored_in[..]
         && !(table.partitioned || has_generated || names.is_empty() || table.filter.is_some())
     {
-        return Ok(format!("{name} ({})", names.into_iter().map(quote).collect::<Vec<_>>().join(", ")));
+        return Ok(format!(
+            "{name} ({})",
+            names.into_iter().map(quote).collect::<Vec<_>>().join(", ")
+        ));
     }
     let Some(planning_path) = planning_path else { return Ok(format!("({})", select(table))) };
-    let set = |path: &str| format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path));
-    sql.text(&set(&format!("{}, {planning_path}", if own_path.is_empty() { "pg_catalog" } else { own_path }))).await?;
+    let set = |path: &str| {
+        format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path))
+    };
+    sql.text(&set(&format!(
+        "{}, {planning_path}",
+        if own_path.is_empty() { "pg_catalog" } else { own_path }
+    )))
+    .await?;
     Ok(format!("(SELECT * FROM ({}) AS t WHERE ({}) IS NOT NULL)", select(table), set(own_path)))
 }
 
 /// Returns the query for a table's rows on this server.
 fn select(table: &PublishedRelation) -> String {
-    let columns = table.relation.columns.iter().map(|column| quote(&column.name)).collect::<Vec<_>>().join(", ");
+    let columns = table
+        .relation
+        .columns
+        .iter()
+        .map(|column| quote(&column.name))
+        .collect::<Vec<_>>()
+        .join(", ");
     // ONLY, because an inheriting table is published separately.
     let only = if table.partitioned { "" } else { "ONLY " };
     let filter = table.filter.as_ref().map(|filter| format!(" WHERE {filter}")).unwrap_or_default();
@@ -180,7 +241,11 @@ fn select(table: &PublishedRelation) -> String {
 /// Returns the transactions that are visible to a session.
 pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
     let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
-    let invalid = || Failure::connection(format!("the server describes its snapshot as {snapshot:?}, which says nothing"));
+    let invalid = || {
+        Failure::connection(format!(
+            "the server describes its snapshot as {snapshot:?}, which says nothing"
+        ))
+    };
     parse_snapshot(&snapshot).ok_or_else(invalid)
 }
 
@@ -226,11 +291,15 @@ impl TableReader {
             return Err(SourceError::Stop(label.problem(Kind::SourceError, cause)));
         }
         // A policy would silently omit rows. With this setting, the server raises an error instead.
-        sql.text("SET row_security = off").await.map_err(|failure| failure.to_source_error(&label))?;
+        sql.text("SET row_security = off")
+            .await
+            .map_err(|failure| failure.to_source_error(&label))?;
         let layout = table.relation.clone().layout(&mut sql, &label, catalog, None).await?;
         let charset = Charset::load(&target, &mut sql).await?;
         let raw = if charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" };
-        let source = copy_source(&mut sql, &table).await.map_err(|failure| failure.to_source_error(&label))?;
+        let source = copy_source(&mut sql, &table)
+            .await
+            .map_err(|failure| failure.to_source_error(&label))?;
         let rows = match sql.copy_out(&format!("COPY {source} TO STDOUT{raw}")).await {
             Ok(rows) => rows,
             Err(failure) => return Err(read_error(&target, &table, failure).await),
@@ -248,17 +317,20 @@ impl TableReader {
         })
     }
 
-    /// Returns the error for a value that is too long for the text format. It names the row, if value lengths reveal it.
+    /// Returns the error for a value that is too long for the text format. It names the row, if
+    /// value lengths reveal it.
     async fn long_value_error(&mut self, failure: &Failure) -> SourceError {
         let (label, relation) = (self.target.label(), &self.table.relation);
-        let key: Vec<String> = relation.columns.iter().filter(|c| c.key).map(|c| quote(&c.name)).collect();
+        let key: Vec<String> =
+            relation.columns.iter().filter(|c| c.key).map(|c| quote(&c.name)).collect();
         let bytes = |column: &&RelationColumn| column.type_id == Type::BYTEA.oid();
         let mut found = String::new();
         if let Ok(mut sql) = self.target.session().await {
             for column in relation.columns.iter().filter(bytes) {
                 let name = quote(&column.name);
                 let long = format!(
-                    "SELECT pg_catalog.concat_ws(', ', {}) FROM {} WHERE pg_catalog.octet_length({name}) > {ROW_VALUE_BYTES_MAX} LIMIT 1",
+                    "SELECT pg_catalog.concat_ws(', ', {}) FROM {} WHERE \
+                     pg_catalog.octet_length({name}) > {ROW_VALUE_BYTES_MAX} LIMIT 1",
                     if key.is_empty() { "ctid".to_owned() } else { key.join(", ") },
                     relation.quoted()
                 );
@@ -267,13 +339,19 @@ impl TableReader {
                 }
             }
         }
-        SourceError::Stop(label.problem(Kind::SourceError, format!("table {} holds a value that PostgreSQL cannot write as text, because that takes more than a gibibyte{found}; \
-             delete the row, or make the value shorter ({})",
-            relation.quoted(),
-            failure.message)))
+        SourceError::Stop(label.problem(
+            Kind::SourceError,
+            format!(
+                "table {} holds a value that PostgreSQL cannot write as text, because that takes \
+             more than a gibibyte{found}; delete the row, or make the value shorter ({})",
+                relation.quoted(),
+                failure.message
+            ),
+        ))
     }
 
-    /// Handles text that the server cannot convert to UTF-8: the next attempt reads text unconverted.
+    /// Handles text that the server cannot convert to UTF-8: the next attempt reads text
+    /// unconverted.
     fn on_unencodable(&self, failure: &Failure) -> SourceError {
         let (label, table) = (self.target.label(), self.table.relation.quoted());
         if self.target.enable_raw_text() {
@@ -288,7 +366,9 @@ impl TableReader {
         ))
     }
 
-    /// Checks that the rows read are those of the snapshot. A table is not locked until its copy starts. If it was rewritten before then (`ALTER TABLE … TYPE`, TRUNCATE), it silently appears empty to an earlier snapshot. Another table may also have taken its name.
+    /// Checks that the rows read are those of the snapshot. A table is not locked until its copy
+    /// starts. If it was rewritten before then (`ALTER TABLE … TYPE`, TRUNCATE), it silently
+    /// appears empty to an earlier snapshot. Another table may also have taken its name.
     async fn check_complete(&mut self) -> Result<(), SourceError> {
         // The query sees the catalog as of the snapshot; the functions see it as it is.
         let query = "SELECT pg_catalog.to_regclass($2)::oid IS DISTINCT FROM $1 OR $3 AND EXISTS (
@@ -296,15 +376,22 @@ impl TableReader {
                 WHERE c.relkind = 'r' AND c.relfilenode <> pg_catalog.pg_relation_filenode(c.oid)
                     AND (c.oid = $1 OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree($1::oid::regclass))))";
         let label = self.target.label();
-        // VACUUM FULL preserves the rows for every snapshot. So if any row was read, all were, unless it came from another partition or shard.
-        let may_be_empty = self.table.partitioned || self.table.distributed.is_some() || self.count == 0;
+        // VACUUM FULL preserves the rows for every snapshot. So if any row was read, all were,
+        // unless it came from another partition or shard.
+        let may_be_empty =
+            self.table.partitioned || self.table.distributed.is_some() || self.count == 0;
         for (id, name) in self.table.stored_in() {
             let result = self.sql.query(query, &[&id, &name, &may_be_empty]).await;
-            if result.map_err(|failure| failure.to_source_error(&label))?.first().is_some_and(|row| row.get(0)) {
+            if result
+                .map_err(|failure| failure.to_source_error(&label))?
+                .first()
+                .is_some_and(|row| row.get(0))
+            {
                 let cause = "was rewritten or replaced before its copy began";
-                return Err(SourceError::Retry(
-                    label.problem(Kind::SourceUnavailable, format!("table {name} {cause}: a new snapshot is taken")),
-                ));
+                return Err(SourceError::Retry(label.problem(
+                    Kind::SourceUnavailable,
+                    format!("table {name} {cause}: a new snapshot is taken"),
+                )));
             }
         }
         Ok(())
@@ -324,10 +411,16 @@ impl CopyReader for TableReader {
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
         let label = self.target.label();
         let (mut page, mut bytes) = (Vec::with_capacity(self.page_rows), 0);
-        while let Some(rows) = self.rows.as_mut().filter(|_| bytes < COPY_PAGE_BYTES || page.is_empty()) {
+        while let Some(rows) =
+            self.rows.as_mut().filter(|_| bytes < COPY_PAGE_BYTES || page.is_empty())
+        {
             let fragment = match self.sql.next_copy_data(rows).await {
-                Err(failure) if is_too_long(&failure) => return Err(self.long_value_error(&failure).await),
-                Err(failure) if is_unencodable(&failure) => return Err(self.on_unencodable(&failure)),
+                Err(failure) if is_too_long(&failure) => {
+                    return Err(self.long_value_error(&failure).await);
+                }
+                Err(failure) if is_unencodable(&failure) => {
+                    return Err(self.on_unencodable(&failure));
+                }
                 fragment => fragment.map_err(|failure| failure.to_source_error(&label))?,
             };
             let Some(fragment) = fragment else {
@@ -344,7 +437,11 @@ impl CopyReader for TableReader {
                 let number = self.count;
                 // A table without columns yields empty lines, just like a single empty string.
                 let has_no_columns = self.layout.schema.columns.is_empty();
-                let row = if has_no_columns { Ok(Vec::new()) } else { cells(&line, self.layout.schema.columns.len()) };
+                let row = if has_no_columns {
+                    Ok(Vec::new())
+                } else {
+                    cells(&line, self.layout.schema.columns.len())
+                };
                 let copied = |cells| {
                     self.layout
                         .copied_row(cells, self.target.name(), number)
@@ -352,9 +449,10 @@ impl CopyReader for TableReader {
                 };
                 let row = row.and_then(copied);
                 let to_error = |e| {
-                    SourceError::Stop(
-                        label.problem(Kind::SourceError, format!("copying {}: {e}", self.layout.schema.name)),
-                    )
+                    SourceError::Stop(label.problem(
+                        Kind::SourceError,
+                        format!("copying {}: {e}", self.layout.schema.name),
+                    ))
                 };
                 page.push(row.map_err(to_error)?);
                 self.count += 1;
@@ -376,6 +474,9 @@ mod tests {
         let round = XidSnapshot { xmin: u32::MAX, xmax: 1, running: vec![0, u32::MAX] };
         assert_eq!(parse_snapshot("8589934591:8589934593:8589934591,8589934592"), Some(round));
         assert_eq!(parse_snapshot("9:9:"), Some(XidSnapshot { xmin: 9, xmax: 9, running: vec![] }));
-        assert_eq!((parse_snapshot(""), parse_snapshot("9:9"), parse_snapshot("9:x:")), (None, None, None));
+        assert_eq!(
+            (parse_snapshot(""), parse_snapshot("9:9"), parse_snapshot("9:x:")),
+            (None, None, None)
+        );
     }
 }

@@ -18,7 +18,8 @@ const UNLOGGED_PARTITIONS: &str = "
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_partition_ancestors(c.oid) a
     WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' ORDER BY 2";
 
-/// For each of these types, the statements that create it, preceded by those for its component types. A component that already exists is skipped.
+/// For each of these types, the statements that create it, preceded by those for its component
+/// types. A component that already exists is skipped.
 const CREATE_TYPES: &str = "
     WITH RECURSIVE below(top, type, depth) AS (
         SELECT oid, oid, 0 FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND oid >= 16384
@@ -59,14 +60,21 @@ pub async fn load(
     rules: &TableRules,
 ) -> Result<Vec<TableDefinition>, Failure> {
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
-    let mut types: Vec<u32> =
-        tables.iter().flat_map(|table| &table.relation.columns).map(|column| column.type_id).collect();
+    let mut types: Vec<u32> = tables
+        .iter()
+        .flat_map(|table| &table.relation.columns)
+        .map(|column| column.type_id)
+        .collect();
     types.sort_unstable();
     types.dedup();
     let names = type_names(sql, &types).await?;
     let exact = column_types::read_column_types(sql, &oids).await?;
-    let create: HashMap<u32, Option<String>> =
-        sql.query(CREATE_TYPES, &[&types]).await?.iter().map(|row| (row.get(0), row.get(1))).collect();
+    let create: HashMap<u32, Option<String>> = sql
+        .query(CREATE_TYPES, &[&types])
+        .await?
+        .iter()
+        .map(|row| (row.get(0), row.get(1)))
+        .collect();
     let mut partitions = HashMap::new();
     for row in sql.query(PARTITIONS, &[&oids]).await? {
         if let Some(parent) = rules.name_of(row.get(1), row.get(2)) {
@@ -80,7 +88,11 @@ pub async fn load(
     let define = |PublishedRelation { name, relation, .. }: &PublishedRelation| {
         let columns = relation.columns.iter().map(|column| ColumnDefinition {
             column: column.to_column(&names),
-            exact: exact.get(&relation.id).and_then(|table| table.get(&column.name)).cloned().unwrap_or_default(),
+            exact: exact
+                .get(&relation.id)
+                .and_then(|table| table.get(&column.name))
+                .cloned()
+                .unwrap_or_default(),
             create_type: create.get(&column.type_id).cloned().flatten(),
         });
         TableDefinition {

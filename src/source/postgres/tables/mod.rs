@@ -1,11 +1,14 @@
-//! Published tables: which are replicated and under which names (`rules`), how the server describes them (`relation`, polled by `publication_watch`), how their rows are identified (`row_identity`), who may read them (`privileges`), which are Citus shards (`shards`), and copying them (`copy`).
+//! Published tables: which are replicated and under which names (`rules`), how the server describes
+//! them (`relation`, polled by `publication_watch`), how their rows are identified
+//! (`row_identity`), who may read them (`privileges`), which are Citus shards (`shards`), and
+//! copying them (`copy`).
 
 pub mod column_watch;
 pub mod copy;
 pub mod definitions;
+pub mod privileges;
 pub mod publication_watch;
 pub mod relation;
-pub mod privileges;
 mod row_identity;
 pub mod rules;
 pub mod shards;

@@ -6,7 +6,10 @@ use std::collections::HashMap;
 use tokio_postgres::Row;
 
 /// Returns the user's privileges on each table, by OID.
-pub async fn load(sql: &mut Sql, tables: &[PublishedRelation]) -> Result<HashMap<u32, Privileges>, Failure> {
+pub async fn load(
+    sql: &mut Sql,
+    tables: &[PublishedRelation],
+) -> Result<HashMap<u32, Privileges>, Failure> {
     // One query for all tables, because there may be thousands.
     let query = "SELECT c.oid, pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE'),
              pg_catalog.bool_and(pg_catalog.has_table_privilege(c.oid, 'SELECT')
@@ -41,17 +44,24 @@ impl Privileges {
         let (name, user) = (table.relation.quoted(), quote(target.user()));
         let (mut missing, mut grants) = (Vec::new(), Vec::new());
         if !self.usage {
-            grants.push(format!("GRANT USAGE ON SCHEMA {} TO {user};", quote(&table.relation.namespace)));
+            grants.push(format!(
+                "GRANT USAGE ON SCHEMA {} TO {user};",
+                quote(&table.relation.namespace)
+            ));
         }
         if self.select == Some(false) {
             grants.push(format!("GRANT SELECT ON {name} TO {user};"));
         }
         if !grants.is_empty() {
-            let text = format!("user {:?} may not read table {name}, so it cannot be copied", target.user());
+            let text = format!(
+                "user {:?} may not read table {name}, so it cannot be copied",
+                target.user()
+            );
             missing.push((text, grants.join("\n")));
         }
         if self.rows_hidden {
-            let text = format!("row security hides rows of table {name} from user {:?}", target.user());
+            let text =
+                format!("row security hides rows of table {name} from user {:?}", target.user());
             missing.push((text, format!("ALTER ROLE {user} BYPASSRLS;")));
         }
         missing

@@ -1,4 +1,7 @@
-//! Polls a publication. Describing its tables queries much of the catalog, which takes a quarter of a second with thousands of tables. So a query that takes a tenth of that time first checks whether the catalog has changed, and even that is skipped if the server has written no WAL since.
+//! Polls a publication. Describing its tables queries much of the catalog, which takes a quarter of
+//! a second with thousands of tables. So a query that takes a tenth of that time first checks
+//! whether the catalog has changed, and even that is skipped if the server has written no WAL
+//! since.
 
 use super::column_watch::ColumnWatch;
 use super::relation::{self, PublishedRelation};
@@ -40,9 +43,11 @@ pub struct PublicationWatch {
 struct CachedPublication {
     wal: Option<String>,
     catalog: Option<String>,
-    /// The names of the objects that the tables' values may refer to, which `catalog` does not cover.
+    /// The names of the objects that the tables' values may refer to, which `catalog` does not
+    /// cover.
     names: BTreeSet<String>,
-    /// Transactions before this XID may still write values in their text form from before the catalog change. Once they have ended, the tables' scopes record that.
+    /// Transactions before this XID may still write values in their text form from before the
+    /// catalog change. Once they have ended, the tables' scopes record that.
     open_below: Option<u64>,
     result: Result<Publication, PublicationError>,
 }
@@ -54,7 +59,8 @@ impl CachedPublication {
             return Ok(false);
         }
         if let Some(open_below) = self.open_below {
-            let oldest = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
+            let oldest =
+                "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
             let oldest = sql.text(oldest).await?.and_then(|text| text.parse::<u64>().ok());
             if oldest.is_none_or(|oldest| oldest >= open_below) {
                 return Ok(false);
@@ -89,7 +95,8 @@ impl PublicationWatch {
         let has_changed = last.take().is_none_or(|found| found.catalog != catalog);
         let before = relation::publication_id(sql, publication).await?;
         let mut tables = relation::published(sql, publication).await?;
-        // A dropped publication, which may be about to be recreated, says nothing about its tables. Treating them all as unpublished would remove their rows for readers.
+        // A dropped publication, which may be about to be recreated, says nothing about its tables.
+        // Treating them all as unpublished would remove their rows for readers.
         if before.is_none() || before != relation::publication_id(sql, publication).await? {
             return Ok(Err(PublicationError::Missing));
         }

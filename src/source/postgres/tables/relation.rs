@@ -1,11 +1,12 @@
-//! Published tables: the server's description of them and their columns, and their layout in the transaction log.
+//! Published tables: the server's description of them and their columns, and their layout in the
+//! transaction log.
 
 use super::row_identity::{RowIdentity, SentColumns, identify};
 use super::rules::TableRules;
 use super::shards::{CitusNode, DistributedTable, NodeTable, TableKind};
 use super::traces;
 use super::type_parts::TypeParts;
-use crate::coordinator::{PublishedColumn, PublishedTable, Scope, RelationInfo};
+use crate::coordinator::{PublishedColumn, PublishedTable, RelationInfo, Scope};
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Problem, Server};
 use crate::record::{Column, table_name};
@@ -21,7 +22,8 @@ use tokio_postgres::types::Type;
 pub struct RelationColumn {
     /// The column's `attnum`, or zero if it is known only from a RELATION message, which omits it.
     pub number: i16,
-    /// Whether rows that predate the column may have a value in it, possibly from a default that was since dropped (an identity column is also NOT NULL). A RELATION message omits this too.
+    /// Whether rows that predate the column may have a value in it, possibly from a default that
+    /// was since dropped (an identity column is also NOT NULL). A RELATION message omits this too.
     pub filled: bool,
     pub name: String,
     /// The OID of its type.
@@ -33,7 +35,8 @@ pub struct RelationColumn {
 }
 
 impl RelationColumn {
-    /// Returns the column as the transaction log describes it. `names` is the result of [`type_names`].
+    /// Returns the column as the transaction log describes it. `names` is the result of
+    /// [`type_names`].
     pub(super) fn to_column(&self, names: &HashMap<u32, String>) -> Column {
         // A type that has since been dropped is treated as text.
         let type_name = names.get(&self.type_id).cloned().unwrap_or_else(|| "text".into());
@@ -63,7 +66,9 @@ impl Relation {
     /// Converts a RELATION message. Returns `None` for any other message.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
-        let Message::Relation { relation_id, namespace, relation_name, replica_identity, columns } = message else {
+        let Message::Relation { relation_id, namespace, relation_name, replica_identity, columns } =
+            message
+        else {
             return None;
         };
         let described = |column: &pg_walstream::protocol::ColumnInfo| RelationColumn {
@@ -97,13 +102,19 @@ impl Relation {
         }
     }
 
-    /// Reads the table's row identity from the catalog, because a RELATION message only reports the server's notion of the key. If rows are matched by all columns, also reads which columns may be filled and which were added later (none if the publication has a column list). A table that has since been dropped is left unchanged.
+    /// Reads the table's row identity from the catalog, because a RELATION message only reports the
+    /// server's notion of the key. If rows are matched by all columns, also reads which columns may
+    /// be filled and which were added later (none if the publication has a column list). A table
+    /// that has since been dropped is left unchanged.
     pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
         let sent = self.columns.iter().map(|column| column.name.as_str()).collect();
-        let identified = identify(sql, &[SentColumns { table: self.id, sent }]).await?.remove(&self.id);
+        let identified =
+            identify(sql, &[SentColumns { table: self.id, sent }]).await?.remove(&self.id);
         let Some(identified) = identified else { return Ok(()) };
-        let flagged = |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
-        // The table's key may have changed since this point in the stream. In that case the message's own flags apply.
+        let flagged =
+            |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
+        // The table's key may have changed since this point in the stream. In that case the
+        // message's own flags apply.
         if matches!(self.replident, b'f' | b'n') || self.columns.iter().all(flagged) {
             self.set_row_identity(identified);
         }
@@ -164,11 +175,15 @@ impl Relation {
 
     /// See [`RelationInfo::content`].
     fn content(&self) -> Vec<PublishedColumn> {
-        let all = || [Self::describe_columns(&self.columns), Self::describe_columns(&self.later_columns)].concat();
+        let all = || {
+            [Self::describe_columns(&self.columns), Self::describe_columns(&self.later_columns)]
+                .concat()
+        };
         if self.is_matched_by_content() { all() } else { Vec::new() }
     }
 
-    /// Returns the table's layout in the transaction log. `relation` is its OID if changes of it are about to be sent.
+    /// Returns the table's layout in the transaction log. `relation` is its OID if changes of it
+    /// are about to be sent.
     pub async fn layout(
         self,
         sql: &mut Sql,
@@ -177,9 +192,11 @@ impl Relation {
         relation: Option<u32>,
     ) -> Result<TableLayout, SourceError> {
         let types: Vec<u32> = self.columns.iter().map(|column| column.type_id).collect();
-        let names = type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?;
+        let names =
+            type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?;
         let columns = self.columns.iter().map(|column| column.to_column(&names)).collect();
-        let relation_info = relation.map(|relation| RelationInfo { relation, content: self.content() });
+        let relation_info =
+            relation.map(|relation| RelationInfo { relation, content: self.content() });
         let schema = catalog.table(&self.name(), columns, relation_info).await?;
         Ok(TableLayout { schema, identity: self.identity, unreadable: self.unreadable })
     }
@@ -197,8 +214,12 @@ impl Relation {
     }
 }
 
-/// Returns the transaction log's names for these types, by OID. Only user-defined types are queried.
-pub(super) async fn type_names(sql: &mut Sql, types: &[u32]) -> Result<HashMap<u32, String>, Failure> {
+/// Returns the transaction log's names for these types, by OID. Only user-defined types are
+/// queried.
+pub(super) async fn type_names(
+    sql: &mut Sql,
+    types: &[u32],
+) -> Result<HashMap<u32, String>, Failure> {
     let mut names = HashMap::new();
     let mut user_defined = Vec::new();
     for &oid in types {
@@ -244,7 +265,9 @@ impl PublishedRelation {
     #[must_use]
     pub fn stored_in(&self) -> Vec<(u32, String)> {
         match &self.distributed {
-            Some(table) => table.shards.iter().map(|shard| (shard.table.id, shard.table.quoted())).collect(),
+            Some(table) => {
+                table.shards.iter().map(|shard| (shard.table.id, shard.table.quoted())).collect()
+            }
             None => vec![(self.relation.id, self.relation.quoted())],
         }
     }
@@ -261,7 +284,9 @@ impl PublishedRelation {
     }
 }
 
-/// Lists the published tables and their columns. Per-table values are computed once, because this runs every two seconds. It avoids pg_partition_tree(), which would lock every partition for as long as a copy's snapshot is held.
+/// Lists the published tables and their columns. Per-table values are computed once, because this
+/// runs every two seconds. It avoids pg_partition_tree(), which would lock every partition for as
+/// long as a copy's snapshot is held.
 const PUBLISHED: &str =
     "WITH t AS MATERIALIZED (
          SELECT c.oid, n.nspname, c.relname, c.relreplident, c.relkind, c.reltuples, p.rowfilter, p.attnames, r.prattrs,
@@ -300,7 +325,10 @@ const PUBLISHED: &str =
      ORDER BY 2, 3, a.attnum";
 
 /// Returns the tables of a publication, sorted by name.
-pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<PublishedRelation>, Failure> {
+pub async fn published(
+    sql: &mut Sql,
+    publication: &str,
+) -> Result<Vec<PublishedRelation>, Failure> {
     let rows = sql.query(PUBLISHED, &[&publication]).await?;
     let mut tables: Vec<PublishedRelation> = Vec::new();
     for row in rows {
@@ -317,7 +345,8 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
             let text = |column: usize| row.get::<_, Option<&str>>(column).unwrap_or_default();
             let (publication, since, columns, file) = (text(12), text(13), text(14), text(15));
             // The types' components are not known yet.
-            let scope = Scope { publication, since, columns, types: "", file, sent: &sent }.to_string();
+            let scope =
+                Scope { publication, since, columns, types: "", file, sent: &sent }.to_string();
             tables.push(PublishedRelation {
                 name: format!("{namespace}.{name}"),
                 relation: Relation {
@@ -363,12 +392,14 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
             relation.set_row_identity(identified);
         }
     }
-    let types_of =
-        |table: &PublishedRelation| table.relation.columns.iter().map(|column| column.type_id).collect::<Vec<_>>();
+    let types_of = |table: &PublishedRelation| {
+        table.relation.columns.iter().map(|column| column.type_id).collect::<Vec<_>>()
+    };
     let mut traces = traces::load(sql, publication, &tables).await?;
     let parts = TypeParts::load(sql, tables.iter().flat_map(types_of)).await?;
     for table in &mut tables {
-        let key = table.relation.columns.iter().filter(|column| column.key).map(|column| column.number);
+        let key =
+            table.relation.columns.iter().filter(|column| column.key).map(|column| column.number);
         let mut types = parts.scope_text(types_of(table).into_iter(), key);
         types.extend(table.distributed.iter().map(|table| format!(",{}", table.distribution)));
         types.extend(traces.remove(&table.relation.id).filter(|_| table.distributed.is_none()));
@@ -379,21 +410,27 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
 
 /// Replaces shards with their distributed tables.
 fn gather_shards(tables: &mut Vec<PublishedRelation>, node: &CitusNode) {
-    let estimates: HashMap<u32, Option<u64>> = tables.iter().map(|table| (table.relation.id, table.estimate)).collect();
-    tables.retain_mut(|table| match node.kind(table.relation.id, &table.relation.namespace, &table.relation.name) {
-        TableKind::Ordinary => true,
-        TableKind::Shell(distributed) => {
-            table.estimate = distributed.shards.iter().map(|shard| *estimates.get(&shard.table.id)?).sum();
-            table.distributed = Some(distributed);
-            true
+    let estimates: HashMap<u32, Option<u64>> =
+        tables.iter().map(|table| (table.relation.id, table.estimate)).collect();
+    tables.retain_mut(|table| {
+        match node.kind(table.relation.id, &table.relation.namespace, &table.relation.name) {
+            TableKind::Ordinary => true,
+            TableKind::Shell(distributed) => {
+                table.estimate =
+                    distributed.shards.iter().map(|shard| *estimates.get(&shard.table.id)?).sum();
+                table.distributed = Some(distributed);
+                true
+            }
+            TableKind::Shard(_) | TableKind::Spare | TableKind::Internal => false,
         }
-        TableKind::Shard(_) | TableKind::Spare | TableKind::Internal => false,
     });
 }
 
 /// Returns a publication's OID, which changes when it is dropped and recreated.
 pub async fn publication_id(sql: &mut Sql, publication: &str) -> Result<Option<u32>, Failure> {
-    let rows = sql.query("SELECT oid FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication]).await?;
+    let rows = sql
+        .query("SELECT oid FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication])
+        .await?;
     Ok(rows.first().map(|row| row.get(0)))
 }
 
@@ -401,14 +438,20 @@ pub async fn publication_id(sql: &mut Sql, publication: &str) -> Result<Option<u
 ///
 /// # Errors
 /// Two tables would have the same name on the replica.
-pub fn retain_replicated(tables: &mut Vec<PublishedRelation>, rules: &TableRules) -> Result<(), String> {
+pub fn retain_replicated(
+    tables: &mut Vec<PublishedRelation>,
+    rules: &TableRules,
+) -> Result<(), String> {
     let mut names: HashMap<String, String> = HashMap::new();
     let mut clash = None;
     tables.retain_mut(|table| {
         let relation = &table.relation;
         let Some(name) = rules.name_of(&relation.namespace, &relation.name) else { return false };
         if let Some(other) = names.insert(name.clone(), relation.quoted()) {
-            clash.get_or_insert(format!("tables {other} and {} are both to be called {name}", relation.quoted()));
+            clash.get_or_insert(format!(
+                "tables {other} and {} are both to be called {name}",
+                relation.quoted()
+            ));
         }
         table.name = name;
         true

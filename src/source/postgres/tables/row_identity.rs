@@ -1,6 +1,11 @@
-//! Determines what identifies a row. That depends on what the server sends, not on what its catalog calls the key.
+//! Determines what identifies a row. That depends on what the server sends, not on what its catalog
+//! calls the key.
 //!
-//! An update or delete carries the published columns of the replica identity of the table, or of the partition that contained the row. Each partition has its own identity, which applies regardless of what the server reports for the parent. So a table has a key if all columns of one of its unique indexes are sent, and are logged by every partition. Without a key, rows are matched by all columns if full rows are logged. Otherwise an update's row cannot be identified.
+//! An update or delete carries the published columns of the replica identity of the table, or of
+//! the partition that contained the row. Each partition has its own identity, which applies
+//! regardless of what the server reports for the parent. So a table has a key if all columns of one
+//! of its unique indexes are sent, and are logged by every partition. Without a key, rows are
+//! matched by all columns if full rows are logged. Otherwise an update's row cannot be identified.
 
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Kind, Problem};
@@ -41,7 +46,8 @@ struct UniqueIndex {
 struct LoggedIdentity {
     /// The `relreplident`: `d`, `i`, `f` or `n`.
     replident: u8,
-    /// The columns of its identity. If empty, the server rejects updates and deletes, except with `f`.
+    /// The columns of its identity. If empty, the server rejects updates and deletes, except with
+    /// `f`.
     columns: Names,
 }
 
@@ -59,7 +65,9 @@ struct TableKeys {
 impl TableKeys {
     /// Returns the columns of the table's own replica identity.
     fn declared_identity(&self) -> Names {
-        let is_declared = |index: &&UniqueIndex| if self.replident == b'i' { index.is_identity } else { index.is_primary };
+        let is_declared = |index: &&UniqueIndex| {
+            if self.replident == b'i' { index.is_identity } else { index.is_primary }
+        };
         self.indexes.iter().find(is_declared).map_or_else(Names::new, |index| index.columns.clone())
     }
 
@@ -69,10 +77,13 @@ impl TableKeys {
         let is_logged = |columns: &Names, part: &LoggedIdentity| {
             part.replident == b'f' || part.columns.is_empty() || columns.is_subset(&part.columns)
         };
-        let mut keys: Vec<&UniqueIndex> = self.indexes.iter().filter(|index| is_sent(&index.columns)).collect();
+        let mut keys: Vec<&UniqueIndex> =
+            self.indexes.iter().filter(|index| is_sent(&index.columns)).collect();
         if self.is_partitioned {
             keys.retain(|index| self.parts.iter().all(|part| is_logged(&index.columns, part)));
-            keys.sort_by_key(|index| (index.columns != declared, !index.is_primary, index.columns.len()));
+            keys.sort_by_key(|index| {
+                (index.columns != declared, !index.is_primary, index.columns.len())
+            });
         } else {
             keys.retain(|index| index.columns == declared);
         }
@@ -88,20 +99,29 @@ impl TableKeys {
         }
         let are_refused = |part: &LoggedIdentity| part.replident != b'f' && part.columns.is_empty();
         let identity = match self.parts.iter().find(|part| !are_refused(part)) {
-            Some(_) if self.parts.iter().all(|part| part.replident == b'f' || are_refused(part)) => ReplicaIdentity::Full,
+            Some(_)
+                if self.parts.iter().all(|part| part.replident == b'f' || are_refused(part)) =>
+            {
+                ReplicaIdentity::Full
+            }
             None if self.replident == b'f' && !self.is_partitioned => ReplicaIdentity::Full,
             _ => ReplicaIdentity::Nothing,
         };
         let has_updates = self.parts.iter().any(|part| !are_refused(part));
-        let unreadable = (identity == ReplicaIdentity::Nothing && has_updates).then(|| self.unreadable(&declared, sent));
+        let unreadable = (identity == ReplicaIdentity::Nothing && has_updates)
+            .then(|| self.unreadable(&declared, sent));
         RowIdentity { key: Names::new(), identity, declared, unreadable }
     }
 
     fn unreadable(&self, declared: &Names, sent: &BTreeSet<&str>) -> Problem {
-        let unsent: Vec<String> =
-            declared.iter().filter(|name| !sent.contains(name.as_str())).map(|name| quote(name)).collect();
+        let unsent: Vec<String> = declared
+            .iter()
+            .filter(|name| !sent.contains(name.as_str()))
+            .map(|name| quote(name))
+            .collect();
         let cause = match &unsent[..] {
-            [] => "its partitions do not all log one key of the whole table, nor whole rows".to_owned(),
+            [] => "its partitions do not all log one key of the whole table, nor whole rows"
+                .to_owned(),
             [one] => format!("column {one} of its key is not sent"),
             several => format!("columns {} of its key are not sent", several.join(", ")),
         };
@@ -109,12 +129,17 @@ impl TableKeys {
         altered.extend(&self.not_full);
         altered.dedup();
         let full = |table: &&String| format!("ALTER TABLE {table} REPLICA IDENTITY FULL;");
-        Problem::new(Kind::ReplicaIdentity, cause).with_sql(altered.iter().map(full).collect::<Vec<_>>().join("\n"))
+        Problem::new(Kind::ReplicaIdentity, cause)
+            .with_sql(altered.iter().map(full).collect::<Vec<_>>().join("\n"))
     }
 }
 
-/// Reads the row identity of these tables from the current catalog. Dropped tables are omitted from the result.
-pub async fn identify(sql: &mut Sql, requests: &[SentColumns<'_>]) -> Result<HashMap<u32, RowIdentity>, Failure> {
+/// Reads the row identity of these tables from the current catalog. Dropped tables are omitted from
+/// the result.
+pub async fn identify(
+    sql: &mut Sql,
+    requests: &[SentColumns<'_>],
+) -> Result<HashMap<u32, RowIdentity>, Failure> {
     let oids: Vec<u32> = requests.iter().map(|asked| asked.table).collect();
     let tables = "SELECT c.oid, pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), c.relkind = 'p',
                 c.relreplident, i.indisreplident, i.indisprimary,
@@ -134,23 +159,39 @@ pub async fn identify(sql: &mut Sql, requests: &[SentColumns<'_>]) -> Result<Has
         table.replident = row.get::<_, i8>(3).cast_unsigned();
         if let (Some(is_identity), Some(is_primary)) = (row.get(4), row.get(5)) {
             let columns: Vec<String> = row.get(6);
-            table.indexes.push(UniqueIndex { columns: columns.into_iter().collect(), is_identity, is_primary });
+            table.indexes.push(UniqueIndex {
+                columns: columns.into_iter().collect(),
+                is_identity,
+                is_primary,
+            });
         }
     }
-    let partitioned: Vec<u32> = found.iter().filter(|(_, table)| table.is_partitioned).map(|(oid, _)| *oid).collect();
+    let partitioned: Vec<u32> =
+        found.iter().filter(|(_, table)| table.is_partitioned).map(|(oid, _)| *oid).collect();
     if !partitioned.is_empty() {
         load_partitions(sql, &partitioned, &mut found).await?;
     }
     for table in found.values_mut().filter(|table| !table.is_partitioned) {
-        let columns = if matches!(table.replident, b'd' | b'i') { table.declared_identity() } else { Names::new() };
+        let columns = if matches!(table.replident, b'd' | b'i') {
+            table.declared_identity()
+        } else {
+            Names::new()
+        };
         table.parts.insert(LoggedIdentity { replident: table.replident, columns });
     }
-    let identity_of = |request: &SentColumns<'_>| Some((request.table, found.get(&request.table)?.identify(&request.sent)));
+    let identity_of = |request: &SentColumns<'_>| {
+        Some((request.table, found.get(&request.table)?.identify(&request.sent)))
+    };
     Ok(requests.iter().filter_map(identity_of).collect())
 }
 
-async fn load_partitions(sql: &mut Sql, roots: &[u32], found: &mut BTreeMap<u32, TableKeys>) -> Result<(), Failure> {
-    // Most partitions are alike, so each distinct identity is returned once, with the names of its partitions unless they log full rows.
+async fn load_partitions(
+    sql: &mut Sql,
+    roots: &[u32],
+    found: &mut BTreeMap<u32, TableKeys>,
+) -> Result<(), Failure> {
+    // Most partitions are alike, so each distinct identity is returned once, with the names of its
+    // partitions unless they log full rows.
     let partitions = "WITH RECURSIVE tree(root, part) AS (
              SELECT root, root FROM pg_catalog.unnest($1::oid[]) root
              UNION ALL SELECT t.root, i.inhrelid FROM tree t JOIN pg_catalog.pg_inherits i ON i.inhparent = t.part),
@@ -184,24 +225,37 @@ mod tests {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// Builds a table with these unique indexes, the primary key first. `parts` are its partitions' identities, such as `d id`.
+    /// Builds a table with these unique indexes, the primary key first. `parts` are its partitions'
+    /// identities, such as `d id`.
     fn table(replident: u8, indexes: &[&str], parts: &[&str]) -> TableKeys {
         let index = |(position, columns): (usize, &&str)| UniqueIndex {
             columns: names(columns),
             is_identity: replident == b'i' && position == 1,
             is_primary: position == 0 && !columns.is_empty(),
         };
-        let part = |text: &&str| LoggedIdentity { replident: text.as_bytes()[0], columns: names(&text[1..]) };
+        let part = |text: &&str| LoggedIdentity {
+            replident: text.as_bytes()[0],
+            columns: names(&text[1..]),
+        };
         let mut table = TableKeys {
             quoted: "t".into(),
             is_partitioned: !parts.is_empty(),
             replident,
-            indexes: indexes.iter().enumerate().map(index).filter(|index| !index.columns.is_empty()).collect(),
+            indexes: indexes
+                .iter()
+                .enumerate()
+                .map(index)
+                .filter(|index| !index.columns.is_empty())
+                .collect(),
             parts: parts.iter().map(part).collect(),
             not_full: Vec::new(),
         };
         if parts.is_empty() {
-            let columns = if matches!(replident, b'd' | b'i') { table.declared_identity() } else { Names::new() };
+            let columns = if matches!(replident, b'd' | b'i') {
+                table.declared_identity()
+            } else {
+                Names::new()
+            };
             table.parts.insert(LoggedIdentity { replident, columns });
         }
         table
@@ -211,7 +265,8 @@ mod tests {
     fn a_key_counts_as_far_as_it_is_sent_and_logged() {
         use ReplicaIdentity::{Full, Key, Nothing};
         let all = "id ref v";
-        // relreplident, unique indexes, partitions, sent columns; expected key, identity, and whether updates are unreplicable.
+        // relreplident, unique indexes, partitions, sent columns; expected key, identity, and
+        // whether updates are unreplicable.
         type Case<'a> = (u8, &'a [&'a str], &'a [&'a str], &'a str, &'a str, ReplicaIdentity, bool);
         let cases: [Case<'_>; 14] = [
             (b'd', &["id"], &[], all, "id", Key, false),
@@ -232,7 +287,8 @@ mod tests {
             (b'd', &["id"], &["d id", "i ref"], all, "", Nothing, true),
         ];
         for (replident, indexes, parts, sent, key, identity, unreadable) in cases {
-            let found = table(replident, indexes, parts).identify(&sent.split_whitespace().collect());
+            let found =
+                table(replident, indexes, parts).identify(&sent.split_whitespace().collect());
             let case = format!("{} {indexes:?} {parts:?} {sent}", char::from(replident));
             assert_eq!(
                 (found.key, found.identity, found.unreadable.is_some()),

@@ -35,7 +35,9 @@ impl PatternPart {
     fn capture<'a>(&self, name: &'a str) -> Option<&'a str> {
         match self {
             Self::Exact(exact) => (exact == name).then_some(""),
-            Self::Wildcard(before, after) => name.strip_prefix(before.as_str())?.strip_suffix(after.as_str()),
+            Self::Wildcard(before, after) => {
+                name.strip_prefix(before.as_str())?.strip_suffix(after.as_str())
+            }
         }
     }
 
@@ -59,7 +61,8 @@ impl fmt::Display for PatternPart {
 }
 
 impl Pattern {
-    /// Parses `schema.table`. Names are unquoted, except for a schema whose name contains a dot: `"my.app".orders`.
+    /// Parses `schema.table`. Names are unquoted, except for a schema whose name contains a dot:
+    /// `"my.app".orders`.
     ///
     /// # Errors
     /// The pattern is malformed.
@@ -87,12 +90,14 @@ pub struct Rename {
 }
 
 impl Rename {
-    /// Parses `schema.table -> schema.table`. A `*` on the right is replaced with what the `*` in the same part on the left matched.
+    /// Parses `schema.table -> schema.table`. A `*` on the right is replaced with what the `*` in
+    /// the same part on the left matched.
     ///
     /// # Errors
     /// The rule is malformed.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (from, to) = text.split_once("->").ok_or("is not of the form schema.table -> schema.table")?;
+        let (from, to) =
+            text.split_once("->").ok_or("is not of the form schema.table -> schema.table")?;
         let (from, to) = (Pattern::parse(from.trim())?, Pattern::parse(to.trim())?);
         let parts = [(&from.schema, &to.schema), (&from.table, &to.table)];
         if parts.iter().any(|(from, to)| to.has_star() && !from.has_star()) {
@@ -124,8 +129,10 @@ pub struct TableRules {
     pub rename: Vec<Rename>,
 }
 
-/// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 6] = ["progress", "writers", "sharded", "relations", "unlogged", "skipped"];
+/// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
+/// progress, and would be wrong on another replica.
+const INTERNAL_TABLES: [&str; 6] =
+    ["progress", "writers", "sharded", "relations", "unlogged", "skipped"];
 
 impl TableRules {
     /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.
@@ -134,7 +141,8 @@ impl TableRules {
         if schema == "untorn" && INTERNAL_TABLES.contains(&table) {
             return None;
         }
-        let matches_any = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(schema, table));
+        let matches_any =
+            |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(schema, table));
         if (!self.include.is_empty() && !matches_any(&self.include)) || matches_any(&self.exclude) {
             return None;
         }
@@ -143,16 +151,26 @@ impl TableRules {
         Some(table_name(&schema, &table))
     }
 
-    /// Returns the rules that match none of these tables and are probably misspelled, each with its configuration key.
+    /// Returns the rules that match none of these tables and are probably misspelled, each with its
+    /// configuration key.
     #[must_use]
     pub fn unused(&self, tables: &[(&str, &str)]) -> Vec<(&'static str, String)> {
-        let used = |pattern: &Pattern| tables.iter().any(|(schema, table)| pattern.matches(schema, table));
+        let used =
+            |pattern: &Pattern| tables.iter().any(|(schema, table)| pattern.matches(schema, table));
         let of = |key, patterns: &[Pattern]| -> Vec<(&'static str, String)> {
-            patterns.iter().filter(|pattern| !used(pattern)).map(|pattern| (key, pattern.to_string())).collect()
+            patterns
+                .iter()
+                .filter(|pattern| !used(pattern))
+                .map(|pattern| (key, pattern.to_string()))
+                .collect()
         };
         let renames = self.rename.iter().filter(|rename| !used(&rename.from));
         let renames = renames.map(|rename| ("rename", rename.to_string()));
-        of("include", &self.include).into_iter().chain(of("exclude", &self.exclude)).chain(renames).collect()
+        of("include", &self.include)
+            .into_iter()
+            .chain(of("exclude", &self.exclude))
+            .chain(renames)
+            .collect()
     }
 }
 
@@ -191,7 +209,8 @@ mod tests {
     use super::*;
 
     fn rules(include: &[&str], exclude: &[&str], rename: &[&str]) -> TableRules {
-        let patterns = |texts: &[&str]| texts.iter().map(|text| Pattern::parse(text).unwrap()).collect();
+        let patterns =
+            |texts: &[&str]| texts.iter().map(|text| Pattern::parse(text).unwrap()).collect();
         let rename = rename.iter().map(|text| Rename::parse(text).unwrap()).collect();
         TableRules { include: patterns(include), exclude: patterns(exclude), rename }
     }
@@ -199,13 +218,18 @@ mod tests {
     #[test]
     fn without_rules_a_table_keeps_its_name() {
         assert_eq!(TableRules::default().name_of("Odd", "Tische").as_deref(), Some("Odd.Tische"));
-        assert_eq!(TableRules::default().name_of("untorn", "progress"), None, "another replica's own");
+        assert_eq!(
+            TableRules::default().name_of("untorn", "progress"),
+            None,
+            "another replica's own"
+        );
         assert_eq!(TableRules::default().name_of("untorn", "relations"), None);
     }
 
     #[test]
     fn a_schema_name_with_a_dot_is_quoted() {
-        let rules = rules(&["\"my.*\".*"], &["\"my.app\".secret"], &["\"my.app\".* -> \"my.new\".*"]);
+        let rules =
+            rules(&["\"my.*\".*"], &["\"my.app\".secret"], &["\"my.app\".* -> \"my.new\".*"]);
         assert_eq!(rules.name_of("my.app", "t").as_deref(), Some("\"my.new\".t"));
         assert_eq!((rules.name_of("my.app", "secret"), rules.name_of("my", "app.t")), (None, None));
         assert_eq!(rules.unused(&[])[1].1, "\"my.app\".secret");
@@ -216,16 +240,25 @@ mod tests {
         let rules = rules(&["public.*", "shop.orders"], &["*.tmp_*", "public.secret"], &[]);
         let replicated = |schema, table| rules.name_of(schema, table).is_some();
         assert!(replicated("public", "a") && replicated("shop", "orders"));
-        for (schema, table) in [("shop", "other"), ("public", "tmp_1"), ("public", "secret"), ("publi", "a")] {
+        for (schema, table) in
+            [("shop", "other"), ("public", "tmp_1"), ("public", "secret"), ("publi", "a")]
+        {
             assert!(!replicated(schema, table), "{schema}.{table}");
         }
         let tables = [("public", "a"), ("public", "secret")];
-        assert_eq!(rules.unused(&tables), [("include", "shop.orders".into()), ("exclude", "*.tmp_*".into())]);
+        assert_eq!(
+            rules.unused(&tables),
+            [("include", "shop.orders".into()), ("exclude", "*.tmp_*".into())]
+        );
     }
 
     #[test]
     fn the_first_matching_rename_wins() {
-        let rules = rules(&[], &[], &["shop.kunden -> public.customers", "shop.* -> public.*", "t_*.x -> t.x_a"]);
+        let rules = rules(
+            &[],
+            &[],
+            &["shop.kunden -> public.customers", "shop.* -> public.*", "t_*.x -> t.x_a"],
+        );
         let name = |schema, table| rules.name_of(schema, table).unwrap();
         assert_eq!(name("shop", "kunden"), "public.customers");
         assert_eq!(name("shop", "waren"), "public.waren");

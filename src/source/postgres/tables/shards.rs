@@ -1,6 +1,8 @@
 //! Determines which tables of a Citus node are shards, and of which distributed table.
 //!
-//! A distributed table exists on every node as an empty shell. Its shards are ordinary tables, named after it with a shard ID. A shard with several placements, such as a reference table's, is read from the lowest group that has one.
+//! A distributed table exists on every node as an empty shell. Its shards are ordinary tables,
+//! named after it with a shard ID. A shard with several placements, such as a reference table's, is
+//! read from the lowest group that has one.
 
 use crate::coordinator::Distribution;
 use crate::postgres::{Failure, Sql, quote};
@@ -12,7 +14,8 @@ use tokio_postgres::Row;
 const INTERNAL_SCHEMAS: [&str; 4] = ["pg_catalog", "citus", "citus_internal", "columnar_internal"];
 /// The ID that Citus assigns to its first shard.
 const FIRST_SHARD: i64 = 102_008;
-/// The maximum number of shards that Citus creates for a table. It lists those of a split only when the split ends.
+/// The maximum number of shards that Citus creates for a table. It lists those of a split only when
+/// the split ends.
 const NEW_SHARDS_MAX: i64 = 64_000;
 const NAME_BYTES_MAX: usize = 63;
 
@@ -67,7 +70,8 @@ pub struct NodeShard {
 #[derive(Debug)]
 pub struct DistributedTable {
     pub shell: NodeTable,
-    /// Used instead of the relation's OID in the transaction log. It changes with every shard move, even one that is later reversed.
+    /// Used instead of the relation's OID in the transaction log. It changes with every shard move,
+    /// even one that is later reversed.
     pub identity: u32,
     pub distribution: Distribution,
     pub shards: Vec<NodeShard>,
@@ -78,17 +82,29 @@ pub struct DistributedTable {
 
 impl DistributedTable {
     /// Builds the table from its rows in the result of [`SHARDS`].
-    fn from_rows(rows: &[Row], group: u32, numbered: &HashMap<i64, Vec<NodeTable>>) -> Option<Self> {
+    fn from_rows(
+        rows: &[Row],
+        group: u32,
+        numbered: &HashMap<i64, Vec<NodeTable>>,
+    ) -> Option<Self> {
         let (shell, hashed_by) = rows.first().map(|row| (NodeTable::from_row(row), row.get(3)))?;
-        let (mut placement, mut identity) = (crc32fast::Hasher::new(), crc32fast::Hasher::new_with_initial(shell.id));
+        let (mut placement, mut identity) =
+            (crc32fast::Hasher::new(), crc32fast::Hasher::new_with_initial(shell.id));
         let (mut groups, mut shards, mut missing) = (BTreeSet::new(), Vec::new(), None);
         for row in rows {
-            let (Some(shard), shard_group) = (row.get::<_, Option<i64>>(4), row.get::<_, Option<u32>>(7)) else { continue };
+            let (Some(shard), shard_group) =
+                (row.get::<_, Option<i64>>(4), row.get::<_, Option<u32>>(7))
+            else {
+                continue;
+            };
             let text = |column: usize| row.get::<_, Option<&str>>(column).unwrap_or_default();
             placement.update(format!("{shard} {} ", shard_group.unwrap_or(u32::MAX)).as_bytes());
             identity.update(format!("{shard} {} ", text(8)).as_bytes());
             groups.extend(shard_group);
-            match (shard_group, numbered.get(&shard).into_iter().flatten().find(|table| table.is_shard_of(&shell))) {
+            match (
+                shard_group,
+                numbered.get(&shard).into_iter().flatten().find(|table| table.is_shard_of(&shell)),
+            ) {
                 (Some(shard_group), _) if shard_group != group => {}
                 (Some(_), Some(table)) => {
                     shards.push(NodeShard {
@@ -99,29 +115,43 @@ impl DistributedTable {
                 _ => missing = Some(shard),
             }
         }
-        let distribution = Distribution { placement: placement.finalize(), group, shard_groups: Vec::from_iter(groups) };
-        Some(Self { shell, identity: identity.finalize().max(1), distribution, shards, missing, hashed_by })
+        let distribution = Distribution {
+            placement: placement.finalize(),
+            group,
+            shard_groups: Vec::from_iter(groups),
+        };
+        Some(Self {
+            shell,
+            identity: identity.finalize().max(1),
+            distribution,
+            shards,
+            missing,
+            hashed_by,
+        })
     }
 
     /// Returns the error message for a missing shard, if there is one.
     pub fn missing_shard(&self) -> Option<String> {
         let (shard, table) = (self.missing?, self.shell.quoted());
         Some(format!(
-            "shard {shard} of table {table} is missing: it is not here, and pg_dist_placement names no other node; restore it, or \
-             exclude the table"
+            "shard {shard} of table {table} is missing: it is not here, and pg_dist_placement \
+             names no other node; restore it, or exclude the table"
         ))
     }
 
-    /// Returns the error message for a shard with a row that belongs in another shard. Every key includes the distribution column, so only such a row can exist in two shards.
+    /// Returns the error message for a shard with a row that belongs in another shard. Every key
+    /// includes the distribution column, so only such a row can exist in two shards.
     pub async fn misplaced_row(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
         let Some(column) = self.hashed_by.as_deref().map(quote) else { return Ok(None) };
         for NodeShard { table, hashes } in &self.shards {
             let (shard, Some((first, last))) = (table.quoted(), hashes) else { continue };
-            let rows = format!("SELECT * FROM {shard} WHERE worker_hash({column}) NOT BETWEEN {first} AND {last}");
+            let rows = format!(
+                "SELECT * FROM {shard} WHERE worker_hash({column}) NOT BETWEEN {first} AND {last}"
+            );
             if sql.text(&format!("SELECT EXISTS ({rows})")).await?.as_deref() == Some("t") {
                 return Ok(Some(format!(
-                    "shard {shard} holds rows that belong into another shard, so two shards may hold one row; remove them from \
-                     it. This lists them: {rows};"
+                    "shard {shard} holds rows that belong into another shard, so two shards may \
+                     hold one row; remove them from it. This lists them: {rows};"
                 )));
             }
         }
@@ -135,7 +165,8 @@ pub enum TableKind {
     Ordinary,
     Shell(Arc<DistributedTable>),
     Shard(Arc<DistributedTable>),
-    /// A shard that is read elsewhere: a second placement, or one that a move is creating or has left behind.
+    /// A shard that is read elsewhere: a second placement, or one that a move is creating or has
+    /// left behind.
     Spare,
     /// An internal table of Citus.
     Internal,
@@ -156,7 +187,8 @@ impl CitusNode {
         if crate::postgres::citus_version(sql).await?.is_none() {
             return Ok(None);
         }
-        let group = sql.query("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[]).await?;
+        let group =
+            sql.query("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[]).await?;
         let group = group.first().map_or(0, |row| row.get(0));
         // The order matters: a shard exists before it is placed.
         let rows = sql.query(SHARDS, &[]).await?;
@@ -166,25 +198,43 @@ impl CitusNode {
         }
         let mut node = Self { tables: HashMap::new(), unlisted: Vec::new(), group };
         let by_table = rows.chunk_by(|one, next| one.get::<_, u32>(0) == next.get::<_, u32>(0));
-        for table in by_table.filter_map(|rows| DistributedTable::from_rows(rows, group, &numbered)).map(Arc::new) {
-            table.shards.iter().for_each(|shard| node.add(&shard.table, TableKind::Shard(Arc::clone(&table))));
+        for table in by_table
+            .filter_map(|rows| DistributedTable::from_rows(rows, group, &numbered))
+            .map(Arc::new)
+        {
+            table
+                .shards
+                .iter()
+                .for_each(|shard| node.add(&shard.table, TableKind::Shard(Arc::clone(&table))));
             node.add(&table.shell, TableKind::Shell(Arc::clone(&table)));
         }
-        let shells = rows.iter().filter_map(|row| Some((row.get::<_, Option<i64>>(4)?, NodeTable::from_row(row))));
+        let shells = rows
+            .iter()
+            .filter_map(|row| Some((row.get::<_, Option<i64>>(4)?, NodeTable::from_row(row))));
         node.add_others(&numbered, &shells.collect());
         Ok(Some(node))
     }
 
-    /// Classifies the numbered tables that are not read as shards. `shells` maps each shard ID to its distributed table.
-    fn add_others(&mut self, numbered: &HashMap<i64, Vec<NodeTable>>, shells: &HashMap<i64, NodeTable>) {
-        let possible = FIRST_SHARD..shells.keys().max().map_or(0, |last| last.saturating_add(NEW_SHARDS_MAX));
-        for (shard, table) in numbered.iter().flat_map(|(number, all)| all.iter().map(move |table| (number, table))) {
+    /// Classifies the numbered tables that are not read as shards. `shells` maps each shard ID to
+    /// its distributed table.
+    fn add_others(
+        &mut self,
+        numbered: &HashMap<i64, Vec<NodeTable>>,
+        shells: &HashMap<i64, NodeTable>,
+    ) {
+        let possible =
+            FIRST_SHARD..shells.keys().max().map_or(0, |last| last.saturating_add(NEW_SHARDS_MAX));
+        for (shard, table) in
+            numbered.iter().flat_map(|(number, all)| all.iter().map(move |table| (number, table)))
+        {
             if self.tables.contains_key(&table.id) {
                 continue;
             }
             if shells.get(shard).is_some_and(|shell| table.is_shard_of(shell)) {
                 self.add(table, TableKind::Spare);
-            } else if possible.contains(shard) && shells.values().any(|shell| table.is_shard_of(shell)) {
+            } else if possible.contains(shard)
+                && shells.values().any(|shell| table.is_shard_of(shell))
+            {
                 self.add(table, TableKind::Spare);
                 self.unlisted.push(table.clone());
             } else {
@@ -197,7 +247,8 @@ impl CitusNode {
         self.tables.insert(table.id, (table.clone(), kind));
     }
 
-    /// Classifies a table. One that is named like a shard but did not exist when the metadata was read is not replicated.
+    /// Classifies a table. One that is named like a shard but did not exist when the metadata was
+    /// read is not replicated.
     pub fn kind(&self, id: u32, namespace: &str, name: &str) -> TableKind {
         match self.tables.get(&id) {
             Some((_, kind)) => kind.clone(),
@@ -207,10 +258,14 @@ impl CitusNode {
         }
     }
 
-    /// Whether reading the metadata again could classify the table differently, because it is new or was renamed.
+    /// Whether reading the metadata again could classify the table differently, because it is new
+    /// or was renamed.
     pub fn may_be_stale(&self, id: u32, namespace: &str, name: &str) -> bool {
         let known = self.tables.get(&id);
-        known.map_or_else(|| may_be_shard(name), |(known, _)| known.namespace != namespace || known.name != name)
+        known.map_or_else(
+            || may_be_shard(name),
+            |(known, _)| known.namespace != namespace || known.name != name,
+        )
     }
 }
 
@@ -225,7 +280,11 @@ pub async fn placement_fingerprint(sql: &mut Sql) -> Result<String, Failure> {
 }
 
 fn shard_id(name: &str) -> Option<i64> {
-    name.rsplit_once('_').filter(|(_, shard)| shard.bytes().all(|b| b.is_ascii_digit()))?.1.parse().ok()
+    name.rsplit_once('_')
+        .filter(|(_, shard)| shard.bytes().all(|b| b.is_ascii_digit()))?
+        .1
+        .parse()
+        .ok()
 }
 
 fn may_be_shard(name: &str) -> bool {
@@ -247,11 +306,18 @@ mod tests {
 
     #[test]
     fn shards_are_known_by_their_names() {
-        assert!(is_named_after("orders_2024_102008", "orders_2024") && !is_named_after("orders_2024_102008", "orders"));
+        assert!(
+            is_named_after("orders_2024_102008", "orders_2024")
+                && !is_named_after("orders_2024_102008", "orders")
+        );
         let name = |bytes| "x".repeat(bytes);
         let shortened = format!("{}_0a1b2c3d_102008", name(47));
         assert!(is_named_after(&format!("{}_102008", name(56)), &name(56)));
         assert!(is_named_after(&shortened, &name(57)) && !is_named_after(&shortened, &name(56)));
-        assert!(may_be_shard("orders_102008") && !may_be_shard("orders_2024") && !may_be_shard("orders_+102008"));
+        assert!(
+            may_be_shard("orders_102008")
+                && !may_be_shard("orders_2024")
+                && !may_be_shard("orders_+102008")
+        );
     }
 }

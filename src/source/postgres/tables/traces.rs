@@ -1,11 +1,13 @@
-//! Reads the traces that a table leaves in the catalog when it is temporarily unpublished. `coordinator/log/traces.rs` explains them.
+//! Reads the traces that a table leaves in the catalog when it is temporarily unpublished.
+//! `coordinator/log/traces.rs` explains them.
 
 use super::relation::PublishedRelation;
 use crate::coordinator::Traces;
 use crate::postgres::{Failure, Sql};
 use std::collections::HashMap;
 
-/// A partition that was attached by a later transaction than the one that created it may already have had rows.
+/// A partition that was attached by a later transaction than the one that created it may already
+/// have had rows.
 const TRACES: &str = "
     SELECT c.oid, b.pubowner || '.' || b.xmin, t.typowner || '.' || t.xmin,
            (SELECT pg_catalog.min(d.xmin::text) FROM pg_catalog.pg_depend d
@@ -36,7 +38,8 @@ pub(super) async fn load(
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
     let rows = sql.query(TRACES, &[&publication, &oids]).await?;
     let traces = |row: &tokio_postgres::Row| {
-        let [options, name, schema, storage, partitions] = [1, 2, 3, 4, 5].map(|column| row.get(column));
+        let [options, name, schema, storage, partitions] =
+            [1, 2, 3, 4, 5].map(|column| row.get(column));
         (row.get(0), Traces { options, name, schema, storage, partitions }.to_string())
     };
     Ok(rows.iter().map(traces).collect())

@@ -1,4 +1,7 @@
-//! Tracks what the text form of values depends on besides the column's type: an enum's labels, a composite type's attributes, and the names of the objects that `regclass` and similar types refer to. Rows store only references to these, so altering one changes the text of all rows, and the server sends no change.
+//! Tracks what the text form of values depends on besides the column's type: an enum's labels, a
+//! composite type's attributes, and the names of the objects that `regclass` and similar types
+//! refer to. Rows store only references to these, so altering one changes the text of all rows, and
+//! the server sends no change.
 
 use crate::coordinator::{KEY, NAMES, NOW, RENAMES};
 use crate::postgres::{Failure, Sql};
@@ -13,7 +16,8 @@ struct ObjectKind {
     kind: &'static str,
     /// The built-in types of such values, and their arrays.
     types: &'static [u32],
-    /// The query for all objects that can be renamed, as `of` (the OID) and `name`. It excludes objects that are created and dropped automatically.
+    /// The query for all objects that can be renamed, as `of` (the OID) and `name`. It excludes
+    /// objects that are created and dropped automatically.
     query: &'static str,
 }
 
@@ -34,12 +38,14 @@ const OBJECT_KINDS: [ObjectKind; 9] = [
     ObjectKind {
         kind: "proc",
         types: &[24, 1008, 2202, 2207],
-        query: "SELECT oid AS of, oid::pg_catalog.regprocedure::text AS name FROM pg_catalog.pg_proc WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regprocedure::text AS name FROM \
+             pg_catalog.pg_proc WHERE oid >= 16384",
     },
     ObjectKind {
         kind: "oper",
         types: &[2203, 2208, 2204, 2209],
-        query: "SELECT oid AS of, oid::pg_catalog.regoperator::text AS name FROM pg_catalog.pg_operator WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regoperator::text AS name FROM \
+             pg_catalog.pg_operator WHERE oid >= 16384",
     },
     ObjectKind {
         kind: "role",
@@ -50,29 +56,37 @@ const OBJECT_KINDS: [ObjectKind; 9] = [
     ObjectKind {
         kind: "space",
         types: &[4089, 4090],
-        query: "SELECT oid AS of, nspname::text AS name FROM pg_catalog.pg_namespace WHERE nspname !~ '^pg_t(emp|oast)'",
+        query: "SELECT oid AS of, nspname::text AS name FROM pg_catalog.pg_namespace WHERE nspname \
+             !~ '^pg_t(emp|oast)'",
     },
     ObjectKind {
         kind: "config",
         types: &[3734, 3735],
-        query: "SELECT oid AS of, oid::pg_catalog.regconfig::text AS name FROM pg_catalog.pg_ts_config WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regconfig::text AS name FROM \
+             pg_catalog.pg_ts_config WHERE oid >= 16384",
     },
     ObjectKind {
         kind: "dict",
         types: &[3769, 3770],
-        query: "SELECT oid AS of, oid::pg_catalog.regdictionary::text AS name FROM pg_catalog.pg_ts_dict WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regdictionary::text AS name FROM \
+             pg_catalog.pg_ts_dict WHERE oid >= 16384",
     },
     ObjectKind {
         kind: "coll",
         types: &[4191, 4192],
-        query: "SELECT oid AS of, oid::pg_catalog.regcollation::text AS name FROM pg_catalog.pg_collation WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regcollation::text AS name FROM \
+             pg_catalog.pg_collation WHERE oid >= 16384",
     },
 ];
 
 /// Returns a fingerprint of these objects' current names, in the format of [`NAMES`].
-async fn names(sql: &mut Sql, ObjectKind { kind, query: all, .. }: &ObjectKind) -> Result<String, Failure> {
+async fn names(
+    sql: &mut Sql,
+    ObjectKind { kind, query: all, .. }: &ObjectKind,
+) -> Result<String, Failure> {
     let query = format!(
-        "SELECT pg_catalog.string_agg(of || '.' || pg_catalog.to_hex(pg_catalog.hashtext(name) & 65535), '.' ORDER BY of) FROM ({all}) a"
+        "SELECT pg_catalog.string_agg(of || '.' || pg_catalog.to_hex(pg_catalog.hashtext(name) & \
+         65535), '.' ORDER BY of) FROM ({all}) a"
     );
     Ok(format!("{NAMES}-{kind}:{}", sql.text(&query).await?.unwrap_or_default()))
 }
@@ -94,19 +108,25 @@ pub async fn are_current(sql: &mut Sql, found: &BTreeSet<String>) -> Result<bool
 #[derive(Default)]
 pub struct TypeParts {
     parts: BTreeMap<u32, BTreeSet<String>>,
-    /// The server's count of renamed enum labels in this database, and the range of running transactions: [`RENAMES`], [`NOW`].
+    /// The server's count of renamed enum labels in this database, and the range of running
+    /// transactions: [`RENAMES`], [`NOW`].
     counters: Option<(String, String)>,
 }
 
 impl TypeParts {
     /// Reads the parts of those of these types that have any.
     pub async fn load(sql: &mut Sql, types: impl Iterator<Item = u32>) -> Result<Self, Failure> {
-        let reg_types: BTreeSet<u32> = OBJECT_KINDS.iter().flat_map(|named| named.types).copied().collect();
-        let requested: BTreeSet<u32> = types.filter(|of| *of >= FIRST_USER_OID || reg_types.contains(of)).collect();
+        let reg_types: BTreeSet<u32> =
+            OBJECT_KINDS.iter().flat_map(|named| named.types).copied().collect();
+        let requested: BTreeSet<u32> =
+            types.filter(|of| *of >= FIRST_USER_OID || reg_types.contains(of)).collect();
         if requested.is_empty() {
             return Ok(Self::default());
         }
-        // Additions come last, so the existing text stays a prefix. Each label is a 16-bit hash. The XID that last wrote it is recorded too, because rows may have arrived while it had another name, and an upgrade rewrites all labels. For the same reason, the attribute count includes dropped attributes.
+        // Additions come last, so the existing text stays a prefix. Each label is a 16-bit hash.
+        // The XID that last wrote it is recorded too, because rows may have arrived while it had
+        // another name, and an upgrade rewrites all labels. For the same reason, the attribute
+        // count includes dropped attributes.
         let query = "WITH RECURSIVE tree(of, part) AS (
                  SELECT t, t FROM pg_catalog.unnest($1::oid[]) t
                  UNION SELECT tree.of, below.part FROM tree JOIN pg_catalog.pg_type t ON t.oid = tree.part CROSS JOIN LATERAL (
@@ -135,15 +155,22 @@ impl TypeParts {
         let requested: Vec<u32> = requested.into_iter().collect();
         let mut found = Self::default();
         let mut named: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
-        for row in sql.query(query, &[&requested, &reg_types.iter().copied().collect::<Vec<_>>()]).await? {
+        for row in
+            sql.query(query, &[&requested, &reg_types.iter().copied().collect::<Vec<_>>()]).await?
+        {
             match row.get::<_, Option<String>>(1) {
                 Some(part) => _ = found.parts.entry(row.get(0)).or_default().insert(part),
                 None => _ = named.entry(row.get(2)).or_default().insert(row.get(0)),
             }
         }
         for object_kind in OBJECT_KINDS {
-            let columns: BTreeSet<u32> =
-                object_kind.types.iter().filter_map(|of| named.get(of)).flatten().copied().collect();
+            let columns: BTreeSet<u32> = object_kind
+                .types
+                .iter()
+                .filter_map(|of| named.get(of))
+                .flatten()
+                .copied()
+                .collect();
             if columns.is_empty() {
                 continue;
             }
@@ -153,24 +180,44 @@ impl TypeParts {
             }
         }
         if !found.parts.is_empty() {
-            // Any transaction that is running now may have started before the state that was just read.
+            // Any transaction that is running now may have started before the state that was just
+            // read.
             let counters =
                 "SELECT pg_catalog.pg_stat_get_tuples_updated('pg_catalog.pg_enum'::pg_catalog.regclass)::text,
                     pg_catalog.pg_snapshot_xmin(s)::text || '.' || pg_catalog.pg_snapshot_xmax(s)::text
                  FROM pg_catalog.pg_current_snapshot() s";
-            found.counters = sql.query(counters, &[]).await?.first().map(|row| (row.get(0), row.get(1)));
+            found.counters =
+                sql.query(counters, &[]).await?.first().map(|row| (row.get(0), row.get(1)));
         }
         Ok(found)
     }
 
-    /// Returns what the text form of these columns' values depends on, and the key's column numbers, for [`crate::coordinator::Scope::types`].
+    /// Returns what the text form of these columns' values depends on, and the key's column
+    /// numbers, for [`crate::coordinator::Scope::types`].
     #[must_use]
-    pub fn scope_text(&self, types: impl Iterator<Item = u32> + Clone, key: impl Iterator<Item = i16>) -> String {
-        let key = format!("{KEY}:{}", key.map(|number| number.to_string()).collect::<Vec<_>>().join("."));
-        let type_parts: BTreeSet<&String> = types.filter_map(|number| self.parts.get(&number)).flatten().collect();
-        let are_named = type_parts.iter().any(|part| part.starts_with(NAMES)).then(|| format!("{NAMES}:qualified"));
+    pub fn scope_text(
+        &self,
+        types: impl Iterator<Item = u32> + Clone,
+        key: impl Iterator<Item = i16>,
+    ) -> String {
+        let key =
+            format!("{KEY}:{}", key.map(|number| number.to_string()).collect::<Vec<_>>().join("."));
+        let type_parts: BTreeSet<&String> =
+            types.filter_map(|number| self.parts.get(&number)).flatten().collect();
+        let are_named = type_parts
+            .iter()
+            .any(|part| part.starts_with(NAMES))
+            .then(|| format!("{NAMES}:qualified"));
         let counters = self.counters.as_ref().filter(|_| !type_parts.is_empty()).into_iter();
-        let counters = counters.flat_map(|(renames, now)| [format!("{RENAMES}:{renames}"), format!("{NOW}:{now}")]);
-        type_parts.into_iter().cloned().chain(are_named).chain(counters).chain([key]).collect::<Vec<_>>().join(",")
+        let counters = counters
+            .flat_map(|(renames, now)| [format!("{RENAMES}:{renames}"), format!("{NOW}:{now}")]);
+        type_parts
+            .into_iter()
+            .cloned()
+            .chain(are_named)
+            .chain(counters)
+            .chain([key])
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }

@@ -7,7 +7,8 @@ use crate::record::table_name;
 use crate::source::tables::Absence;
 use std::collections::BTreeMap;
 
-/// Every table, and whether its rows are sent: under its own name, that of its root, or those of its partitions.
+/// Every table, and whether its rows are sent: under its own name, that of its root, or those of
+/// its partitions.
 const TABLES: &str = "
     WITH published AS MATERIALIZED (SELECT relid FROM pg_catalog.pg_get_publication_tables($1)),
     above AS MATERIALIZED (SELECT a.relid::oid FROM published p, pg_catalog.pg_partition_ancestors(p.relid) a)
@@ -26,10 +27,12 @@ pub async fn absences(
     rules: &TableRules,
     names: &[String],
 ) -> Result<BTreeMap<String, Absence>, Failure> {
-    let mut found: BTreeMap<_, _> = names.iter().map(|name| (name.clone(), Absence::Dropped)).collect();
+    let mut found: BTreeMap<_, _> =
+        names.iter().map(|name| (name.clone(), Absence::Dropped)).collect();
     for row in sql.query(TABLES, &[&publication]).await? {
         let (schema, table): (&str, &str) = (row.get(0), row.get(1));
-        let (is_unlogged, is_sent, is_covered): (bool, bool, bool) = (row.get(2), row.get(3), row.get(4));
+        let (is_unlogged, is_sent, is_covered): (bool, bool, bool) =
+            (row.get(2), row.get(3), row.get(4));
         let replicated = rules.name_of(schema, table);
         let name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
         let Some(absence) = found.get_mut(&name) else { continue };
@@ -39,8 +42,12 @@ pub async fn absences(
         }
         let quoted = format!("{}.{}", quote(schema), quote(table));
         let logged = is_unlogged.then(|| format!("ALTER TABLE {quoted} SET LOGGED;"));
-        let added = (!is_covered).then(|| format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
-        let message = format!("table {quoted} has left publication {publication:?}, so its changes are not replicated");
+        let added = (!is_covered)
+            .then(|| format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
+        let message = format!(
+            "table {quoted} has left publication {publication:?}, so its changes are not \
+             replicated"
+        );
         let problem = server
             .problem(Kind::TableUnpublished, message)
             .with_remedy(format!(

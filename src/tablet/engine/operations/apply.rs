@@ -1,6 +1,9 @@
 //! Applying decisions: provisional records become versions, or are discarded.
 //!
-//! Versions are written in atomic steps of bounded size. A branch's records are deleted in the step that writes its last version or in a later one, never earlier (after a crash in between, the branch is applied again and produces the same versions). `received` advances only in the very last step, so no reader sees a partial transaction.
+//! Versions are written in atomic steps of bounded size. A branch's records are deleted in the step
+//! that writes its last version or in a later one, never earlier (after a crash in between, the
+//! branch is applied again and produces the same versions). `received` advances only in the very
+//! last step, so no reader sees a partial transaction.
 
 use crate::coordinator::{Applied, Decided, TableSwitch, Work};
 use crate::limits::APPLY_BYTES;
@@ -29,7 +32,10 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn apply(&mut self, mut batch: ApplyBatch) -> Result<Applied> {
         self.fencing.admit_decisions(&self.store, batch.owner)?;
         if batch.follows != self.received.position {
-            return Err(TabletError::ApplyOutOfOrder { received: self.received.position, follows: batch.follows });
+            return Err(TabletError::ApplyOutOfOrder {
+                received: self.received.position,
+                follows: batch.follows,
+            });
         }
         check_positions(&batch)?;
         self.write_local_run()?;
@@ -60,9 +66,12 @@ impl<S: Store> TabletState<S> {
             match work {
                 Work::Local(item) => self.apply_local(&mut step, decided, item)?,
                 Work::TableSwitch { stream, table, switch } => {
-                    // The switch reads pending entries that earlier decisions may have added to this step.
+                    // The switch reads pending entries that earlier decisions may have added to
+                    // this step.
                     self.write_step(&mut step)?;
-                    if self.keeps_wal() && self.changes_rows((*table, *stream), *switch, batch.one_writer) {
+                    if self.keeps_wal()
+                        && self.changes_rows((*table, *stream), *switch, batch.one_writer)
+                    {
                         self.wal.recopy(&mut step)?;
                     }
                     self.switch(&mut step, *position, (*table, *stream), *switch)?;
@@ -70,25 +79,35 @@ impl<S: Store> TabletState<S> {
                     self.write_step(&mut step)?;
                 }
                 Work::Commit { transaction, time, branches, tablets } => {
-                    let applying =
-                        ApplyContext::new(&mut step, (*transaction, *time, *position), branches, batch.one_writer);
+                    let applying = ApplyContext::new(
+                        &mut step,
+                        (*transaction, *time, *position),
+                        branches,
+                        batch.one_writer,
+                    );
                     self.commit(applying, branches, tablets)?;
                 }
                 Work::Discard { .. } if planted(Bug::AbortedStays) => {}
                 Work::Discard { branches } => {
                     for &branch in branches {
-                        if let Some(records) = self.branches.get(branch).map(|branch| branch.records) {
+                        if let Some(records) =
+                            self.branches.get(branch).map(|branch| branch.records)
+                        {
                             self.delete_branch(&mut step, branch, records)?;
                         }
                     }
                 }
-                Work::Left { stream, retained: kept } => self.remove_stream(&mut step, *stream, kept)?,
+                Work::Left { stream, retained: kept } => {
+                    self.remove_stream(&mut step, *stream, kept)?
+                }
             }
             if step.batch.bytes >= APPLY_BYTES {
                 self.write_step(&mut step)?;
             }
         }
-        let safe_time = batch.safe.map_or(self.received.safe_time, |safe| self.received.safe_time.max(safe.time));
+        let safe_time = batch
+            .safe
+            .map_or(self.received.safe_time, |safe| self.received.safe_time.max(safe.time));
         let received = AppliedThrough { position: batch.through, safe_time };
         if planted(Bug::HeardBeforeVersions) {
             let mut first = Step::default();
@@ -100,7 +119,13 @@ impl<S: Store> TabletState<S> {
             if safe_time > self.received.safe_time {
                 self.wal.safe_time(&mut step, safe_time)?;
             }
-            self.wal.trim(&mut step, &self.store, wal_before, self.needs_copy(), self.options.wal_bytes)?;
+            self.wal.trim(
+                &mut step,
+                &self.store,
+                wal_before,
+                self.needs_copy(),
+                self.options.wal_bytes,
+            )?;
         }
         self.write_step(&mut step)?;
         self.received = received;
@@ -108,16 +133,25 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Whether a switch changes the visible rows. Without a common clock, a table part is hidden before its first row arrives.
-    fn changes_rows(&self, (table, stream): TablePart, switch: TableSwitch, one_writer: bool) -> bool {
+    /// Whether a switch changes the visible rows. Without a common clock, a table part is hidden
+    /// before its first row arrives.
+    fn changes_rows(
+        &self,
+        (table, stream): TablePart,
+        switch: TableSwitch,
+        one_writer: bool,
+    ) -> bool {
         match switch {
             TableSwitch::Started { .. } => false,
             TableSwitch::Visible { .. } => true,
-            TableSwitch::Hidden { .. } => !one_writer || self.shared.truncations().is_visible(table, stream),
+            TableSwitch::Hidden { .. } => {
+                !one_writer || self.shared.truncations().is_visible(table, stream)
+            }
         }
     }
 
-    /// Whether a stream's writes to a table go into the tablet's WAL. Writes to a hidden table part do not.
+    /// Whether a stream's writes to a table go into the tablet's WAL. Writes to a hidden table part
+    /// do not.
     fn is_in_wal(&self, (table, stream): TablePart) -> bool {
         self.keeps_wal() && !self.shared.truncations().is_hidden(table, stream)
     }
@@ -125,19 +159,26 @@ impl<S: Store> TabletState<S> {
     /// Deletes a branch's provisional records and the chunks that they reference.
     pub(crate) fn delete_branch(&mut self, step: &mut Step, id: BranchId, records: u32) -> Result {
         let branch = self.branches.get(id);
-        let (adopts, rolled_back) = branch.map_or((true, false), |branch| (branch.adopts, branch.rolled_back));
+        let (adopts, rolled_back) =
+            branch.map_or((true, false), |branch| (branch.adopts, branch.rolled_back));
         // A record that is in a run is removed when the step is written.
         let first_standalone = u32::from(self.shared.runs().has(id));
         for number in first_standalone..records {
             let key = keys::provisional(id, number);
-            // Only a record that adopts chunks references other keys, so the records need not be read unless the branch has one.
-            let value = if adopts { Some(self.store.get(Space::Undecided, &key)?.ok_or_else(missing_record)?) } else { None };
+            // Only a record that adopts chunks references other keys, so the records need not be
+            // read unless the branch has one.
+            let value = if adopts {
+                Some(self.store.get(Space::Undecided, &key)?.ok_or_else(missing_record)?)
+            } else {
+                None
+            };
             if let Some(value) = value
                 && let ProvisionalRecord::Adopted { connection, xid, chunks } =
                     decode("a provisional record", value.as_ref())?
             {
                 for chunk in chunks {
-                    step.batch.delete(Space::Undecided, keys::chunk(id.stream, connection, xid, chunk));
+                    step.batch
+                        .delete(Space::Undecided, keys::chunk(id.stream, connection, xid, chunk));
                 }
                 self.chunks.release((id.stream, connection, xid));
             }
@@ -150,8 +191,14 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Turns a transaction's branches into versions. A branch that no longer exists has already been applied.
-    fn commit(&mut self, mut applying: ApplyContext<'_>, branches: &[BranchId], tablets: &[ReplicaTabletId]) -> Result {
+    /// Turns a transaction's branches into versions. A branch that no longer exists has already
+    /// been applied.
+    fn commit(
+        &mut self,
+        mut applying: ApplyContext<'_>,
+        branches: &[BranchId],
+        tablets: &[ReplicaTabletId],
+    ) -> Result {
         let present = self.branches.get_many(branches);
         if present.is_empty() {
             return Ok(());
@@ -173,7 +220,12 @@ impl<S: Store> TabletState<S> {
             return self.write_step(applying.step);
         }
         if self.keeps_wal() {
-            self.wal.commit(applying.step, WalTransaction::Decided(applying.transaction), applying.time, tablets)?;
+            self.wal.commit(
+                applying.step,
+                WalTransaction::Decided(applying.transaction),
+                applying.time,
+                tablets,
+            )?;
             if applying.is_late {
                 self.wal_remove_late(&mut applying, &present)?;
             }
@@ -189,7 +241,8 @@ impl<S: Store> TabletState<S> {
         if self.keeps_wal() { self.wal.advance_end(applying.step) } else { Ok(()) }
     }
 
-    /// Applies the transaction's writes to the table parts that `is_included` selects, except those that a later truncation in the transaction removes.
+    /// Applies the transaction's writes to the table parts that `is_included` selects, except those
+    /// that a later truncation in the transaction removes.
     pub(crate) fn apply_writes(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -197,24 +250,38 @@ impl<S: Store> TabletState<S> {
         is_included: &dyn Fn(&Self, TablePart) -> bool,
     ) -> Result {
         let shared = Arc::clone(&self.shared);
-        let truncating: Vec<_> =
-            present.iter().enumerate().filter(|(_, (_, branch))| !branch.truncations.is_empty()).collect();
+        let truncating: Vec<_> = present
+            .iter()
+            .enumerate()
+            .filter(|(_, (_, branch))| !branch.truncations.is_empty())
+            .collect();
         for (index, (id, branch)) in present.iter().enumerate() {
             applying.branch = *id;
-            // A truncation removes the earlier writes of the same transaction and stream: those before it in its branch, and all those of earlier branches.
-            let later = truncating.iter().filter(|(other_index, (other, _))| *other_index > index && other.stream == id.stream);
-            let truncated_later: Vec<TableId> =
-                later.flat_map(|(_, (_, branch))| branch.truncations.iter().map(|(table, _)| *table)).collect();
+            // A truncation removes the earlier writes of the same transaction and stream: those
+            // before it in its branch, and all those of earlier branches.
+            let later = truncating.iter().filter(|(other_index, (other, _))| {
+                *other_index > index && other.stream == id.stream
+            });
+            let truncated_later: Vec<TableId> = later
+                .flat_map(|(_, (_, branch))| branch.truncations.iter().map(|(table, _)| *table))
+                .collect();
             let mut number = 0;
             shared.each_write(*id, branch.records, &mut |write| {
                 let is_truncated = truncated_later.contains(&write.table)
-                    || branch.truncations.iter().any(|&(table, before)| table == write.table && number < before);
+                    || branch
+                        .truncations
+                        .iter()
+                        .any(|&(table, before)| table == write.table && number < before);
                 number += 1;
                 if is_truncated || !is_included(self, (write.table, id.stream)) {
                     return Ok(());
                 }
                 self.apply_write(applying, write)?;
-                if applying.step.batch.bytes >= APPLY_BYTES { self.write_step(applying.step) } else { Ok(()) }
+                if applying.step.batch.bytes >= APPLY_BYTES {
+                    self.write_step(applying.step)
+                } else {
+                    Ok(())
+                }
             })?;
         }
         Ok(())
@@ -223,11 +290,16 @@ impl<S: Store> TabletState<S> {
     fn apply_write(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
         let stream = applying.branch.stream;
         applying.xid = self.xid_during_copy(write.table, applying.branch);
-        if applying.has_pending_fill && (write.op.is_delete() || matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_))) {
-            // This write supersedes any pending fill from the transaction's earlier writes to the row.
+        if applying.has_pending_fill
+            && (write.op.is_delete() || matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_)))
+        {
+            // This write supersedes any pending fill from the transaction's earlier writes to the
+            // row.
             let pending_key = keys::pending_fill(write.table, stream, applying.time, write.key.0);
             applying.step.batch.delete(Space::Undecided, pending_key);
-            if let (Some(filling), StoredOp::Put(_) | StoredOp::Insert(_)) = (&mut applying.filling, write.op) {
+            if let (Some(filling), StoredOp::Put(_) | StoredOp::Insert(_)) =
+                (&mut applying.filling, write.op)
+            {
                 filling.waiting.remove(&(stream, write.table, write.key.0.to_vec()));
             }
         }
@@ -255,8 +327,13 @@ impl<S: Store> TabletState<S> {
         self.write_version(applying, write, row)
     }
 
-    /// Returns the filled row of a write that leaves cells unchanged, or `None` if a copy will supply it.
-    fn fill_applied(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result<Option<Vec<u8>>> {
+    /// Returns the filled row of a write that leaves cells unchanged, or `None` if a copy will
+    /// supply it.
+    fn fill_applied(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+    ) -> Result<Option<Vec<u8>>> {
         let (stream, time) = (applying.branch.stream, applying.time);
         if self.lookup().is_in_copy((write.table, stream), (time, applying.xid)) {
             return Ok(None);
@@ -264,46 +341,76 @@ impl<S: Store> TabletState<S> {
         // The row to fill from may be in the step that has not been written yet.
         self.write_step(applying.step)?;
         // With a common clock, no recopy starts automatically.
-        let on_missing = if applying.one_writer { MissingColumn::AwaitCopy } else { MissingColumn::Reject };
+        let on_missing =
+            if applying.one_writer { MissingColumn::AwaitCopy } else { MissingColumn::Reject };
         if !applying.one_writer
             && let Some(row) = self.lookup().fill_from_other_stream(time, stream, write)?
         {
             return Ok(Some(row));
         }
-        let found = self.lookup().fill_for_readers(on_missing, time, applying.filling.as_ref(), stream, write)?;
+        let found = self.lookup().fill_for_readers(
+            on_missing,
+            time,
+            applying.filling.as_ref(),
+            stream,
+            write,
+        )?;
         if found.as_ref().is_none_or(|found| !found.is_final) {
             applying.has_pending_fill = true;
             let filled_from = found.as_ref().map_or(time, |found| found.from);
             self.record_pending_fill(applying, filled_from, write)?;
         }
-        if let (Some(filling), Some(FilledRow { is_final: true, .. })) = (&mut applying.filling, &found) {
+        if let (Some(filling), Some(FilledRow { is_final: true, .. })) =
+            (&mut applying.filling, &found)
+        {
             // A different row had this key earlier in the transaction.
             filling.waiting.remove(&(stream, write.table, write.key.0.to_vec()));
         }
         Ok(found.map(|found| found.row))
     }
 
-    fn apply_truncation(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
-        let &mut ApplyContext { time, position, xid, branch: BranchId { stream, .. }, .. } = applying;
+    fn apply_truncation(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+    ) -> Result {
+        let &mut ApplyContext { time, position, xid, branch: BranchId { stream, .. }, .. } =
+            applying;
         let truncation = Truncation { time, position, xid };
-        self.writers.clear_keys(&mut applying.step.batch, stream, |(table, _)| *table == write.table);
+        self.writers
+            .clear_keys(&mut applying.step.batch, stream, |(table, _)| *table == write.table);
         if self.is_in_wal((write.table, stream)) {
             self.wal_truncate(applying, write, truncation)?;
         }
         let value = if xid == 0 { Vec::new() } else { encode(&xid)? };
-        applying.step.batch.put(Space::Undecided, keys::truncation(write.table, stream, truncation), value);
+        applying.step.batch.put(
+            Space::Undecided,
+            keys::truncation(write.table, stream, truncation),
+            value,
+        );
         applying.step.truncations.push((write.table, stream, truncation));
         Ok(())
     }
 
     /// Writes the version for a put or a delete.
-    fn write_version(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>, row: Option<Raw<'_>>) -> Result {
-        let &mut ApplyContext { transaction, time, position, xid, several_streams, one_writer, .. } = applying;
+    fn write_version(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+        row: Option<Raw<'_>>,
+    ) -> Result {
+        let &mut ApplyContext {
+            transaction, time, position, xid, several_streams, one_writer, ..
+        } = applying;
         let stream = applying.branch.stream;
-        let (several_writers, is_new_writer) =
-            if one_writer { self.writers.register(&mut applying.step.batch, write.table, stream) } else { (false, false) };
+        let (several_writers, is_new_writer) = if one_writer {
+            self.writers.register(&mut applying.step.batch, write.table, stream)
+        } else {
+            (false, false)
+        };
         if several_writers && is_new_writer {
-            // The other stream's writes in this step were not tracked, so they must be in the store for the lookup.
+            // The other stream's writes in this step were not tracked, so they must be in the store
+            // for the lookup.
             self.write_step(applying.step)?;
         }
         let effect = if several_writers {
@@ -322,7 +429,11 @@ impl<S: Store> TabletState<S> {
             }
         } else {
             let key = keys::version(write.table, write.key.0, time, stream);
-            applying.step.batch.put(Space::Versions, key, encode(&StoredVersion { position, row, xid })?);
+            applying.step.batch.put(
+                Space::Versions,
+                key,
+                encode(&StoredVersion { position, row, xid })?,
+            );
             self.gc.count_version();
             if one_writer && row.is_none() {
                 self.protect_copied_rows(applying, write)?;
@@ -334,20 +445,29 @@ impl<S: Store> TabletState<S> {
         if !self.is_in_wal((write.table, stream)) {
             return Ok(());
         }
-        applying.is_late |= !one_writer && row.is_some() && self.is_truncated_later(applying, write);
+        applying.is_late |=
+            !one_writer && row.is_some() && self.is_truncated_later(applying, write);
         if several_streams && row.is_none() {
             self.write_step(applying.step)?;
             if self.is_delete_overridden(time, stream, write)? {
                 return Ok(());
             }
         }
-        self.wal.write(applying.step, &self.schemas, WalTransaction::Decided(transaction), write, row)
+        self.wal.write(
+            applying.step,
+            &self.schemas,
+            WalTransaction::Decided(transaction),
+            write,
+            row,
+        )
     }
 
     fn remember_deleted(&self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
         let stream = applying.branch.stream;
         let key = keys::version(write.table, write.key.0, applying.time, stream);
-        let (Some(filling), Some(value)) = (&mut applying.filling, self.store.get(Space::Versions, &key)?) else {
+        let (Some(filling), Some(value)) =
+            (&mut applying.filling, self.store.get(Space::Versions, &key)?)
+        else {
             return Ok(());
         };
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
@@ -357,8 +477,14 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Undoes the versions that a crash left of an order-dependent transaction, because they could be mistaken for its earlier writes.
-    fn undo_partial(&mut self, step: &mut Step, time: HybridTime, branches: &[(BranchId, StoredBranch)]) -> Result {
+    /// Undoes the versions that a crash left of an order-dependent transaction, because they could
+    /// be mistaken for its earlier writes.
+    fn undo_partial(
+        &mut self,
+        step: &mut Step,
+        time: HybridTime,
+        branches: &[(BranchId, StoredBranch)],
+    ) -> Result {
         let mut partly = Vec::new();
         for (id, branch) in branches {
             if self.store.get(Space::Undecided, &keys::partly_applied(*id))?.is_some() {
@@ -368,7 +494,8 @@ impl<S: Store> TabletState<S> {
         self.undo_writes(step, time, &partly, &|_, _| true)
     }
 
-    /// Deletes the versions that these branches wrote to the table parts that `is_included` selects.
+    /// Deletes the versions that these branches wrote to the table parts that `is_included`
+    /// selects.
     pub(crate) fn undo_writes(
         &mut self,
         step: &mut Step,
@@ -401,13 +528,19 @@ fn check_positions(batch: &ApplyBatch) -> Result {
     for Decided { position, .. } in &batch.work {
         if *position < min_position || *position > batch.through {
             return Err(TabletError::Refused(
-                format!("malformed batch: a decision at {position} between {min_position} and {}", batch.through).into(),
+                format!(
+                    "malformed batch: a decision at {position} between {min_position} and {}",
+                    batch.through
+                )
+                .into(),
             ));
         }
         min_position = *position;
     }
     if batch.through < batch.follows {
-        return Err(TabletError::Refused(format!("malformed batch: it moves from {} back", batch.follows).into()));
+        return Err(TabletError::Refused(
+            format!("malformed batch: it moves from {} back", batch.follows).into(),
+        ));
     }
     Ok(())
 }

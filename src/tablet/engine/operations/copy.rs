@@ -1,6 +1,8 @@
 //! Copies, whose rows become versions immediately and become visible later.
 //!
-//! While a copy is in progress, the stream's changes to the table are applied at times after the copy's base. The cells that they leave unchanged may have to wait for the copied rows (`unfilled`).
+//! While a copy is in progress, the stream's changes to the table are applied at times after the
+//! copy's base. The cells that they leave unchanged may have to wait for the copied rows
+//! (`unfilled`).
 
 use crate::coordinator::TableSwitch;
 use crate::mvcc::SwitchAt;
@@ -40,21 +42,35 @@ impl<S: Store> TabletState<S> {
         if self.shared.truncations().snapshot(table, stream, base).is_some() {
             return Ok(());
         }
-        self.discard_snapshots(batch, (table, stream), self.copies.base((table, stream)).unwrap_or(HybridTime::MIN));
+        self.discard_snapshots(
+            batch,
+            (table, stream),
+            self.copies.base((table, stream)).unwrap_or(HybridTime::MIN),
+        );
         batch.put(Space::Undecided, keys::copy_snapshot(table, stream, base), encode(&copy.seen)?);
         let snapshot = Arc::new(copy.seen.clone());
-        self.shared.change_truncations(|truncations| truncations.insert_snapshot(table, stream, base, snapshot));
+        self.shared.change_truncations(|truncations| {
+            truncations.insert_snapshot(table, stream, base, snapshot)
+        });
         Ok(())
     }
 
     /// Deletes the snapshots of copies with a base before `below` that never became visible.
-    pub(crate) fn discard_snapshots(&self, batch: &mut StoreBatch, (table, stream): TablePart, below: HybridTime) {
-        for base in self.shared.change_truncations(|truncations| truncations.remove_unused_snapshots(table, stream, below)) {
+    pub(crate) fn discard_snapshots(
+        &self,
+        batch: &mut StoreBatch,
+        (table, stream): TablePart,
+        below: HybridTime,
+    ) {
+        for base in self.shared.change_truncations(|truncations| {
+            truncations.remove_unused_snapshots(table, stream, below)
+        }) {
             batch.delete(Space::Undecided, keys::copy_snapshot(table, stream, base));
         }
     }
 
-    /// Whether versions written during a copy that starts now record their XID. They do unless readers see an earlier copy meanwhile.
+    /// Whether versions written during a copy that starts now record their XID. They do unless
+    /// readers see an earlier copy meanwhile.
     fn should_track_xids(&self, (table, stream): TablePart) -> bool {
         self.copies.is_staging() || !self.shared.truncations().is_visible(table, stream)
     }
@@ -68,15 +84,19 @@ impl<S: Store> TabletState<S> {
     /// Completes a copy whose rows have all arrived.
     fn complete(&mut self, part: TablePart, base: HybridTime) -> Result {
         let active_base = self.copies.base(part);
-        // A newer attempt has started, or the batch is late and the table part has been switched since this copy started.
-        if active_base.is_some_and(|heard| heard > base) || self.shared.truncations().is_past(part.0, part.1, base) {
+        // A newer attempt has started, or the batch is late and the table part has been switched
+        // since this copy started.
+        if active_base.is_some_and(|heard| heard > base)
+            || self.shared.truncations().is_past(part.0, part.1, base)
+        {
             return Ok(());
         }
         let mut step = Step::default();
         if active_base == Some(base) {
             self.resolve_pending(&mut step, part, base)?;
         } else {
-            // The copy's start has not been received yet. Decisions until then belong to the previous copy.
+            // The copy's start has not been received yet. Decisions until then belong to the
+            // previous copy.
             self.copies.record_early(&mut step.batch, part, base)?;
         }
         self.write_step(&mut step)
@@ -87,13 +107,19 @@ impl<S: Store> TabletState<S> {
         // This precedes marking the copy complete, so that after a crash it resumes with the copy.
         self.resolve_removals(step, part)?;
         let active = self.copies.get(part).filter(|copying| copying.base == base);
-        let tracks_xids = active.map_or_else(|| self.should_track_xids(part), |copying| copying.tracks_xids);
-        self.copies.save(&mut step.batch, part, ActiveCopy { base, complete: true, tracks_xids })?;
+        let tracks_xids =
+            active.map_or_else(|| self.should_track_xids(part), |copying| copying.tracks_xids);
+        self.copies.save(
+            &mut step.batch,
+            part,
+            ActiveCopy { base, complete: true, tracks_xids },
+        )?;
         self.resolve_pending_fills(step, part)?;
         self.resolve_reinserts(step, part)
     }
 
-    /// Applies a table switch at this position: a copy starts, a copy becomes visible, or the table part is hidden.
+    /// Applies a table switch at this position: a copy starts, a copy becomes visible, or the table
+    /// part is hidden.
     pub(crate) fn switch(
         &mut self,
         step: &mut Step,
@@ -107,7 +133,9 @@ impl<S: Store> TabletState<S> {
                 self.switch_to(step, part, SwitchAt { position, time, base: Some(base) })
             }
             TableSwitch::Hidden { .. } if planted(Bug::LeftStreamStays) => Ok(()),
-            TableSwitch::Hidden { time } => self.switch_to(step, part, SwitchAt { position, time, base: None }),
+            TableSwitch::Hidden { time } => {
+                self.switch_to(step, part, SwitchAt { position, time, base: None })
+            }
         }
     }
 
@@ -133,7 +161,8 @@ impl<S: Store> TabletState<S> {
     fn switch_to(&mut self, step: &mut Step, part: TablePart, switched: SwitchAt) -> Result {
         let (SwitchAt { position, time, base }, (table, stream)) = (switched, part);
         if self.shared.truncations().has_switched(table, stream, (position, time)) {
-            // The switch was resent. It was applied in one step, except for deleting the pending fills. Any other pending entries were recorded after it.
+            // The switch was resent. It was applied in one step, except for deleting the pending
+            // fills. Any other pending entries were recorded after it.
             let unfinished = base.is_some() && self.copies.get(part).is_none();
             return if unfinished { self.discard_pending_fills(step, part) } else { Ok(()) };
         }
@@ -148,9 +177,14 @@ impl<S: Store> TabletState<S> {
             }
         }
         self.loader.discard(part, switched.cutoff());
-        step.batch.put(Space::Undecided, keys::switch(table, stream, position), encode(&StoredSwitch { time, base })?);
+        step.batch.put(
+            Space::Undecided,
+            keys::switch(table, stream, position),
+            encode(&StoredSwitch { time, base })?,
+        );
         self.discard_snapshots(&mut step.batch, part, switched.cutoff());
-        // A copy that completed before this switch was received stays active, because its base is later.
+        // A copy that completed before this switch was received stays active, because its base is
+        // later.
         self.copies.end(&mut step.batch, part, switched.cutoff());
         self.writers.clear_part(&mut step.batch, part);
         self.gc.record_switch(time);

@@ -1,4 +1,5 @@
-//! The operations of a tablet. An operation combines several components in atomic steps, and changes each through its own methods.
+//! The operations of a tablet. An operation combines several components in atomic steps, and
+//! changes each through its own methods.
 //!
 //! | what | files |
 //! |---|---|
@@ -10,12 +11,12 @@
 //! | serving a copy to a downstream replica | `served_rows` |
 
 mod apply;
-mod reinsert;
 mod copy;
 mod leaving;
 pub(super) mod local;
 mod moved_rows;
 mod provisional;
+mod reinsert;
 mod removal;
 mod served_rows;
 mod truncate;

@@ -5,9 +5,11 @@ use crate::record::{BranchId, OpId, WriteOp};
 use crate::tablet::engine::parts::keyspace::check_keys;
 use crate::tablet::engine::parts::runs::{Run, RunBuilder};
 use crate::tablet::engine::state::TabletState;
-use crate::tablet::format::{Watermark, ProvisionalRecord, encode, encoded_rows, stored_writes};
+use crate::tablet::format::{ProvisionalRecord, Watermark, encode, encoded_rows, stored_writes};
 use crate::tablet::store::{Space, Store, StoreBatch};
-use crate::tablet::{BranchWrites, ChunkBatch, DropChunks, ProvisionalBatch, Result, Stored, TabletError, keys};
+use crate::tablet::{
+    BranchWrites, ChunkBatch, DropChunks, ProvisionalBatch, Result, Stored, TabletError, keys,
+};
 
 impl<S: Store> TabletState<S> {
     pub(crate) fn write_provisional(&mut self, batch: ProvisionalBatch) -> Result<Stored> {
@@ -28,7 +30,8 @@ impl<S: Store> TabletState<S> {
             let id = part.branch;
             let begins_here = id.opened > batch.follows && id.opened <= batch.upto;
             let run_builder = Some(&mut run_builder).filter(|_| begins_here);
-            let (first_record, records) = self.write_branch(part, batch.follows, run_builder, &mut changes)?;
+            let (first_record, records) =
+                self.write_branch(part, batch.follows, run_builder, &mut changes)?;
             if records > 1 {
                 self.shared.runs().mark_continued(id);
             }
@@ -52,18 +55,27 @@ impl<S: Store> TabletState<S> {
         let new_runs = run_builder.write(batch.stream, &mut changes)?;
         self.write_with_runs(changes, new_runs)?;
         self.fencing.set_watermark(batch.stream, watermark);
-        let conflicts = if tracks_conflicts { self.conflicts.find(&self.shared, &self.branches, &written)? } else { Vec::new() };
+        let conflicts = if tracks_conflicts {
+            self.conflicts.find(&self.shared, &self.branches, &written)?
+        } else {
+            Vec::new()
+        };
         Ok(Stored { watermark: batch.upto, conflicts })
     }
 
-    pub(crate) fn write_with_runs(&self, mut changes: StoreBatch, new_runs: Vec<(BranchId, Run)>) -> Result {
+    pub(crate) fn write_with_runs(
+        &self,
+        mut changes: StoreBatch,
+        new_runs: Vec<(BranchId, Run)>,
+    ) -> Result {
         let dissolved = self.shared.runs().evict(self.store.run_bytes_in_memory(), &mut changes)?;
         self.store.write(changes)?;
         self.shared.runs().written(new_runs, dissolved);
         Ok(())
     }
 
-    /// Adds one branch's writes to `changes`. A small first record goes to the run builder, and every other record gets its own key. Returns the branch's record count before and after.
+    /// Adds one branch's writes to `changes`. A small first record goes to the run builder, and
+    /// every other record gets its own key. Returns the branch's record count before and after.
     fn write_branch(
         &mut self,
         BranchWrites { branch: id, xid: number, mut writes, adopt }: BranchWrites,
@@ -79,7 +91,11 @@ impl<S: Store> TabletState<S> {
             if let Some(adopt) = &adopt
                 && let Some(record) = chunks.adopt(id.stream, adopt, branch, changes)
             {
-                changes.put(Space::Undecided, keys::provisional(id, branch.records), encode(&record)?);
+                changes.put(
+                    Space::Undecided,
+                    keys::provisional(id, branch.records),
+                    encode(&record)?,
+                );
                 branch.records += 1;
             }
             if !writes.is_empty() {
@@ -91,7 +107,9 @@ impl<S: Store> TabletState<S> {
                     xid => ProvisionalRecord::WithXid(xid, stored),
                 };
                 let in_run = match run_builder {
-                    Some(run_builder) if branch.records == 0 => run_builder.try_add(id.opened, &record)?,
+                    Some(run_builder) if branch.records == 0 => {
+                        run_builder.try_add(id.opened, &record)?
+                    }
                     _ => None,
                 };
                 branch.bytes += match in_run {
@@ -125,16 +143,23 @@ impl<S: Store> TabletState<S> {
     }
 
     fn check(&self, batch: &ProvisionalBatch) -> Result {
-        let malformed = |reason: String| Err(TabletError::Refused(format!("malformed batch: {reason}").into()));
+        let malformed =
+            |reason: String| Err(TabletError::Refused(format!("malformed batch: {reason}").into()));
         if batch.upto < batch.follows {
             return malformed(format!("it moves from {} back to {}", batch.follows, batch.upto));
         }
         for part in &batch.branches {
             if part.branch.stream != batch.stream {
-                return malformed(format!("branch {} is not of stream {}", part.branch, batch.stream));
+                return malformed(format!(
+                    "branch {} is not of stream {}",
+                    part.branch, batch.stream
+                ));
             }
             if let Some(write) = part.writes.iter().find(|write| write.at > batch.upto) {
-                return malformed(format!("a write at {} is above its end {}", write.at, batch.upto));
+                return malformed(format!(
+                    "a write at {} is above its end {}",
+                    write.at, batch.upto
+                ));
             }
             for write in &part.writes {
                 let version = match &write.op {
@@ -145,7 +170,10 @@ impl<S: Store> TabletState<S> {
                 if self.options.wal && self.schemas.get(write.table, version).is_none() {
                     let table = write.table;
                     return Err(TabletError::Refused(
-                        format!("the shape of table {table} is not known here: send it with the batch").into(),
+                        format!(
+                            "the shape of table {table} is not known here: send it with the batch"
+                        )
+                        .into(),
                     ));
                 }
             }

@@ -13,7 +13,9 @@ use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 
 impl<S: Store> TabletState<S> {
-    /// Reinserts another stream's row at the time of a delete that would hide it. The delete still takes effect: the deleting stream's row may be in a copy that becomes visible later, or may be the only one left once the other stream's table part is hidden.
+    /// Reinserts another stream's row at the time of a delete that would hide it. The delete still
+    /// takes effect: the deleting stream's row may be in a copy that becomes visible later, or may
+    /// be the only one left once the other stream's table part is hidden.
     pub(crate) fn reinsert_other_row(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -38,10 +40,14 @@ impl<S: Store> TabletState<S> {
         self.write_step(step)?;
         let (lookup, part) = (self.lookup(), (table, stream));
         let view = lookup.view(part);
-        let Some(EarlierRow { row, xid: number, .. }) = lookup.newest_write(view, time, None, part, key)? else {
+        let Some(EarlierRow { row, xid: number, .. }) =
+            lookup.newest_write(view, time, None, part, key)?
+        else {
             return Ok(None);
         };
-        // Keep the XID, so that a copy in progress that includes this write supersedes the reinserted version too. If readers see an earlier copy meanwhile, the XID was recorded for that copy and does not apply.
+        // Keep the XID, so that a copy in progress that includes this write supersedes the
+        // reinserted version too. If readers see an earlier copy meanwhile, the XID was recorded
+        // for that copy and does not apply.
         let xid = if view == LookupView::Copy { number } else { 0 };
         let version = StoredVersion { position, row: Some(Raw(&row)), xid };
         step.batch.put(Space::Versions, keys::version(table, key, time, stream), encode(&version)?);
@@ -49,13 +55,25 @@ impl<S: Store> TabletState<S> {
         Ok(Some(row))
     }
 
-    /// Protects rows in other streams' copies, which are not visible yet, from this delete: the row may have moved to one of them before its copy was taken. An incomplete copy may still deliver the row, so it gets a pending reinsert.
-    pub(crate) fn protect_copied_rows(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
-        let others = self.copies.of_table(write.table).filter(|other| *other != applying.branch.stream);
-        others.collect::<Vec<_>>().into_iter().try_for_each(|other| self.reinsert_copied_row(applying, other, write))
+    /// Protects rows in other streams' copies, which are not visible yet, from this delete: the row
+    /// may have moved to one of them before its copy was taken. An incomplete copy may still
+    /// deliver the row, so it gets a pending reinsert.
+    pub(crate) fn protect_copied_rows(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+    ) -> Result {
+        let others =
+            self.copies.of_table(write.table).filter(|other| *other != applying.branch.stream);
+        others
+            .collect::<Vec<_>>()
+            .into_iter()
+            .try_for_each(|other| self.reinsert_copied_row(applying, other, write))
     }
 
-    /// Reinserts at the current time the row that a copy in progress may have under this key, because another stream's write would hide the older copied row. This happens immediately if the copy is complete, and otherwise when it completes.
+    /// Reinserts at the current time the row that a copy in progress may have under this key,
+    /// because another stream's write would hide the older copied row. This happens immediately if
+    /// the copy is complete, and otherwise when it completes.
     pub(crate) fn reinsert_copied_row(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -63,7 +81,13 @@ impl<S: Store> TabletState<S> {
         write: &StoredWrite<'_>,
     ) -> Result {
         if self.copies.get((write.table, stream)).is_some_and(|copying| copying.complete) {
-            self.reinsert_row(applying.step, (applying.time, applying.position), stream, write.table, write.key.0)?;
+            self.reinsert_row(
+                applying.step,
+                (applying.time, applying.position),
+                stream,
+                write.table,
+                write.key.0,
+            )?;
             return Ok(());
         }
         let pending_key = keys::pending_reinsert(write.table, stream, applying.time, write.key.0);
@@ -72,7 +96,11 @@ impl<S: Store> TabletState<S> {
     }
 
     /// Performs the pending reinserts of a copy whose rows have all arrived.
-    pub(crate) fn resolve_reinserts(&mut self, step: &mut Step, (table, stream): TablePart) -> Result {
+    pub(crate) fn resolve_reinserts(
+        &mut self,
+        step: &mut Step,
+        (table, stream): TablePart,
+    ) -> Result {
         let (from, below) = keys::pending_reinsert_bounds(table, stream);
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {

@@ -1,11 +1,18 @@
-//! Removing one of several identical rows: a delete that identifies the contents but no particular row (see [`crate::record::Key::of_content`]).
+//! Removing one of several identical rows: a delete that identifies the contents but no particular
+//! row (see [`crate::record::Key::of_content`]).
 //!
-//! The row is chosen when the transaction is applied, in commit order: the first existing one in key order, which is the oldest. The delete then becomes an ordinary version of that key. After a crash in the middle of a transaction, its removals are undone ([`TabletState::undo_removals`]), so that redoing it removes no extra rows.
+//! The row is chosen when the transaction is applied, in commit order: the first existing one in
+//! key order, which is the oldest. The delete then becomes an ordinary version of that key. After a
+//! crash in the middle of a transaction, its removals are undone ([`TabletState::undo_removals`]),
+//! so that redoing it removes no extra rows.
 //!
 //! A removal that finds no row is durably recorded as **pending**:
 //!
-//! * While a copy of the table is in progress, every removal is pending, because the row may still arrive. When the copy is complete, the pending removals are resolved in time order, each with a row that existed at its time.
-//! * Otherwise the replica lacks a row that its source had, and would differ from it forever. Nothing more is accepted from that stream until the table is recopied.
+//! * While a copy of the table is in progress, every removal is pending, because the row may still
+//!   arrive. When the copy is complete, the pending removals are resolved in time order, each with
+//!   a row that existed at its time.
+//! * Otherwise the replica lacks a row that its source had, and would differ from it forever.
+//!   Nothing more is accepted from that stream until the table is recopied.
 
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, SourceTabletId};
@@ -19,7 +26,8 @@ use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 
 impl<S: Store> TabletState<S> {
-    /// Returns the key of the row to remove, or `None` if there is none yet or the table part is hidden.
+    /// Returns the key of the row to remove, or `None` if there is none yet or the table part is
+    /// hidden.
     pub(crate) fn remove_one(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -38,16 +46,26 @@ impl<S: Store> TabletState<S> {
         }
         let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
         if copying.is_none_or(|copying| copying.complete)
-            && let Some(found) = self.removals.find_live_row(&lookup, (table, stream), content, applying.time)?
+            && let Some(found) =
+                self.removals.find_live_row(&lookup, (table, stream), content, applying.time)?
         {
             return Ok(Some(found));
         }
         if planted(Bug::NothingIsOwed) {
             return Ok(None);
         }
-        let key = keys::pending_removal((table, stream), applying.time, content, applying.pending_removals);
+        let key = keys::pending_removal(
+            (table, stream),
+            applying.time,
+            content,
+            applying.pending_removals,
+        );
         applying.pending_removals += 1;
-        applying.step.batch.put(Space::Undecided, key, encode(&PendingRemoval { position: applying.position, xid })?);
+        applying.step.batch.put(
+            Space::Undecided,
+            key,
+            encode(&PendingRemoval { position: applying.position, xid })?,
+        );
         self.removals.add_pending((table, stream));
         Ok(None)
     }
@@ -75,7 +93,8 @@ impl<S: Store> TabletState<S> {
         }
         let (from, below) = keys::pending_removals_of((table, stream), time, content);
         self.removals.discard_range(&store, &mut step.batch, (table, stream), &from, &below)?;
-        // Several removals of the same contents undo the same entries, which must not be counted twice.
+        // Several removals of the same contents undo the same entries, which must not be counted
+        // twice.
         self.write_step(step)
     }
 
@@ -88,15 +107,23 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let PendingRemoval { position, xid: number } = decode("a removal that is owed", value.as_ref())?;
-            let (time, content) = keys::parse_pending_removal(pending_key.as_ref()).ok_or_else(|| damaged("removal's"))?;
+            let PendingRemoval { position, xid: number } =
+                decode("a removal that is owed", value.as_ref())?;
+            let (time, content) = keys::parse_pending_removal(pending_key.as_ref())
+                .ok_or_else(|| damaged("removal's"))?;
             self.write_step(step)?;
             // If the copy's snapshot includes the removal, the row is not among the copied rows.
             if !self.lookup().is_in_copy(part, (time, number)) {
                 let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
-                let Some(key) = self.removals.find_live_row(&lookup, part, content, time)? else { continue };
+                let Some(key) = self.removals.find_live_row(&lookup, part, content, time)? else {
+                    continue;
+                };
                 let version = StoredVersion { position, row: None, xid: number };
-                step.batch.put(Space::Versions, keys::version(part.0, &key, time, part.1), encode(&version)?);
+                step.batch.put(
+                    Space::Versions,
+                    keys::version(part.0, &key, time, part.1),
+                    encode(&version)?,
+                );
             }
             step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());
             self.removals.resolve_one(part);

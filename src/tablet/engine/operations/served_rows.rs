@@ -1,4 +1,5 @@
-//! Serving the tablet's rows as a copy to a downstream replica, and choosing where that replica's stream starts.
+//! Serving the tablet's rows as a copy to a downstream replica, and choosing where that replica's
+//! stream starts.
 
 use crate::coordinator::ReadPoint;
 use crate::proto::cdc::{GetRowsRequest, GetRowsResponse, KeyedRow, Schema, SubscribeResponse};
@@ -18,7 +19,9 @@ pub(crate) enum RowsPlan {
 }
 
 impl<S: Store> TabletState<S> {
-    /// Whether a new reader needs a copy in addition to the WAL. For local tables the WAL would suffice, but another tablet may force the reader to copy, at a time whose versions this tablet has garbage-collected.
+    /// Whether a new reader needs a copy in addition to the WAL. For local tables the WAL would
+    /// suffice, but another tablet may force the reader to copy, at a time whose versions this
+    /// tablet has garbage-collected.
     pub(crate) fn needs_copy(&self) -> bool {
         !self.options.wal || self.shared.has_copies() || self.local_applied > HybridTime::MIN
     }
@@ -31,8 +34,10 @@ impl<S: Store> TabletState<S> {
         let (mut start, mut since, safe) = (OpId::ZERO, HybridTime::MIN, self.received.safe_time);
         if self.needs_copy() || self.wal.trimmed() > 0 {
             start = OpId::new(TERM, self.wal.last());
-            since = self.wal.newest().max(self.shared.last_switch()).max(safe).max(self.local_applied);
-            // Write a SafeTime record: while nothing commits there may be no other, and the reader makes nothing visible without one.
+            since =
+                self.wal.newest().max(self.shared.last_switch()).max(safe).max(self.local_applied);
+            // Write a SafeTime record: while nothing commits there may be no other, and the reader
+            // makes nothing visible without one.
             let mut step = Step::default();
             self.wal.safe_time(&mut step, safe)?;
             self.write_step(&mut step)?;
@@ -58,15 +63,25 @@ impl<S: Store> TabletState<S> {
             ));
         }
         // Before a copy became visible, rows may have been hidden that a reader must not miss.
-        let last_copy_time =
-            self.shared.truncations().switches().filter_map(|(.., switch)| switch.base.map(|_| switch.time)).max();
+        let last_copy_time = self
+            .shared
+            .truncations()
+            .switches()
+            .filter_map(|(.., switch)| switch.base.map(|_| switch.time))
+            .max();
         let oldest = self.shared.horizon().time.max(last_copy_time.unwrap_or_default());
         if time < oldest {
-            return Err(TabletError::TooOld { requested: time.to_string(), oldest: oldest.to_string() });
+            return Err(TabletError::TooOld {
+                requested: time.to_string(),
+                oldest: oldest.to_string(),
+            });
         }
-        let exists =
-            |schema: &&TableSchema| self.local_gc.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time);
-        let Some(schema) = self.schemas.all().filter(exists).find(|schema| schema.name == request.table) else {
+        let exists = |schema: &&TableSchema| {
+            self.local_gc.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time)
+        };
+        let Some(schema) =
+            self.schemas.all().filter(exists).find(|schema| schema.name == request.table)
+        else {
             let all = self.schemas.all().filter(exists).filter(|_| request.table.is_empty());
             return Ok(RowsPlan::Schemas(all.map(schema_record).collect()));
         };
@@ -85,7 +100,8 @@ impl<S: Store> TabletState<S> {
 
 impl RowsPlan {
     pub(crate) fn read<S: Store>(self, shared: &Shared<S>) -> Result<GetRowsResponse> {
-        let mut response = GetRowsResponse { history: shared.histories.current(), ..Default::default() };
+        let mut response =
+            GetRowsResponse { history: shared.histories.current(), ..Default::default() };
         match self {
             Self::Schemas(schemas) => response.schemas = schemas,
             Self::Page(schema, request) => {
@@ -94,7 +110,8 @@ impl RowsPlan {
                     key: key_record(&schema, &row.key, row.row.as_ref()),
                     row: row.row.map(Into::into),
                 });
-                (response.rows, response.next_page) = (keyed.collect(), page.more_after.unwrap_or_default().0);
+                (response.rows, response.next_page) =
+                    (keyed.collect(), page.more_after.unwrap_or_default().0);
             }
         }
         Ok(response)

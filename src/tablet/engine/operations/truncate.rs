@@ -1,8 +1,16 @@
 //! Writing truncations to the tablet's WAL.
 //!
-//! A truncation removes only the rows whose newest version its stream wrote, but a WAL reader sees the tablet as a single stream. So if other streams' rows remain, or older rows may still arrive, the truncation is written as one delete per row.
+//! A truncation removes only the rows whose newest version its stream wrote, but a WAL reader sees
+//! the tablet as a single stream. So if other streams' rows remain, or older rows may still arrive,
+//! the truncation is written as one delete per row.
 //!
-//! With a common clock, a transaction may be applied after a newer truncation. Its rows are visible between its commit time and the truncation. They are written to the WAL as usual, followed by a separate transaction at the truncation's time that deletes those that the truncation removes. That time is after every safe time already written, or the older transaction could not have arrived. A reader at safe time therefore sees the same rows as on this tablet, though a reader of `latest` may see those deletes before the truncation. (Each key belongs to one stream in this case, because such sources are sharded by key.)
+//! With a common clock, a transaction may be applied after a newer truncation. Its rows are visible
+//! between its commit time and the truncation. They are written to the WAL as usual, followed by a
+//! separate transaction at the truncation's time that deletes those that the truncation removes.
+//! That time is after every safe time already written, or the older transaction could not have
+//! arrived. A reader at safe time therefore sees the same rows as on this tablet, though a reader
+//! of `latest` may see those deletes before the truncation. (Each key belongs to one stream in this
+//! case, because such sources are sharded by key.)
 
 use crate::coordinator::ReadPoint;
 use crate::limits::APPLY_BYTES;
@@ -26,7 +34,8 @@ struct LiveRow {
 }
 
 impl<S: Store> TabletState<S> {
-    /// Writes a truncation to the WAL before it takes effect, either as one record or as deletes of the rows that it removes.
+    /// Writes a truncation to the WAL before it takes effect, either as one record or as deletes of
+    /// the rows that it removes.
     pub(crate) fn wal_truncate(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -68,12 +77,21 @@ impl<S: Store> TabletState<S> {
                     None,
                 )?;
             }
-            if applying.step.batch.bytes >= APPLY_BYTES { self.write_step(applying.step) } else { Ok(()) }
+            if applying.step.batch.bytes >= APPLY_BYTES {
+                self.write_step(applying.step)
+            } else {
+                Ok(())
+            }
         })
     }
 
     /// Whether another stream's put in the same transaction overrides this delete.
-    pub(crate) fn is_delete_overridden(&self, time: HybridTime, stream: SourceTabletId, write: &StoredWrite<'_>) -> Result<bool> {
+    pub(crate) fn is_delete_overridden(
+        &self,
+        time: HybridTime,
+        stream: SourceTabletId,
+        write: &StoredWrite<'_>,
+    ) -> Result<bool> {
         let from = keys::version(write.table, write.key.0, time, SourceTabletId(0));
         let below = keys::version(write.table, write.key.0, time.previous(), SourceTabletId(0));
         for entry in self.store.scan(Space::Versions, &from, &below) {
@@ -88,20 +106,30 @@ impl<S: Store> TabletState<S> {
     }
 
     /// Whether the stream has an already applied truncation of the table at a later time.
-    pub(crate) fn is_truncated_later(&self, applying: &ApplyContext<'_>, write: &StoredWrite<'_>) -> bool {
+    pub(crate) fn is_truncated_later(
+        &self,
+        applying: &ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+    ) -> bool {
         let (part, time) = ((write.table, applying.branch.stream), applying.time);
         let mut unwritten = applying.step.truncations.iter();
         unwritten.any(|(table, by, truncation)| (*table, *by) == part && truncation.time > time)
             || self.shared.truncations().first_after(part.0, part.1, time).is_some()
     }
 
-    /// Writes deletes for the transaction's rows that newer truncations remove, after the records that end the transaction.
-    pub(crate) fn wal_remove_late(&mut self, applying: &mut ApplyContext<'_>, present: &[(BranchId, StoredBranch)]) -> Result {
+    /// Writes deletes for the transaction's rows that newer truncations remove, after the records
+    /// that end the transaction.
+    pub(crate) fn wal_remove_late(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        present: &[(BranchId, StoredBranch)],
+    ) -> Result {
         self.write_step(applying.step)?;
         let truncations = self.shared.truncations();
         let truncated_at = |write: &StoredWrite<'_>, stream| {
             let above = truncations.first_after(write.table, stream, applying.time)?;
-            matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. }).then_some(above.time)
+            matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. })
+                .then_some(above.time)
         };
         let mut times = BTreeSet::new();
         for (id, branch) in present {
@@ -116,12 +144,18 @@ impl<S: Store> TabletState<S> {
             let transaction = WalTransaction::Removed(applying.transaction, at, tablet_id);
             for (id, branch) in present {
                 shared.each_write(*id, branch.records, &mut |write| {
-                    if truncated_at(write, id.stream) != Some(at) || !self.is_newly_removed(write, applying.time, at)? {
+                    if truncated_at(write, id.stream) != Some(at)
+                        || !self.is_newly_removed(write, applying.time, at)?
+                    {
                         return Ok(());
                     }
                     let delete = StoredWrite { op: StoredOp::Delete, ..*write };
                     self.wal.write(applying.step, &self.schemas, transaction, &delete, None)?;
-                    if applying.step.batch.bytes >= APPLY_BYTES { self.write_step(applying.step) } else { Ok(()) }
+                    if applying.step.batch.bytes >= APPLY_BYTES {
+                        self.write_step(applying.step)
+                    } else {
+                        Ok(())
+                    }
                 })?;
             }
             self.wal.commit(applying.step, transaction, at, &[tablet_id])?;
@@ -129,9 +163,17 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Whether the truncation at `truncated` removes the row written at `written`, and had not already removed a row with that key.
-    fn is_newly_removed(&self, write: &StoredWrite<'_>, written: HybridTime, truncated: HybridTime) -> Result<bool> {
-        let visible = |time, without| self.lookup().visible_writer_at(write.table, write.key.0, time, without);
+    /// Whether the truncation at `truncated` removes the row written at `written`, and had not
+    /// already removed a row with that key.
+    fn is_newly_removed(
+        &self,
+        write: &StoredWrite<'_>,
+        written: HybridTime,
+        truncated: HybridTime,
+    ) -> Result<bool> {
+        let visible = |time, without| {
+            self.lookup().visible_writer_at(write.table, write.key.0, time, without)
+        };
         let before = truncated.previous();
         Ok(visible(before, None)?.is_some_and(|(_, since)| since == written)
             && visible(before, Some(written))?.is_none()
@@ -139,7 +181,8 @@ impl<S: Store> TabletState<S> {
     }
 }
 
-/// Visits every row of a table that is visible at a time, ignoring the writes of the transaction at exactly that time (after a crash, some of them may already be stored).
+/// Visits every row of a table that is visible at a time, ignoring the writes of the transaction at
+/// exactly that time (after a crash, some of them may already be stored).
 fn each_row<V: Read>(
     view: &V,
     table: TableId,
@@ -160,7 +203,9 @@ fn each_row<V: Read>(
             let live = LiveRow { key: parsed.row.to_vec(), stream: parsed.stream };
             row = Some((Chain::new(table, everything, truncations), live));
         }
-        let Some((chain, live)) = row.as_mut().filter(|_| parsed.time != commit_time) else { continue };
+        let Some((chain, live)) = row.as_mut().filter(|_| parsed.time != commit_time) else {
+            continue;
+        };
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
         let (time, stream) = (parsed.time, parsed.stream);
         if chain.offer(&version.stamp(time, stream)) == Offer::Best {

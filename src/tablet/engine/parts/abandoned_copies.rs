@@ -1,4 +1,6 @@
-//! Deleting the rows of abandoned copies. Each copy attempt has its own base, so no reader ever sees these rows, and a copy that restarts repeatedly would fill the disk with them. They are swept incrementally, with each batch of the next attempt.
+//! Deleting the rows of abandoned copies. Each copy attempt has its own base, so no reader ever
+//! sees these rows, and a copy that restarts repeatedly would fill the disk with them. They are
+//! swept incrementally, with each batch of the next attempt.
 
 use super::copies::{Copies, TablePart};
 use super::keyspace::version_key;
@@ -12,7 +14,8 @@ use crate::tablet::keys::{self, VersionKey};
 use crate::tablet::store::{Read, Space, Store, StoreBatch};
 use std::collections::BTreeMap;
 
-/// Versions scanned per row of the next attempt. By the end of that attempt, the sweep has covered the visible, the abandoned and the new rows.
+/// Versions scanned per row of the next attempt. By the end of that attempt, the sweep has covered
+/// the visible, the abandoned and the new rows.
 const SCANNED_PER_ROW: usize = 4;
 
 /// The key at which the sweep resumes, for each table part with an abandoned copy.
@@ -20,12 +23,14 @@ const SCANNED_PER_ROW: usize = 4;
 pub(crate) struct AbandonedCopies(BTreeMap<TablePart, Vec<u8>>);
 
 impl AbandonedCopies {
-    /// Starts a sweep. Called when a copy starts while another copy of the same part is in progress.
+    /// Starts a sweep. Called when a copy starts while another copy of the same part is in
+    /// progress.
     pub(crate) fn start_sweep(&mut self, part: TablePart) {
         self.0.insert(part, keys::table_versions(part.0).0);
     }
 
-    /// Continues the sweep, in proportion to the `rows` that the copy in progress has just delivered.
+    /// Continues the sweep, in proportion to the `rows` that the copy in progress has just
+    /// delivered.
     pub(crate) fn sweep<S: Store>(
         &mut self,
         shared: &Shared<S>,
@@ -81,14 +86,30 @@ mod tests {
 
     async fn switch(tablet: &dyn TabletLeader, position: u64, switch: TableSwitch) {
         let work = Work::TableSwitch { stream: S1, table: TABLE, switch };
-        apply(tablet, position, None, vec![Decided { position: LogPosition(position), work }]).await;
+        apply(tablet, position, None, vec![Decided { position: LogPosition(position), work }])
+            .await;
     }
 
-    async fn apply(tablet: &dyn TabletLeader, position: u64, safe: Option<u64>, work: Vec<Decided>) {
-        let (owner, follows, through) = (Epoch(1), LogPosition(position - 1), LogPosition(position));
-        let safe = safe.map(|time| ReadPoint { position: through, time: HybridTime::from_micros(time) });
+    async fn apply(
+        tablet: &dyn TabletLeader,
+        position: u64,
+        safe: Option<u64>,
+        work: Vec<Decided>,
+    ) {
+        let (owner, follows, through) =
+            (Epoch(1), LogPosition(position - 1), LogPosition(position));
+        let safe =
+            safe.map(|time| ReadPoint { position: through, time: HybridTime::from_micros(time) });
         tablet
-            .apply(ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work })
+            .apply(ApplyBatch {
+                owner,
+                follows,
+                through,
+                safe,
+                one_writer: true,
+                awaited: Vec::new(),
+                work,
+            })
             .await
             .unwrap();
     }
@@ -118,7 +139,8 @@ mod tests {
     #[tokio::test]
     async fn replaced_copies_are_collected_without_writes() {
         let store = MemoryStore::default();
-        let options = TabletOptions { keep_age: Some(Duration::from_micros(1)), ..TabletOptions::default() };
+        let options =
+            TabletOptions { keep_age: Some(Duration::from_micros(1)), ..TabletOptions::default() };
         let tablet = running_with(store.clone(), options);
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
         for number in 0..5 {
@@ -142,7 +164,10 @@ mod tests {
         switch(tablet, position, TableSwitch::Started { base }).await;
         for number in 0..ROWS {
             let cells = vec![Cell::Text(number.to_string().into()), Cell::Null];
-            let rows = vec![(Key::from_columns([number.to_string().as_bytes()]), Row { schema_version: 1, cells })];
+            let rows = vec![(
+                Key::from_columns([number.to_string().as_bytes()]),
+                Row { schema_version: 1, cells },
+            )];
             let copy = CopyBatch {
                 stream: S1,
                 owner: Epoch(1),
@@ -172,7 +197,14 @@ mod tests {
             assert_eq!(versions(&store), 2 * ROWS, "what is shown, and attempt {number}");
         }
         let at = ReadPoint { position: LogPosition(10), time: HybridTime::MAX };
-        let request = ReadRequest { table: TABLE, at, key: None, after: None, history: false, max_bytes: usize::MAX };
+        let request = ReadRequest {
+            table: TABLE,
+            at,
+            key: None,
+            after: None,
+            history: false,
+            max_bytes: usize::MAX,
+        };
         assert_eq!(tablet.read(request).await.unwrap().rows.len() as u64, ROWS);
     }
 }

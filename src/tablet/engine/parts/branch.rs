@@ -12,7 +12,8 @@ pub(crate) struct StoredBranch {
     pub(crate) bytes: u64,
     /// Each truncated table, and how many of the branch's writes precede the truncation.
     pub(crate) truncations: Vec<(TableId, u64)>,
-    /// Whether the effect of a write depends on earlier writes, because it fills cells from another key or removes one of several identical rows.
+    /// Whether the effect of a write depends on earlier writes, because it fills cells from another
+    /// key or removes one of several identical rows.
     pub(crate) is_order_dependent: bool,
     /// Whether one of its provisional records adopts chunks.
     pub(crate) adopts: bool,
@@ -29,7 +30,9 @@ impl StoredBranch {
             match write.op {
                 StoredOp::Truncate => self.truncations.push((write.table, self.writes)),
                 StoredOp::Fill { from, .. } => self.is_order_dependent |= from.is_some(),
-                StoredOp::Delete | StoredOp::Remove(_) => self.is_order_dependent |= Key::is_content(write.key.0),
+                StoredOp::Delete | StoredOp::Remove(_) => {
+                    self.is_order_dependent |= Key::is_content(write.key.0)
+                }
                 StoredOp::Put(_) | StoredOp::Insert(_) => {}
             }
             self.writes += 1;
@@ -38,7 +41,8 @@ impl StoredBranch {
 
     /// Adds the summary of a chunk, or of other writes that were already counted.
     pub(crate) fn absorb(&mut self, other: &Self) {
-        self.truncations.extend(other.truncations.iter().map(|&(table, before)| (table, self.writes + before)));
+        self.truncations
+            .extend(other.truncations.iter().map(|&(table, before)| (table, self.writes + before)));
         self.writes += other.writes;
         self.bytes += other.bytes;
         self.is_order_dependent |= other.is_order_dependent;

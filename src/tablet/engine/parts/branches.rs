@@ -1,4 +1,5 @@
-//! The undecided branches. Each has a small summary in memory, and its writes on disk (rule "bounded").
+//! The undecided branches. Each has a small summary in memory, and its writes on disk
+//! (rule "bounded").
 
 use super::branch::{ProvisionalTotals, StoredBranch};
 use super::chunks::StagedChunks;
@@ -18,11 +19,14 @@ pub(crate) struct Branches {
 }
 
 impl Branches {
-    /// Recovers the branches from disk, with the runs that contain their records and the chunks that they adopted.
+    /// Recovers the branches from disk, with the runs that contain their records and the chunks
+    /// that they adopted.
     pub(crate) fn recover<S: Store>(store: &S, chunks: &mut StagedChunks) -> Result<(Self, Runs)> {
         let mut branches = Self::default();
         // Runs come first, because they contain each branch's first record.
-        let mut runs = Runs::recover(store, &mut |id, record, bytes| branches.recover_record(store, chunks, id, record, bytes))?;
+        let mut runs = Runs::recover(store, &mut |id, record, bytes| {
+            branches.recover_record(store, chunks, id, record, bytes)
+        })?;
         for entry in scan(store, KeyKind::Provisional) {
             let (key, value) = entry?;
             let id = branch_of(key.as_ref()).ok_or_else(|| damaged("provisional record"))?;
@@ -30,7 +34,9 @@ impl Branches {
             branches.recover_record(store, chunks, id, &record, value.as_ref().len())?;
         }
         for entry in scan(store, KeyKind::RolledBack) {
-            branches.roll_back(branch_of(entry?.0.as_ref()).ok_or_else(|| damaged("rolled-back branch"))?);
+            branches.roll_back(
+                branch_of(entry?.0.as_ref()).ok_or_else(|| damaged("rolled-back branch"))?,
+            );
         }
         for (id, branch) in &branches.by_id {
             branches.totals.add(branch);
@@ -88,13 +94,21 @@ impl Branches {
     }
 
     /// Returns a stream's branches that opened at or before a position.
-    pub(crate) fn up_to(&self, stream: SourceTabletId, upto: OpId) -> impl Iterator<Item = BranchId> {
+    pub(crate) fn up_to(
+        &self,
+        stream: SourceTabletId,
+        upto: OpId,
+    ) -> impl Iterator<Item = BranchId> {
         let branch = |opened| BranchId { stream, opened };
         self.by_id.range(branch(OpId::ZERO)..=branch(upto)).map(|(id, _)| *id)
     }
 
     /// Updates a branch, creating it if it is new and removing it if it has no records.
-    pub(crate) fn change<T>(&mut self, id: BranchId, update: impl FnOnce(&mut StoredBranch) -> Result<T>) -> Result<T> {
+    pub(crate) fn change<T>(
+        &mut self,
+        id: BranchId,
+        update: impl FnOnce(&mut StoredBranch) -> Result<T>,
+    ) -> Result<T> {
         let branch = self.by_id.entry(id).or_default();
         let before = ProvisionalTotals { writes: branch.writes, bytes: branch.bytes };
         let changed = update(branch)?;

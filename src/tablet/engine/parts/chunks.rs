@@ -1,13 +1,18 @@
-//! Chunks of open transactions, which are staged and later either adopted by reference or discarded.
+//! Chunks of open transactions, which are staged and later either adopted by reference or
+//! discarded.
 //!
-//! A chunk is written once. The batch that ends its transaction attaches it to a branch by number, without rewriting it. That batch's sync also makes the chunk durable, because everything goes through one journal in order.
+//! A chunk is written once. The batch that ends its transaction attaches it to a branch by number,
+//! without rewriting it. That batch's sync also makes the chunk durable, because everything goes
+//! through one journal in order.
 
 use super::branch::{ProvisionalTotals, StoredBranch};
 use super::keyspace::{damaged, key_hash, scan};
 use crate::limits::STAGED_KEYS_MAX;
 use crate::planted::{Bug, planted};
 use crate::record::{DroppedChunks, SourceTabletId, TableId};
-use crate::tablet::format::{Chunk, ProvisionalRecord, StoredWrite, decode, encode, encoded_rows, stored_writes};
+use crate::tablet::format::{
+    Chunk, ProvisionalRecord, StoredWrite, decode, encode, encoded_rows, stored_writes,
+};
 use crate::tablet::keys::{self, KeyKind, KeyReader};
 use crate::tablet::store::{Space, Store, StoreBatch};
 use crate::tablet::{Adopt, ChunkBatch, Result, TabletError};
@@ -26,7 +31,8 @@ struct ChunkSummary {
     adds: StoredBranch,
 }
 
-/// Which chunks of a transaction wrote each key, by key hash. Built only for transactions that request fills.
+/// Which chunks of a transaction wrote each key, by key hash. Built only for transactions that
+/// request fills.
 #[derive(Default, Debug)]
 enum WrittenKeys {
     #[default]
@@ -68,12 +74,15 @@ pub(crate) struct StagedChunks {
     transactions: BTreeMap<StreamedTransaction, StagedTransaction>,
     /// The totals of their chunks.
     totals: ProvisionalTotals,
-    /// The transactions whose chunks belong to an undecided branch. Their XIDs cannot be reused yet.
+    /// The transactions whose chunks belong to an undecided branch. Their XIDs cannot be reused
+    /// yet.
     adopted: BTreeSet<StreamedTransaction>,
 }
 
 fn read_chunk<S: Store>(store: &S, key: &[u8]) -> Result<S::Slice> {
-    store.get(Space::Undecided, key)?.ok_or_else(|| TabletError::Poisoned("an adopted chunk is gone".into()))
+    store
+        .get(Space::Undecided, key)?
+        .ok_or_else(|| TabletError::Poisoned("an adopted chunk is gone".into()))
 }
 
 fn summary(chunk: &Chunk<'_>, bytes: usize) -> (u32, StoredBranch) {
@@ -93,7 +102,8 @@ impl StagedChunks {
         for entry in scan(store, KeyKind::Chunk) {
             let (key, value) = entry?;
             let mut parts = KeyReader(&key.as_ref()[1..]);
-            let mut id = || Some(((SourceTabletId(parts.u32()?), parts.u64()?, parts.u32()?), parts.u64()?));
+            let mut id =
+                || Some(((SourceTabletId(parts.u32()?), parts.u64()?, parts.u32()?), parts.u64()?));
             let (id, number) = id().ok_or_else(|| damaged("chunk"))?;
             let (sub_xid, adds) = read_summary(value.as_ref())?;
             chunks.push(id, ChunkSummary { number, sub_xid, adds });
@@ -151,7 +161,12 @@ impl StagedChunks {
     }
 
     /// Discards the staged chunks of a transaction, or of one of its subtransactions.
-    pub(crate) fn drop(&mut self, stream: SourceTabletId, dropped: DroppedChunks, batch: &mut StoreBatch) {
+    pub(crate) fn drop(
+        &mut self,
+        stream: SourceTabletId,
+        dropped: DroppedChunks,
+        batch: &mut StoreBatch,
+    ) {
         let DroppedChunks { connection, xid, sub_xid } = dropped;
         let id = (stream, connection, xid);
         let discarded = match sub_xid {
@@ -159,7 +174,8 @@ impl StagedChunks {
             Some(_) if planted(Bug::RolledBackChunksCount) => Vec::new(),
             Some(sub_xid) => {
                 let Some(staged) = self.transactions.get_mut(&id) else { return };
-                let discarded: Vec<_> = staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
+                let discarded: Vec<_> =
+                    staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
                 discarded.iter().for_each(|chunk| self.totals.remove(&chunk.adds));
                 discarded
             }
@@ -169,7 +185,8 @@ impl StagedChunks {
         }
     }
 
-    /// Attaches the staged chunks to a branch, and deletes those of rolled-back subtransactions. Returns `None` if no chunk remains. Call [`Self::check`] first.
+    /// Attaches the staged chunks to a branch, and deletes those of rolled-back subtransactions.
+    /// Returns `None` if no chunk remains. Call [`Self::check`] first.
     pub(crate) fn adopt(
         &mut self,
         stream: SourceTabletId,
@@ -200,17 +217,32 @@ impl StagedChunks {
         self.adopted.remove(&id);
     }
 
-    /// Discards the chunks that the stream's other connections staged, or all of them if `connection` is `None`.
-    fn keep_only(&mut self, stream: SourceTabletId, connection: Option<u64>, batch: &mut StoreBatch) {
+    /// Discards the chunks that the stream's other connections staged, or all of them if
+    /// `connection` is `None`.
+    fn keep_only(
+        &mut self,
+        stream: SourceTabletId,
+        connection: Option<u64>,
+        batch: &mut StoreBatch,
+    ) {
         let of_stream = (stream, 0, 0)..=(stream, u64::MAX, u32::MAX);
-        let stale = self.transactions.range(of_stream).map(|(&id, _)| id).filter(|id| Some(id.1) != connection);
+        let stale = self
+            .transactions
+            .range(of_stream)
+            .map(|(&id, _)| id)
+            .filter(|id| Some(id.1) != connection);
         for (_, connection, xid) in stale.collect::<Vec<_>>() {
             self.drop(stream, DroppedChunks { connection, xid, sub_xid: None }, batch);
         }
     }
 
-    /// Discards all of a stream's unadopted chunks. After a puller restarts, they will never be adopted.
-    pub(crate) fn discard_unadopted<S: Store>(&mut self, store: &S, stream: SourceTabletId) -> Result {
+    /// Discards all of a stream's unadopted chunks. After a puller restarts, they will never be
+    /// adopted.
+    pub(crate) fn discard_unadopted<S: Store>(
+        &mut self,
+        store: &S,
+        stream: SourceTabletId,
+    ) -> Result {
         let mut batch = StoreBatch::default();
         self.keep_only(stream, None, &mut batch);
         Ok(store.write(batch)?)
@@ -224,13 +256,16 @@ impl StagedChunks {
     pub(crate) fn check_next(&self, chunk: &ChunkBatch) -> Result {
         let &ChunkBatch { stream, connection, xid, number, .. } = chunk;
         if self.adopted.contains(&(stream, connection, xid)) {
-            let message = format!("transaction {xid} of connection {connection} has ended, and sends chunks again");
+            let message = format!(
+                "transaction {xid} of connection {connection} has ended, and sends chunks again"
+            );
             return Err(TabletError::ChunksLost(message));
         }
         let next = self.last((stream, connection, xid)) + 1;
         if number != next {
             return Err(TabletError::ChunksLost(format!(
-                "chunk {next} of transaction {xid} of connection {connection} comes next, not {number}"
+                "chunk {next} of transaction {xid} of connection {connection} comes next, not \
+                 {number}"
             )));
         }
         Ok(())
@@ -252,7 +287,8 @@ impl StagedChunks {
         Ok(store.write(batch)?)
     }
 
-    /// Returns the numbers of the chunks that may have written a key, in order, excluding rolled-back subtransactions.
+    /// Returns the numbers of the chunks that may have written a key, in order, excluding
+    /// rolled-back subtransactions.
     pub(crate) fn chunks_writing<S: Store>(
         &mut self,
         store: &S,
@@ -266,11 +302,15 @@ impl StagedChunks {
             staged.keys = WrittenKeys::Indexed(FxHashMap::default());
             for chunk in &staged.chunks {
                 let value = read_chunk(store, &keys::chunk(id.0, id.1, id.2, chunk.number))?;
-                staged.keys.record(chunk.number, &decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes);
+                staged
+                    .keys
+                    .record(chunk.number, &decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes);
             }
         }
         let wrote = match &staged.keys {
-            WrittenKeys::Indexed(keys) => Some(keys.get(&key_hash(table, key)).map_or(&[][..], SmallVec::as_slice)),
+            WrittenKeys::Indexed(keys) => {
+                Some(keys.get(&key_hash(table, key)).map_or(&[][..], SmallVec::as_slice))
+            }
             WrittenKeys::NotIndexed | WrittenKeys::TooMany => None,
         };
         let candidates = staged.chunks.iter().filter(|chunk| {

@@ -1,4 +1,5 @@
-//! Tracks which undecided branches of a stream wrote the same keys. This determines which branches wait for one another (`release = "atomic"`), and which a row is filled from.
+//! Tracks which undecided branches of a stream wrote the same keys. This determines which branches
+//! wait for one another (`release = "atomic"`), and which a row is filled from.
 
 use super::branches::Branches;
 use super::keyspace::key_hash;
@@ -16,16 +17,19 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default, Debug)]
 pub(crate) struct Conflicts(Option<Index>);
 
-/// Indexes keys by hash. A collision only causes an unnecessary wait, or an unnecessary read of a branch.
+/// Indexes keys by hash. A collision only causes an unnecessary wait, or an unnecessary read of a
+/// branch.
 #[derive(Default, Debug)]
 struct Index {
     writers: FxHashMap<(SourceTabletId, u64), KeyWriters>,
     keys: BTreeMap<BranchId, Vec<u64>>,
-    /// Branches that truncate, or that wrote too many keys to index. They conflict with every other branch.
+    /// Branches that truncate, or that wrote too many keys to index. They conflict with every other
+    /// branch.
     wide: BTreeSet<BranchId>,
 }
 
-/// The undecided branches of one stream that wrote one key. Usually one, but there can be very many behind a waiting transaction.
+/// The undecided branches of one stream that wrote one key. Usually one, but there can be very many
+/// behind a waiting transaction.
 #[derive(Debug)]
 struct KeyWriters {
     latest: BranchId,
@@ -47,12 +51,14 @@ impl KeyWriters {
     /// Removes a branch, and returns whether any remains.
     fn remove(&mut self, branch: BranchId) -> bool {
         self.earlier.remove(&branch);
-        branch != self.latest || self.earlier.pop_last().map(|before| self.latest = before).is_some()
+        branch != self.latest
+            || self.earlier.pop_last().map(|before| self.latest = before).is_some()
     }
 }
 
 impl Index {
-    /// Indexes a branch's writes, and adds to `earlier` the earlier branches of its stream that it must wait for.
+    /// Indexes a branch's writes, and adds to `earlier` the earlier branches of its stream that it
+    /// must wait for.
     fn add(
         &mut self,
         branches: &Branches,
@@ -81,10 +87,12 @@ impl Index {
             };
             if writers.insert(branch) {
                 keys.push(hash);
-                // The row lock serializes a row's writers, so the last one already waits for those before it. Rows without a key share no lock.
+                // The row lock serializes a row's writers, so the last one already waits for those
+                // before it. Rows without a key share no lock.
                 let limit = if Key::has_content(write.key.0) { usize::MAX } else { 1 };
-                let is_blocking =
-                    |other: &BranchId| *other < branch && branches.get(*other).is_some_and(|other| !other.rolled_back);
+                let is_blocking = |other: &BranchId| {
+                    *other < branch && branches.get(*other).is_some_and(|other| !other.rolled_back)
+                };
                 earlier.extend(writers.latest_first().filter(is_blocking).take(limit));
             }
         }
@@ -111,7 +119,9 @@ impl Index {
                 ProvisionalRecord::Adopted { connection, xid, chunks } => {
                     for chunk in chunks {
                         let key = keys::chunk(branch.stream, connection, xid, chunk);
-                        let Some(value) = shared.store.get(Space::Undecided, &key)? else { continue };
+                        let Some(value) = shared.store.get(Space::Undecided, &key)? else {
+                            continue;
+                        };
                         let chunk: Chunk<'_> = decode("a chunk", value.as_ref())?;
                         self.add(branches, branch, &chunk.writes, &mut earlier);
                     }
@@ -145,7 +155,8 @@ impl Conflicts {
         }
     }
 
-    /// Returns the conflicts of newly written records: for each branch, the earlier branches that wrote one of the same keys. `written` has each branch's first new record.
+    /// Returns the conflicts of newly written records: for each branch, the earlier branches that
+    /// wrote one of the same keys. `written` has each branch's first new record.
     pub(crate) fn find<S: Store>(
         &mut self,
         shared: &Shared<S>,
@@ -164,7 +175,8 @@ impl Conflicts {
         Ok(conflicts)
     }
 
-    /// Returns a stream's undecided branches that opened at or before `upto` and may have written a key, latest first.
+    /// Returns a stream's undecided branches that opened at or before `upto` and may have written a
+    /// key, latest first.
     pub(crate) fn writers_before<S: Store>(
         &mut self,
         shared: &Shared<S>,
@@ -174,13 +186,19 @@ impl Conflicts {
         key: &[u8],
     ) -> Result<Vec<BranchId>> {
         let index = self.index(shared, branches, &[])?;
-        let writers = index.writers.get(&(stream, key_hash(table, key))).into_iter().flat_map(KeyWriters::latest_first);
+        let writers = index
+            .writers
+            .get(&(stream, key_hash(table, key)))
+            .into_iter()
+            .flat_map(KeyWriters::latest_first);
         let earlier = |branch: &BranchId| branch.stream == stream && branch.opened <= upto;
-        let found: BTreeSet<BranchId> = writers.chain(index.wide.iter().copied()).filter(earlier).collect();
+        let found: BTreeSet<BranchId> =
+            writers.chain(index.wide.iter().copied()).filter(earlier).collect();
         Ok(found.into_iter().rev().collect())
     }
 
-    /// Returns the index, building it if necessary. `without` has, for some branches, the first record to leave out.
+    /// Returns the index, building it if necessary. `without` has, for some branches, the first
+    /// record to leave out.
     fn index<S: Store>(
         &mut self,
         shared: &Shared<S>,

@@ -21,11 +21,13 @@ pub(crate) fn parse_part(key: &[u8]) -> Result<(TablePart, KeyReader<'_>)> {
 #[derive(Default)]
 pub(crate) struct Copies {
     running: BTreeMap<TablePart, ActiveCopy>,
-    /// The bases of copies whose rows have all arrived but whose start has not been received yet. Decisions received until then may still belong to the previous copy.
+    /// The bases of copies whose rows have all arrived but whose start has not been received yet.
+    /// Decisions received until then may still belong to the previous copy.
     early: BTreeMap<TablePart, HybridTime>,
     /// The [`crate::tablet::ApplyBatch::awaited`] parts of the batch being applied.
     awaited: Vec<TablePart>,
-    /// Whether the rows are stored on a PostgreSQL server, so that no reader sees the copied rows in this store.
+    /// Whether the rows are stored on a PostgreSQL server, so that no reader sees the copied rows
+    /// in this store.
     is_staging: bool,
 }
 
@@ -34,13 +36,19 @@ impl Copies {
         let mut copies = Self::default();
         for entry in scan(store, KeyKind::Copying) {
             let (key, value) = entry?;
-            copies.running.insert(parse_part(key.as_ref())?.0, decode("a copy on its way", value.as_ref())?);
+            copies
+                .running
+                .insert(parse_part(key.as_ref())?.0, decode("a copy on its way", value.as_ref())?);
         }
         for entry in scan(store, KeyKind::EarlyCopy) {
             let (key, value) = entry?;
-            copies.early.insert(parse_part(key.as_ref())?.0, decode("a copy that has arrived", value.as_ref())?);
+            copies.early.insert(
+                parse_part(key.as_ref())?.0,
+                decode("a copy that has arrived", value.as_ref())?,
+            );
         }
-        copies.is_staging = store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?.is_some();
+        copies.is_staging =
+            store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?.is_some();
         Ok(copies)
     }
 
@@ -70,13 +78,19 @@ impl Copies {
             .map(|((_, stream), _)| *stream)
     }
 
-    pub(crate) fn save(&mut self, batch: &mut StoreBatch, part: TablePart, copying: ActiveCopy) -> Result {
+    pub(crate) fn save(
+        &mut self,
+        batch: &mut StoreBatch,
+        part: TablePart,
+        copying: ActiveCopy,
+    ) -> Result {
         batch.put(Space::Undecided, keys::copying(part.0, part.1), encode(&copying)?);
         self.running.insert(part, copying);
         Ok(())
     }
 
-    /// Ends the copy in progress if its base is at or before `below`, the time from which a switch replaces what was visible.
+    /// Ends the copy in progress if its base is at or before `below`, the time from which a switch
+    /// replaces what was visible.
     pub(crate) fn end(&mut self, batch: &mut StoreBatch, part: TablePart, below: HybridTime) {
         if self.base(part).is_some_and(|base| base <= below) {
             self.running.remove(&part);
@@ -85,7 +99,12 @@ impl Copies {
     }
 
     /// Records a copy whose rows have all arrived before its start was received.
-    pub(crate) fn record_early(&mut self, batch: &mut StoreBatch, part: TablePart, base: HybridTime) -> Result {
+    pub(crate) fn record_early(
+        &mut self,
+        batch: &mut StoreBatch,
+        part: TablePart,
+        base: HybridTime,
+    ) -> Result {
         if self.early.get(&part).is_none_or(|arrived| *arrived < base) {
             batch.put(Space::Undecided, keys::early_copy(part.0, part.1), encode(&base)?);
             self.early.insert(part, base);

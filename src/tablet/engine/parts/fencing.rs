@@ -38,7 +38,11 @@ impl Fencing {
     }
 
     pub(crate) fn log_binding(&self, received: LogPosition) -> Option<LogBinding> {
-        self.binding.as_ref().map(|binding| LogBinding { log_id: binding.log_id.clone(), owner: binding.owner, received })
+        self.binding.as_ref().map(|binding| LogBinding {
+            log_id: binding.log_id.clone(),
+            owner: binding.owner,
+            received,
+        })
     }
 
     /// Binds a new tablet to the transaction log, and rejects the owner of another log.
@@ -71,7 +75,8 @@ impl Fencing {
         Ok(())
     }
 
-    /// Fences out owners with a lower epoch. A tablet that no owner has announced itself to is not bound to a log yet, and returns a retryable error.
+    /// Fences out owners with a lower epoch. A tablet that no owner has announced itself to is not
+    /// bound to a log yet, and returns a retryable error.
     pub(crate) fn admit_owner<S: Store>(&mut self, store: &S, owner: Epoch) -> Result {
         let Some(binding) = &mut self.binding else {
             return Err(unannounced());
@@ -87,7 +92,9 @@ impl Fencing {
         Ok(())
     }
 
-    /// Like [`Self::admit_owner`], for decisions. The owner must have announced itself since this process started, because that is when it compares the tablet with the transaction log: the storage may have been replaced by an older one.
+    /// Like [`Self::admit_owner`], for decisions. The owner must have announced itself since this
+    /// process started, because that is when it compares the tablet with the transaction log: the
+    /// storage may have been replaced by an older one.
     pub(crate) fn admit_decisions<S: Store>(&mut self, store: &S, owner: Epoch) -> Result {
         self.admit_owner(store, owner)?;
         if self.is_announced { Ok(()) } else { Err(unannounced()) }
@@ -104,7 +111,12 @@ impl Fencing {
         self.admit_puller(store, stream, puller)
     }
 
-    fn admit_puller<S: Store>(&mut self, store: &S, stream: SourceTabletId, puller: Epoch) -> Result<Watermark> {
+    fn admit_puller<S: Store>(
+        &mut self,
+        store: &S,
+        stream: SourceTabletId,
+        puller: Epoch,
+    ) -> Result<Watermark> {
         let mut watermark = self.watermark(stream);
         if puller < watermark.puller {
             return Err(TabletError::Fenced { epoch: watermark.puller });
@@ -124,7 +136,11 @@ impl Fencing {
 
     /// Returns an error if the stream has been removed.
     pub(crate) fn check_not_removed(&self, stream: SourceTabletId) -> Result {
-        if self.watermark(stream).puller == REMOVED_STREAM_EPOCH { Err(TabletError::Fenced { epoch: REMOVED_STREAM_EPOCH }) } else { Ok(()) }
+        if self.watermark(stream).puller == REMOVED_STREAM_EPOCH {
+            Err(TabletError::Fenced { epoch: REMOVED_STREAM_EPOCH })
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn watermark(&self, stream: SourceTabletId) -> Watermark {
@@ -137,7 +153,11 @@ impl Fencing {
     }
 
     pub(crate) fn watermarks(&self) -> Vec<StreamWatermark> {
-        let to_watermark = |(&stream, mark): (&_, &Watermark)| StreamWatermark { stream, stored: mark.stored, puller: mark.puller };
+        let to_watermark = |(&stream, mark): (&_, &Watermark)| StreamWatermark {
+            stream,
+            stored: mark.stored,
+            puller: mark.puller,
+        };
         self.watermarks.iter().map(to_watermark).collect()
     }
 }

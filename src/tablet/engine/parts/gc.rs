@@ -1,12 +1,18 @@
-//! Garbage collection of versions that no reader can see any more. A sweep over all keys advances a little with every apply call that writes, and continues in the background (`maintenance.rs`) as long as there is enough garbage. After a full round, truncations with no older version left are deleted.
+//! Garbage collection of versions that no reader can see any more. A sweep over all keys advances a
+//! little with every apply call that writes, and continues in the background (`maintenance.rs`) as
+//! long as there is enough garbage. After a full round, truncations with no older version left are
+//! deleted.
 //!
-//! The horizon is the safe read point of `keep_age` ago, so the newest safe read point is never before it. While a source is idle, the newest point stays the same and eventually becomes the horizon. Reads before the horizon are rejected as soon as it advances ([`crate::tablet::TabletError::TooOld`]), and only then are versions deleted.
+//! The horizon is the safe read point of `keep_age` ago, so the newest safe read point is never
+//! before it. While a source is idle, the newest point stays the same and eventually becomes the
+//! horizon. Reads before the horizon are rejected as soon as it advances
+//! ([`crate::tablet::TabletError::TooOld`]), and only then are versions deleted.
 
 use super::copies::Copies;
 use super::keyspace::version_key;
 use super::shared::Shared;
 use crate::coordinator::ReadPoint;
-use crate::mvcc::{VersionMeta, Truncation, Truncations, collectable};
+use crate::mvcc::{Truncation, Truncations, VersionMeta, collectable};
 use crate::record::{HybridTime, SourceTabletId, TableId};
 use crate::tablet::Result;
 use crate::tablet::format::{StoredVersion, decode, encode};
@@ -17,16 +23,20 @@ use std::time::Duration;
 
 /// Versions scanned per version written. Greater than 1, so that the sweep outpaces the writes.
 const SCANNED_PER_WRITE: usize = 2;
-/// Versions scanned in one background step, regardless of the write rate. This takes a few milliseconds.
+/// Versions scanned in one background step, regardless of the write rate. This takes a few
+/// milliseconds.
 const STEP_VERSIONS: usize = 4_096;
 /// The row bytes after which a step ends. Rows are read even if they are only skipped.
 const STEP_BYTES: usize = 1 << 20;
-/// How many newer versions of a key are skipped one by one before seeking to those at or before the horizon.
+/// How many newer versions of a key are skipped one by one before seeking to those at or before the
+/// horizon.
 const STEPS_BEFORE_SEEK: usize = 16;
-/// How many read points between now and the horizon are remembered. The horizon advances in steps of `keep_age` divided by this.
+/// How many read points between now and the horizon are remembered. The horizon advances in steps
+/// of `keep_age` divided by this.
 const HORIZON_STEPS: u64 = 64;
 
-/// A background round runs only if at least one in this many versions may be garbage. Scanning every version costs more than retaining a few old ones.
+/// A background round runs only if at least one in this many versions may be garbage. Scanning
+/// every version costs more than retaining a few old ones.
 const ROUND_THRESHOLD_DIVISOR: u64 = 8;
 
 /// The progress of garbage collection.
@@ -55,12 +65,14 @@ pub(crate) struct GcState {
     remaining: u64,
     /// The time up to which collection was complete when this process started.
     swept_at_startup: HybridTime,
-    /// The times at which downstream replicas are copying, each with the safe time of its last request.
+    /// The times at which downstream replicas are copying, each with the safe time of its last
+    /// request.
     pinned: BTreeMap<HybridTime, HybridTime>,
 }
 
 impl GcState {
-    /// Creates the state at startup. `swept` is the time up to which collection was complete, and the number of versions that remained then.
+    /// Creates the state at startup. `swept` is the time up to which collection was complete, and
+    /// the number of versions that remained then.
     pub(crate) fn recover(
         keep_versions: usize,
         swept: Option<(HybridTime, u64)>,
@@ -78,7 +90,8 @@ impl GcState {
         }
     }
 
-    /// Holds the horizon at or before `time`, until that time has not been requested for a full retention period.
+    /// Holds the horizon at or before `time`, until that time has not been requested for a full
+    /// retention period.
     pub(crate) fn pin(&mut self, time: HybridTime, safe_time: HybridTime) {
         self.pinned.insert(time, safe_time);
     }
@@ -101,30 +114,36 @@ impl GcState {
     fn observe(&mut self, safe: Option<ReadPoint>, written: usize, keep_micros: u64) {
         self.written += written as u64;
         let Some(safe) = safe else { return };
-        // Account for versions that were written before startup and that no safe read point covered then.
+        // Account for versions that were written before startup and that no safe read point covered
+        // then.
         self.written += u64::from(self.written == 0 && safe.time > self.swept_at_startup);
-        let is_next_step = self
-            .points
-            .back()
-            .is_none_or(|(last, _)| safe.time.micros().saturating_sub(last.time.micros()) > keep_micros / HORIZON_STEPS);
+        let is_next_step = self.points.back().is_none_or(|(last, _)| {
+            safe.time.micros().saturating_sub(last.time.micros()) > keep_micros / HORIZON_STEPS
+        });
         if is_next_step {
             self.points.push_back((safe, self.written));
         }
         self.newest = Some((safe, self.written));
     }
 
-    /// Advances `horizon` to the last received safe read point at or before `oldest`, and returns it.
+    /// Advances `horizon` to the last received safe read point at or before `oldest`, and returns
+    /// it.
     fn advance_horizon(&mut self, mut horizon: ReadPoint, oldest: HybridTime) -> ReadPoint {
         let newest = self.newest.filter(|(point, _)| point.time <= oldest);
-        let passed = std::iter::from_fn(|| self.points.pop_front_if(|(point, _)| point.time <= oldest));
+        let passed =
+            std::iter::from_fn(|| self.points.pop_front_if(|(point, _)| point.time <= oldest));
         for (point, written) in passed.chain(newest) {
-            horizon = ReadPoint { position: point.position.max(horizon.position), time: point.time.max(horizon.time) };
+            horizon = ReadPoint {
+                position: point.position.max(horizon.position),
+                time: point.time.max(horizon.time),
+            };
             self.expired = self.expired.max(written);
         }
         horizon
     }
 
-    /// Whether rows that a copy replaced, or those of a hidden table, may be older than the horizon.
+    /// Whether rows that a copy replaced, or those of a hidden table, may be older than the
+    /// horizon.
     fn has_replaced_rows(&self, horizon: ReadPoint) -> bool {
         self.switched.is_some_and(|switched| switched <= horizon.time)
     }
@@ -132,7 +151,8 @@ impl GcState {
     /// Whether the sweep should continue even without writes.
     fn is_due(&self, horizon: ReadPoint) -> bool {
         let unswept = self.expired - self.swept;
-        self.has_replaced_rows(horizon) || unswept > 0 && unswept.saturating_mul(ROUND_THRESHOLD_DIVISOR) >= self.remaining
+        self.has_replaced_rows(horizon)
+            || unswept > 0 && unswept.saturating_mul(ROUND_THRESHOLD_DIVISOR) >= self.remaining
     }
 
     /// Scans about `limit` more versions. Returns whether the round has reached the end.
@@ -147,9 +167,11 @@ impl GcState {
         if self.round.horizon.is_none() {
             (self.round.horizon, self.round.expired) = (Some(horizon), self.expired);
         }
-        let (start, below) = (KeyKind::Version.single_key(), keys::table_versions(TableId::FIRST_LOCAL).0);
+        let (start, below) =
+            (KeyKind::Version.single_key(), keys::table_versions(TableId::FIRST_LOCAL).0);
         let steps_before_seek = STEPS_BEFORE_SEEK.max(self.keep_versions);
-        let mut from = if self.cursor.is_empty() { start } else { std::mem::take(&mut self.cursor) };
+        let mut from =
+            if self.cursor.is_empty() { start } else { std::mem::take(&mut self.cursor) };
         let mut versions = KeyVersions::default();
         let truncations = shared.truncations();
         let context = (&*truncations, copies);
@@ -164,13 +186,22 @@ impl GcState {
                         self.cursor = key.as_ref().to_vec();
                         return Ok(false);
                     }
-                    versions = KeyVersions { table: parsed.table, row: parsed.row.to_vec(), stamps: Vec::new() };
+                    versions = KeyVersions {
+                        table: parsed.table,
+                        row: parsed.row.to_vec(),
+                        stamps: Vec::new(),
+                    };
                 }
                 (scanned, bytes) = (scanned + 1, bytes + value.as_ref().len());
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
                 versions.stamps.push(version.stamp(parsed.time, parsed.stream));
                 if parsed.time > horizon.time && versions.stamps.len() == steps_before_seek {
-                    from = keys::version(versions.table, &versions.row, horizon.time, SourceTabletId(0));
+                    from = keys::version(
+                        versions.table,
+                        &versions.row,
+                        horizon.time,
+                        SourceTabletId(0),
+                    );
                     continue 'search;
                 }
             }
@@ -186,7 +217,8 @@ impl GcState {
         horizon: ReadPoint,
         (truncations, copies): (&Truncations, &Copies),
     ) {
-        // Collect nothing during a copy: a delete after its base hides a row that may still arrive, and cells are filled from its rows until it becomes visible.
+        // Collect nothing during a copy: a delete after its base hides a row that may still arrive,
+        // and cells are filled from its rows until it becomes visible.
         let dropped = if copies.of_table(versions.table).next().is_some() {
             Vec::new()
         } else {
@@ -197,10 +229,14 @@ impl GcState {
         let mut next = dropped.next();
         for (index, stamp) in versions.stamps.iter().enumerate() {
             if next == Some(index) {
-                batch.delete(Space::Versions, keys::version(versions.table, &versions.row, stamp.time, stamp.stream));
+                batch.delete(
+                    Space::Versions,
+                    keys::version(versions.table, &versions.row, stamp.time, stamp.stream),
+                );
                 next = dropped.next();
             } else if !truncations.is_empty() {
-                let oldest = self.round.oldest.entry((versions.table, stamp.stream)).or_insert(stamp.time);
+                let oldest =
+                    self.round.oldest.entry((versions.table, stamp.stream)).or_insert(stamp.time);
                 *oldest = stamp.time.min(*oldest);
             }
         }
@@ -221,11 +257,15 @@ struct SweepRound {
 }
 
 impl SweepRound {
-    /// Whether no version that a truncation removes remains or can still arrive. Everything at or before the horizon was decided before the round started.
+    /// Whether no version that a truncation removes remains or can still arrive. Everything at or
+    /// before the horizon was decided before the round started.
     fn is_obsolete(&self, table: TableId, stream: SourceTabletId, truncation: Truncation) -> bool {
-        let is_expired = |horizon: ReadPoint| truncation.time <= horizon.time && truncation.position <= horizon.position;
+        let is_expired = |horizon: ReadPoint| {
+            truncation.time <= horizon.time && truncation.position <= horizon.position
+        };
         let oldest_remaining = self.oldest.get(&(table, stream));
-        self.horizon.is_some_and(is_expired) && oldest_remaining.is_none_or(|oldest| *oldest >= truncation.time)
+        self.horizon.is_some_and(is_expired)
+            && oldest_remaining.is_none_or(|oldest| *oldest >= truncation.time)
     }
 }
 
@@ -261,53 +301,89 @@ impl<S: Store> GarbageCollector<'_, S> {
         Ok(self.shared.store.write(batch)?)
     }
 
-    /// Continues the sweep without writes, `idle` after the last safe read point was received. Returns whether there is more to do.
+    /// Continues the sweep without writes, `idle` after the last safe read point was received.
+    /// Returns whether there is more to do.
     pub(crate) fn collect_more(&mut self, idle: Duration) -> Result<bool> {
         let Some(keep_micros) = self.keep_micros() else { return Ok(false) };
         let mut batch = StoreBatch::default();
         let horizon = self.raise_horizon(&mut batch, idle, keep_micros)?;
         let is_due = horizon.time > HybridTime::MIN && self.gc.is_due(horizon);
-        if is_due && self.continue_sweep(&mut batch, horizon, STEP_VERSIONS)? && !self.gc.is_due(horizon) {
+        if is_due
+            && self.continue_sweep(&mut batch, horizon, STEP_VERSIONS)?
+            && !self.gc.is_due(horizon)
+        {
             // Record the progress, so that a restart need not scan everything again.
-            batch.put(Space::Undecided, KeyKind::Swept.single_key(), encode(&(horizon.time, self.gc.remaining))?);
+            batch.put(
+                Space::Undecided,
+                KeyKind::Swept.single_key(),
+                encode(&(horizon.time, self.gc.remaining))?,
+            );
         }
         self.shared.store.write(batch)?;
         Ok(is_due)
     }
 
-    /// Returns the retention period, or `None` if versions are never collected or there is no safe time to count from.
+    /// Returns the retention period, or `None` if versions are never collected or there is no safe
+    /// time to count from.
     fn keep_micros(&self) -> Option<u64> {
-        let keep_age = self.keep_age.filter(|_| self.safe_time > HybridTime::MIN && !self.copies.is_staging())?;
+        let keep_age = self
+            .keep_age
+            .filter(|_| self.safe_time > HybridTime::MIN && !self.copies.is_staging())?;
         Some(u64::try_from(keep_age.as_micros()).unwrap_or(u64::MAX))
     }
 
-    fn raise_horizon(&mut self, batch: &mut StoreBatch, idle: Duration, keep_micros: u64) -> Result<ReadPoint> {
+    fn raise_horizon(
+        &mut self,
+        batch: &mut StoreBatch,
+        idle: Duration,
+        keep_micros: u64,
+    ) -> Result<ReadPoint> {
         let idle_micros = u64::try_from(idle.as_micros()).unwrap_or(u64::MAX);
         let now = self.safe_time.micros().saturating_add(idle_micros);
         let current = self.shared.horizon();
         let (pinned, safe) = (&mut self.gc.pinned, self.safe_time.micros());
         pinned.retain(|_, requested_at| requested_at.micros().saturating_add(keep_micros) >= safe);
-        let oldest = pinned.keys().copied().fold(HybridTime::from_micros(now.saturating_sub(keep_micros)), Ord::min);
+        let oldest = pinned
+            .keys()
+            .copied()
+            .fold(HybridTime::from_micros(now.saturating_sub(keep_micros)), Ord::min);
         let horizon = self.gc.advance_horizon(current, oldest);
         if horizon != current {
             self.shared.set_horizon(horizon);
-            batch.put(Space::Undecided, KeyKind::Horizon.single_key(), encode(&(horizon.position, horizon.time))?);
+            batch.put(
+                Space::Undecided,
+                KeyKind::Horizon.single_key(),
+                encode(&(horizon.position, horizon.time))?,
+            );
         }
         Ok(horizon)
     }
 
-    /// Continues the sweep, and deletes the truncations that it has made obsolete. Returns whether a round has ended.
-    fn continue_sweep(&mut self, batch: &mut StoreBatch, horizon: ReadPoint, limit: usize) -> Result<bool> {
-        if horizon.time == HybridTime::MIN || !self.gc.sweep(batch, self.shared, self.copies, horizon, limit)? {
+    /// Continues the sweep, and deletes the truncations that it has made obsolete. Returns whether
+    /// a round has ended.
+    fn continue_sweep(
+        &mut self,
+        batch: &mut StoreBatch,
+        horizon: ReadPoint,
+        limit: usize,
+    ) -> Result<bool> {
+        if horizon.time == HybridTime::MIN
+            || !self.gc.sweep(batch, self.shared, self.copies, horizon, limit)?
+        {
             return Ok(false);
         }
         let round = std::mem::take(&mut self.gc.round);
-        // A round that started before the horizon passed the switch has missed some replaced versions, so another is needed.
-        self.gc.switched.take_if(|switched| round.horizon.is_some_and(|horizon| *switched <= horizon.time));
+        // A round that started before the horizon passed the switch has missed some replaced
+        // versions, so another is needed.
+        self.gc
+            .switched
+            .take_if(|switched| round.horizon.is_some_and(|horizon| *switched <= horizon.time));
         (self.gc.swept, self.gc.remaining) = (round.expired, round.remaining);
         let truncations = self.shared.truncations();
         // A copy in progress may still deliver rows that a truncation removes.
-        let candidates = truncations.iter().filter(|&(table, stream, _)| self.copies.get((table, stream)).is_none());
+        let candidates = truncations
+            .iter()
+            .filter(|&(table, stream, _)| self.copies.get((table, stream)).is_none());
         let obsolete: Vec<_> =
             candidates.filter(|&(table, stream, t)| round.is_obsolete(table, stream, t)).collect();
         for &(table, stream, truncation) in &obsolete {

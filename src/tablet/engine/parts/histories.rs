@@ -1,6 +1,8 @@
 //! The histories of the tablet's WAL.
 //!
-//! A tablet cannot tell whether its directory was restored from a backup, so every startup begins a new history. A reader may continue only if it has not read beyond the point at which the next history after its own began.
+//! A tablet cannot tell whether its directory was restored from a backup, so every startup begins a
+//! new history. A reader may continue only if it has not read beyond the point at which the next
+//! history after its own began.
 
 use crate::limits::WAL_HISTORIES_MAX;
 use crate::tablet::Result;
@@ -21,8 +23,10 @@ impl Histories {
     pub(crate) fn begin<S: Store>(store: &S, history: Option<u64>, last: u64) -> Result<Self> {
         let Some(history) = history else { return Ok(Self::default()) };
         let stored = store.get(Space::Wal, &KeyKind::WalHistories.single_key())?;
-        let mut all: Vec<(u64, u64)> =
-            stored.map(|value| decode("the WAL's histories", value.as_ref())).transpose()?.unwrap_or_default();
+        let mut all: Vec<(u64, u64)> = stored
+            .map(|value| decode("the WAL's histories", value.as_ref()))
+            .transpose()?
+            .unwrap_or_default();
         all.push((history, last));
         all.drain(..all.len().saturating_sub(WAL_HISTORIES_MAX));
         let mut batch = StoreBatch::default();

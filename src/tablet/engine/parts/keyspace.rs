@@ -57,7 +57,8 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
         }
         if matches!(op, WriteOp::Remove(_)) && !Key::is_content(&key.0) {
             return Err(TabletError::Refused(
-                format!("a row is removed by what it holds under {key:?}, which names a row").into(),
+                format!("a row is removed by what it holds under {key:?}, which names a row")
+                    .into(),
             ));
         }
     }
@@ -73,7 +74,9 @@ pub(crate) fn check_key(key: &Key) -> Result {
         ));
     }
     if !keys::is_well_formed(&key.0) {
-        return Err(TabletError::Refused(format!("malformed batch: {key:?} is no encoded key").into()));
+        return Err(TabletError::Refused(
+            format!("malformed batch: {key:?} is no encoded key").into(),
+        ));
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Buffering copied rows and bulk-loading them into the store.
 //!
-//! Rows are buffered in their stored form until there are enough for a table file, because one sorted bulk write costs a fraction of individual writes. Until then they count as not received: a restarted tablet has lost them, and detects that from the row count.
+//! Rows are buffered in their stored form until there are enough for a table file, because one
+//! sorted bulk write costs a fraction of individual writes. Until then they count as not received:
+//! a restarted tablet has lost them, and detects that from the row count.
 
 use super::copies::TablePart;
 use super::keyspace::check_key;
@@ -26,11 +28,20 @@ impl EncodedRows {
     /// Moves the rows out of a batch and encodes them.
     pub(crate) fn of(copy: &mut CopyBatch) -> Result<Self> {
         let count = copy.rows.len();
-        let mut rows = Self { bytes: Vec::with_capacity(count * ESTIMATED_ROW_BYTES), ends: Vec::with_capacity(count) };
+        let mut rows = Self {
+            bytes: Vec::with_capacity(count * ESTIMATED_ROW_BYTES),
+            ends: Vec::with_capacity(count),
+        };
         let mut encoded = Vec::new();
         for (key, row) in std::mem::take(&mut copy.rows) {
             check_key(&key)?;
-            keys::append_version(copy.schema.table, &key.0, copy.base, copy.stream, &mut rows.bytes);
+            keys::append_version(
+                copy.schema.table,
+                &key.0,
+                copy.base,
+                copy.stream,
+                &mut rows.bytes,
+            );
             let key_end = rows.bytes.len();
             if encoded.capacity() > VALUE_UNSPLIT_BYTES_MAX {
                 encoded = Vec::new();
@@ -38,7 +49,8 @@ impl EncodedRows {
             encoded.clear();
             encode_row_into(&row, &mut encoded)?;
             drop(row);
-            let version = StoredVersion { position: LogPosition(0), row: Some(Raw(&encoded)), xid: 0 };
+            let version =
+                StoredVersion { position: LogPosition(0), row: Some(Raw(&encoded)), xid: 0 };
             encode_into(&version, &mut rows.bytes)?;
             rows.ends.push((key_end, rows.bytes.len()));
         }
@@ -51,11 +63,14 @@ impl EncodedRows {
 
     fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let starts = std::iter::once(0).chain(self.ends.iter().map(|(_, end)| *end));
-        starts.zip(&self.ends).map(|(start, &(key, end))| (&self.bytes[start..key], &self.bytes[key..end]))
+        starts
+            .zip(&self.ends)
+            .map(|(start, &(key, end))| (&self.bytes[start..key], &self.bytes[key..end]))
     }
 }
 
-/// Whether a transaction's version is stored under this key. Readers see it before the copy becomes visible.
+/// Whether a transaction's version is stored under this key. Readers see it before the copy becomes
+/// visible.
 fn is_decided<S: Store>(store: &S, key: &[u8]) -> Result<bool> {
     let Some(value) = store.get(Space::Versions, key)? else { return Ok(false) };
     Ok(decode::<StoredVersion<'_>>("a version", value.as_ref())?.position > LogPosition(0))
@@ -81,17 +96,25 @@ pub(crate) struct CopyLoader {
 }
 
 impl CopyLoader {
-    /// Buffers a batch's rows. Ignores a duplicate batch, and rejects a batch that follows missing rows.
+    /// Buffers a batch's rows. Ignores a duplicate batch, and rejects a batch that follows missing
+    /// rows.
     pub(crate) fn add(&mut self, copy: &CopyBatch, rows: EncodedRows) -> Result {
         let (table, stream, base) = (copy.schema.table, copy.stream, copy.base);
         let is_restart = copy.at_source_time && copy.follows == Some(0);
-        let rows_so_far = self.copies.get(&(table, stream, base)).filter(|_| !is_restart).map_or(0, |received| received.count);
+        let rows_so_far = self
+            .copies
+            .get(&(table, stream, base))
+            .filter(|_| !is_restart)
+            .map_or(0, |received| received.count);
         let count = rows.ends.len() as u64;
         if let Some(follows) = copy.follows.filter(|follows| *follows != rows_so_far) {
             if count > 0 && follows + count == rows_so_far {
                 return Ok(());
             }
-            return Err(TabletError::OutOfOrder { stored: OpId::new(0, rows_so_far), follows: OpId::new(0, follows) });
+            return Err(TabletError::OutOfOrder {
+                stored: OpId::new(0, rows_so_far),
+                follows: OpId::new(0, follows),
+            });
         }
         if rows_so_far == 0 {
             self.discard((table, stream), base);
@@ -103,9 +126,12 @@ impl CopyLoader {
         Ok(())
     }
 
-    /// Discards the buffered rows of copies with a base before this time, which will never become visible.
+    /// Discards the buffered rows of copies with a base before this time, which will never become
+    /// visible.
     pub(crate) fn discard(&mut self, (table, stream): TablePart, before: HybridTime) {
-        for (_, received) in self.copies.extract_if((table, stream, HybridTime::MIN)..(table, stream, before), |_, _| true)
+        for (_, received) in self
+            .copies
+            .extract_if((table, stream, HybridTime::MIN)..(table, stream, before), |_, _| true)
         {
             self.bytes -= received.unwritten.iter().map(|rows| rows.bytes.len()).sum::<usize>();
         }

@@ -1,10 +1,11 @@
-//! Garbage collection for local tables, according to [`crate::mvcc::LocalRetention`]. The sweep runs in short steps, when there may be enough garbage and for `untorn trim`.
+//! Garbage collection for local tables, according to [`crate::mvcc::LocalRetention`]. The sweep
+//! runs in short steps, when there may be enough garbage and for `untorn trim`.
 
 use super::keyspace::{damaged, scan, version_key};
 use super::local_read::LocalReadLimits;
 use super::shared::Shared;
 use crate::limits::{APPLY_BYTES, READER_IDLE_TICKS};
-use crate::mvcc::{LocalVersionStatus, LocalRetention};
+use crate::mvcc::{LocalRetention, LocalVersionStatus};
 use crate::record::{HybridTime, LocalHorizon, LogPosition, SourceTabletId, TableId};
 use crate::tablet::format::{StoredVersion, decode, encode};
 use crate::tablet::keys::{self, KeyKind, KeyReader};
@@ -12,9 +13,11 @@ use crate::tablet::store::{Read, Space, Store, StoreBatch};
 use crate::tablet::{Result, Trimmed};
 use std::collections::BTreeMap;
 
-/// The versions and bytes that one step scans. This takes a millisecond or two, during which commits wait.
+/// The versions and bytes that one step scans. This takes a millisecond or two, during which
+/// commits wait.
 const STEP_LIMITS: (u64, usize) = (2_048, 1 << 20);
-/// How many pinned versions of a key are skipped one by one before seeking to the first collectable one.
+/// How many pinned versions of a key are skipped one by one before seeking to the first collectable
+/// one.
 const STEPS_BEFORE_SEEK: u64 = 16;
 /// A round starts immediately when one in this many versions may be garbage.
 const ROUND_THRESHOLD_DIVISOR: u64 = 2;
@@ -26,7 +29,8 @@ pub(crate) struct LocalGcState {
     pub(crate) horizon: LocalHorizon,
     /// The time at which each dropped table was dropped.
     pub(crate) dropped: BTreeMap<TableId, HybridTime>,
-    /// The times at which downstream replicas are copying, each with the ticks since its last request.
+    /// The times at which downstream replicas are copying, each with the ticks since its last
+    /// request.
     copies: BTreeMap<HybridTime, u32>,
     /// Versions written since the last round started.
     written: u64,
@@ -56,7 +60,8 @@ impl LocalGcState {
         let mut dropped = BTreeMap::new();
         for entry in scan(store, KeyKind::LocalDropped) {
             let (key, value) = entry?;
-            let table = KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("dropped table's"))?;
+            let table =
+                KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("dropped table's"))?;
             dropped.insert(TableId(table), decode("when a table was dropped", value.as_ref())?);
         }
         // There is no record of how far the dropped tables' rows have been collected.
@@ -71,11 +76,20 @@ impl LocalGcState {
         horizon: LocalHorizon,
     ) -> Result {
         self.horizon = horizon;
-        batch.put(Space::Undecided, KeyKind::LocalHorizon.single_key(), encode(&(horizon, shared.local_limits.read().from))?);
+        batch.put(
+            Space::Undecided,
+            KeyKind::LocalHorizon.single_key(),
+            encode(&(horizon, shared.local_limits.read().from))?,
+        );
         Ok(())
     }
 
-    pub(crate) fn apply_drop(&mut self, batch: &mut StoreBatch, table: TableId, time: HybridTime) -> Result {
+    pub(crate) fn apply_drop(
+        &mut self,
+        batch: &mut StoreBatch,
+        table: TableId,
+        time: HybridTime,
+    ) -> Result {
         self.dropped.insert(table, time);
         (self.round, self.last) = (None, None);
         batch.put(Space::Undecided, keys::local_dropped(table), encode(&time)?);
@@ -97,12 +111,18 @@ impl LocalGcState {
         self.copies.retain(|_, ticks| *ticks <= READER_IDLE_TICKS);
     }
 
-    /// Returns the retention policy, given the WAL's slowest `reader`. Also returns a description of what pins the oldest time, unless that is a snapshot.
-    pub(crate) fn retention(&self, reader: Option<(&str, HybridTime)>) -> (LocalRetention, Option<String>) {
+    /// Returns the retention policy, given the WAL's slowest `reader`. Also returns a description
+    /// of what pins the oldest time, unless that is a snapshot.
+    pub(crate) fn retention(
+        &self,
+        reader: Option<(&str, HybridTime)>,
+    ) -> (LocalRetention, Option<String>) {
         let LocalHorizon { pinned, aged, max_versions, .. } = self.horizon;
-        let reader = reader.map(|(name, time)| (time, format!("{name}, which reads the change stream")));
+        let reader =
+            reader.map(|(name, time)| (time, format!("{name}, which reads the change stream")));
         let copy = self.copies.keys().next().map(|time| {
-            (*time, format!("a subscriber's or next replica's copy at {time}, until a minute after its last page"))
+            (*time, format!("a subscriber's or next replica's copy at {time}, until a minute after its last \
+                 page"))
         });
         let other = reader.into_iter().chain(copy).min().filter(|(time, _)| *time < pinned);
         let (pinned, pinned_by) = other.map_or((pinned, None), |(time, who)| (time, Some(who)));
@@ -111,18 +131,29 @@ impl LocalGcState {
 
     fn is_due(&self, retention: &LocalRetention) -> bool {
         let Some(last) = &self.last else { return self.horizon != LocalHorizon::default() };
-        let is_enough = |versions: u64, divisor: u64| versions > 0 && versions.saturating_mul(divisor) >= last.scanned;
+        let is_enough = |versions: u64, divisor: u64| {
+            versions > 0 && versions.saturating_mul(divisor) >= last.scanned
+        };
         let unpinned = if retention.pinned > last.pinned { last.trimmed.pinned } else { 0 };
         let remaining = self.written + last.trimmed.recent + last.trimmed.pinned + last.stubs;
         is_enough(self.written + unpinned, ROUND_THRESHOLD_DIVISOR)
-            || retention.floor() >= last.newest_remaining && is_enough(remaining, LATE_ROUND_THRESHOLD_DIVISOR)
+            || retention.floor() >= last.newest_remaining
+                && is_enough(remaining, LATE_ROUND_THRESHOLD_DIVISOR)
     }
 
-    /// Runs one step of the current round, starting a round if one is due. Returns whether the round has more steps.
-    pub(crate) fn continue_sweep<S: Store>(&mut self, shared: &Shared<S>, retention: LocalRetention) -> Result<bool> {
+    /// Runs one step of the current round, starting a round if one is due. Returns whether the
+    /// round has more steps.
+    pub(crate) fn continue_sweep<S: Store>(
+        &mut self,
+        shared: &Shared<S>,
+        retention: LocalRetention,
+    ) -> Result<bool> {
         if self.round.is_none() && self.is_due(&retention) {
             self.written = 0;
-            self.round = Some((SweepStats { pinned: retention.pinned, ..SweepStats::default() }, Vec::new()));
+            self.round = Some((
+                SweepStats { pinned: retention.pinned, ..SweepStats::default() },
+                Vec::new(),
+            ));
         }
         let Some((mut round, from)) = self.round.take() else { return Ok(false) };
         let (swept, next) = self.step(shared, retention, &from, false)?;
@@ -142,14 +173,17 @@ impl LocalGcState {
         let mut limits = shared.local_limits.write();
         let is_collected = |table: &TableId, time: &mut HybridTime| {
             let (from, below) = keys::table_versions(*table);
-            *time <= limits.from && shared.store.scan(Space::Versions, &from, &below).next().is_none()
+            *time <= limits.from
+                && shared.store.scan(Space::Versions, &from, &below).next().is_none()
         };
-        let collected: Vec<_> = self.dropped.extract_if(.., is_collected).map(|(table, _)| table).collect();
+        let collected: Vec<_> =
+            self.dropped.extract_if(.., is_collected).map(|(table, _)| table).collect();
         limits.emptied.retain(|table, _| !collected.contains(table));
         collected
     }
 
-    /// Runs one sweep step from a key, and returns the key to resume from. `count_all` scans every pinned version, to report exact counts to users.
+    /// Runs one sweep step from a key, and returns the key to resume from. `count_all` scans every
+    /// pinned version, to report exact counts to users.
     pub(crate) fn step<S: Store>(
         &self,
         shared: &Shared<S>,
@@ -161,10 +195,16 @@ impl LocalGcState {
         let mut sweep = Sweep { store, retention, floor: HybridTime::MIN, count_all, batch, swept };
         {
             let mut limits = shared.local_limits.write();
-            limits.emptied.extend(self.dropped.iter().filter(|(_, time)| **time <= retention.pinned));
+            limits
+                .emptied
+                .extend(self.dropped.iter().filter(|(_, time)| **time <= retention.pinned));
             if retention.floor() > limits.from {
                 limits.from = retention.floor();
-                sweep.batch.put(Space::Undecided, KeyKind::LocalHorizon.single_key(), encode(&(self.horizon, limits.from))?);
+                sweep.batch.put(
+                    Space::Undecided,
+                    KeyKind::LocalHorizon.single_key(),
+                    encode(&(self.horizon, limits.from))?,
+                );
             }
             sweep.floor = limits.from;
         }
@@ -200,7 +240,11 @@ struct KeyChain {
 }
 
 impl<S: Store> Sweep<'_, S> {
-    fn run(&mut self, mut from: Vec<u8>, dropped: &BTreeMap<TableId, HybridTime>) -> Result<Option<Vec<u8>>> {
+    fn run(
+        &mut self,
+        mut from: Vec<u8>,
+        dropped: &BTreeMap<TableId, HybridTime>,
+    ) -> Result<Option<Vec<u8>>> {
         let (store, below) = (self.store, KeyKind::Version.bounds().1);
         let (mut chain, mut bytes) = (KeyChain::default(), 0);
         'search: loop {
@@ -215,13 +259,27 @@ impl<S: Store> Sweep<'_, S> {
                     // A drop supersedes every row, and `max_versions` retains none of them.
                     let replaced = dropped.get(&parsed.table).copied();
                     let newer = replaced.map_or(0, |_| self.retention.max_versions.max(1));
-                    chain = KeyChain { table: parsed.table, row: parsed.row.to_vec(), newer, replaced, ..KeyChain::default() };
+                    chain = KeyChain {
+                        table: parsed.table,
+                        row: parsed.row.to_vec(),
+                        newer,
+                        replaced,
+                        ..KeyChain::default()
+                    };
                 }
                 let size = key.as_ref().len() + value.as_ref().len();
                 (self.swept.scanned, bytes) = (self.swept.scanned + 1, bytes + size);
                 self.classify_version(&mut chain, parsed.time, value.as_ref(), size)?;
-                if !self.count_all && chain.pinned == STEPS_BEFORE_SEEK && parsed.time > self.retention.pinned {
-                    from = keys::version(parsed.table, parsed.row, self.retention.pinned, SourceTabletId(0));
+                if !self.count_all
+                    && chain.pinned == STEPS_BEFORE_SEEK
+                    && parsed.time > self.retention.pinned
+                {
+                    from = keys::version(
+                        parsed.table,
+                        parsed.row,
+                        self.retention.pinned,
+                        SourceTabletId(0),
+                    );
                     continue 'search;
                 }
             }
@@ -230,37 +288,54 @@ impl<S: Store> Sweep<'_, S> {
         }
     }
 
-    fn classify_version(&mut self, chain: &mut KeyChain, time: HybridTime, value: &[u8], size: usize) -> Result {
+    fn classify_version(
+        &mut self,
+        chain: &mut KeyChain,
+        time: HybridTime,
+        value: &[u8],
+        size: usize,
+    ) -> Result {
         if time == HybridTime::MIN {
             chain.has_stub = true;
             return Ok(());
         }
-        let is_delete = || decode::<StoredVersion<'_>>("a version", value).map(|version| version.row.is_none());
-        let ended = if chain.replaced.is_none() && is_delete()? { Some(time) } else { chain.replaced };
-        let (outcome, trimmed) = (self.retention.status(chain.newer, ended), &mut self.swept.trimmed);
+        let is_delete =
+            || decode::<StoredVersion<'_>>("a version", value).map(|version| version.row.is_none());
+        let ended =
+            if chain.replaced.is_none() && is_delete()? { Some(time) } else { chain.replaced };
+        let (outcome, trimmed) =
+            (self.retention.status(chain.newer, ended), &mut self.swept.trimmed);
         match outcome {
             LocalVersionStatus::Current => {}
             LocalVersionStatus::Recent => trimmed.recent += 1,
-            LocalVersionStatus::Pinned => (trimmed.pinned, chain.pinned) = (trimmed.pinned + 1, chain.pinned + 1),
-            LocalVersionStatus::Collectable => (trimmed.versions, trimmed.bytes) = (trimmed.versions + 1, trimmed.bytes + size as u64),
+            LocalVersionStatus::Pinned => {
+                (trimmed.pinned, chain.pinned) = (trimmed.pinned + 1, chain.pinned + 1)
+            }
+            LocalVersionStatus::Collectable => {
+                (trimmed.versions, trimmed.bytes) =
+                    (trimmed.versions + 1, trimmed.bytes + size as u64)
+            }
         }
         if outcome == LocalVersionStatus::Collectable {
             chain.garbage.push(time);
         } else {
             chain.oldest_remaining = Some(time);
-            self.swept.newest_remaining = self.swept.newest_remaining.max(ended.unwrap_or_default());
+            self.swept.newest_remaining =
+                self.swept.newest_remaining.max(ended.unwrap_or_default());
         }
         (chain.newer, chain.replaced) = (chain.newer + 1, Some(time));
         Ok(())
     }
 
-    /// Deletes a key's garbage versions. The stub is written first, and versions are deleted oldest first, so that no reader falls back to an older row however many batches this takes.
+    /// Deletes a key's garbage versions. The stub is written first, and versions are deleted oldest
+    /// first, so that no reader falls back to an older row however many batches this takes.
     fn finish_key(&mut self, chain: &KeyChain) -> Result {
         let version = |time| keys::version(chain.table, &chain.row, time, SourceTabletId::LOCAL);
         let needs_stub = chain.oldest_remaining.is_some_and(|oldest| oldest > self.floor);
         if needs_stub && (chain.has_stub || !chain.garbage.is_empty()) {
             self.swept.stubs += 1;
-            self.swept.newest_remaining = self.swept.newest_remaining.max(chain.oldest_remaining.unwrap_or_default());
+            self.swept.newest_remaining =
+                self.swept.newest_remaining.max(chain.oldest_remaining.unwrap_or_default());
         }
         if needs_stub && !chain.has_stub && !chain.garbage.is_empty() {
             let stub = StoredVersion { position: LogPosition(0), row: None, xid: 0 };

@@ -1,9 +1,11 @@
 //! Reading a local table as of a time. The result is either correct or [`TabletError::TooOld`].
 //!
-//! If a key has lost versions that are newer than the oldest readable time, a **stub** at [`HybridTime::MIN`] follows its remaining versions. A read that reaches the stub has requested a time that was garbage-collected.
+//! If a key has lost versions that are newer than the oldest readable time, a **stub** at
+//! [`HybridTime::MIN`] follows its remaining versions. A read that reaches the stub has requested a
+//! time that was garbage-collected.
 
 use super::keyspace::version_key;
-use super::page_cache::{ScanOutput, RowReader, Scan};
+use super::page_cache::{RowReader, Scan, ScanOutput};
 use super::row_cache::{RowCache, RowVersion};
 use super::shared::Shared;
 use crate::coordinator::ReadPoint;
@@ -19,7 +21,8 @@ use std::collections::BTreeMap;
 
 /// How many versions of a key are skipped one by one before seeking to the next relevant one.
 const STEPS_BEFORE_SEEK: usize = 16;
-/// The maximum number of keys read from the cache on the caller's task, and the space preallocated for each.
+/// The maximum number of keys read from the cache on the caller's task, and the space preallocated
+/// for each.
 const CACHED_KEYS_MAX: usize = 64;
 const USUAL_ROW_BYTES: usize = 192;
 
@@ -41,12 +44,21 @@ impl LocalReadLimits {
     }
 }
 
-/// Reads a local table. The tablet must have received the transaction log up to the read point's position.
-pub(crate) fn read<S: Store>(shared: &Shared<S>, &LocalRead { table, at, ref rows }: &LocalRead) -> Result<PackedRows> {
+/// Reads a local table. The tablet must have received the transaction log up to the read point's
+/// position.
+pub(crate) fn read<S: Store>(
+    shared: &Shared<S>,
+    &LocalRead { table, at, ref rows }: &LocalRead,
+) -> Result<PackedRows> {
     let open = || {
-        // Check the limits after taking the view, so that they cover everything deleted before it was taken.
+        // Check the limits after taking the view, so that they cover everything deleted before it
+        // was taken.
         let view = shared.store.view();
-        shared.local_limits.read().check(table, at.time).map(|()| LocalReader { view, table, at: at.time })
+        shared.local_limits.read().check(table, at.time).map(|()| LocalReader {
+            view,
+            table,
+            at: at.time,
+        })
     };
     match rows {
         LocalRows::Keys { keys, with_rows: whole } => {
@@ -72,22 +84,36 @@ pub(crate) fn read<S: Store>(shared: &Shared<S>, &LocalRead { table, at, ref row
         }
         LocalRows::Range { range, max_rows, max_bytes } => {
             let first = || keys::before_rows(table, &range.from.0);
-            let from = range.after.as_ref().map_or_else(first, |after| keys::past_row(table, &after.0));
+            let from =
+                range.after.as_ref().map_or_else(first, |after| keys::past_row(table, &after.0));
             let end = || keys::table_versions(table).1;
-            let below = range.below.as_ref().map_or_else(end, |below| keys::before_rows(table, &below.0));
-            let mut found = ScanOutput { max_rows: *max_rows, ..ScanOutput::up_to(PAGE_BYTES.min(*max_bytes)) };
+            let below =
+                range.below.as_ref().map_or_else(end, |below| keys::before_rows(table, &below.0));
+            let mut found =
+                ScanOutput { max_rows: *max_rows, ..ScanOutput::up_to(PAGE_BYTES.min(*max_bytes)) };
             open()?.rows(from, &below, &mut found).map(|()| found.rows)
         }
     }
 }
 
 /// Like [`read`], but returns `None` unless the row cache has every key. Does not block.
-pub(crate) fn cached<S>(shared: &Shared<S>, LocalRead { table, at, rows }: &LocalRead) -> Option<PackedRows> {
+pub(crate) fn cached<S>(
+    shared: &Shared<S>,
+    LocalRead { table, at, rows }: &LocalRead,
+) -> Option<PackedRows> {
     let LocalRows::Keys { keys, with_rows: whole } = rows else { return None };
-    shared.local_limits.read().check(*table, at.time).ok().filter(|()| keys.len() <= CACHED_KEYS_MAX)?;
-    let (cache, mut page) = (shared.rows.lock(), PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES));
+    shared
+        .local_limits
+        .read()
+        .check(*table, at.time)
+        .ok()
+        .filter(|()| keys.len() <= CACHED_KEYS_MAX)?;
+    let (cache, mut page) =
+        (shared.rows.lock(), PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES));
     for key in keys {
-        page.push(cache.get(*table, &key.0).filter(|newest| newest.time <= at.time)?.packed(key, *whole));
+        page.push(
+            cache.get(*table, &key.0).filter(|newest| newest.time <= at.time)?.packed(key, *whole),
+        );
     }
     Some(page)
 }
@@ -119,8 +145,9 @@ impl<V: Read> RowReader for LocalReader<V> {
             for entry in self.view.scan(Space::Versions, &from, below) {
                 let (key, value) = entry?;
                 let VersionKey { row, time, .. } = version_key(key.as_ref())?;
-                let is_older =
-                    visible.as_ref().is_some_and(|shown| VersionKey::is_same_row(shown.as_ref(), key.as_ref()));
+                let is_older = visible
+                    .as_ref()
+                    .is_some_and(|shown| VersionKey::is_same_row(shown.as_ref(), key.as_ref()));
                 if time > self.at {
                     found.changed.add(row);
                 }
@@ -149,8 +176,14 @@ impl<V: Read> RowReader for LocalReader<V> {
 }
 
 impl<V: Read> LocalReader<V> {
-    /// Returns the visible version of a key. `steps` is the cache's step count from before the view was taken.
-    fn version(&self, key: &[u8], cache: &Mutex<RowCache>, steps: u64) -> Result<Option<RowVersion>> {
+    /// Returns the visible version of a key. `steps` is the cache's step count from before the view
+    /// was taken.
+    fn version(
+        &self,
+        key: &[u8],
+        cache: &Mutex<RowCache>,
+        steps: u64,
+    ) -> Result<Option<RowVersion>> {
         let cached = cache.lock().get(self.table, key).cloned();
         let newest = match cached {
             Some(newest) => Some(newest),
@@ -167,10 +200,15 @@ impl<V: Read> LocalReader<V> {
 
     fn version_at(&self, key: &[u8], at: HybridTime) -> Result<Option<RowVersion>> {
         let (from, below) = keys::row_versions(self.table, key, at);
-        let Some(entry) = self.view.scan(Space::Versions, &from, &below).next() else { return Ok(None) };
+        let Some(entry) = self.view.scan(Space::Versions, &from, &below).next() else {
+            return Ok(None);
+        };
         let (stored, value) = entry?;
         let time = version_key(stored.as_ref())?.time;
-        Ok(Some(RowVersion { time, row: self.row(key, time, value.as_ref())?.unwrap_or_default().into() }))
+        Ok(Some(RowVersion {
+            time,
+            row: self.row(key, time, value.as_ref())?.unwrap_or_default().into(),
+        }))
     }
 
     /// Returns the row of a key's visible version, or `None` for a delete.

@@ -6,7 +6,7 @@ use super::schemas::Schemas;
 use super::shared::Shared;
 use super::step::FillContext;
 use crate::coordinator::ReadPoint;
-use crate::mvcc::{Chain, Offer, VersionMeta, Truncations, VersionStatus};
+use crate::mvcc::{Chain, Offer, Truncations, VersionMeta, VersionStatus};
 use crate::record::{HybridTime, LogPosition, SourceTabletId, TableId};
 use crate::tablet::Result;
 use crate::tablet::format::{StoredVersion, decode};
@@ -56,14 +56,16 @@ impl<S: Store> Lookup<'_, S> {
         })
     }
 
-    /// Whether a copy may still deliver rows of the table part: one is in progress or awaited, or the part is hidden until the next one.
+    /// Whether a copy may still deliver rows of the table part: one is in progress or awaited, or
+    /// the part is hidden until the next one.
     pub(crate) fn expects_copy(&self, part: TablePart) -> bool {
         self.copies.get(part).is_some()
             || self.shared.truncations().is_hidden(part.0, part.1)
             || self.copies.is_awaited(part)
     }
 
-    /// Returns the view for a write that is applied now: the visible rows if readers see the table while it is recopied, otherwise the copy.
+    /// Returns the view for a write that is applied now: the visible rows if readers see the table
+    /// while it is recopied, otherwise the copy.
     pub(crate) fn view(&self, part: TablePart) -> LookupView {
         let is_visible = !self.copies.is_staging()
             && self.copies.get(part).is_some()
@@ -71,10 +73,13 @@ impl<S: Store> Lookup<'_, S> {
         if is_visible { LookupView::Visible } else { LookupView::Copy }
     }
 
-    /// Whether the copy in progress cannot change the row written at this time. That is so if the row is from that copy, or was written after its base and has no pending fill.
+    /// Whether the copy in progress cannot change the row written at this time. That is so if the
+    /// row is from that copy, or was written after its base and has no pending fill.
     pub(crate) fn is_final(&self, part: TablePart, key: &[u8], time: HybridTime) -> Result<bool> {
         let Some(base) = self.copies.base(part) else { return Ok(true) };
-        let waits = || self.shared.store.get(Space::Undecided, &keys::pending_fill(part.0, part.1, time, key));
+        let waits = || {
+            self.shared.store.get(Space::Undecided, &keys::pending_fill(part.0, part.1, time, key))
+        };
         Ok(time == base || time > base && waits()?.is_none())
     }
 
@@ -104,7 +109,9 @@ impl<S: Store> Lookup<'_, S> {
         let truncations = self.shared.truncations();
         let before = ReadPoint { position: LogPosition(u64::MAX), time: time.previous() };
         let (from, below) = keys::row_versions(table, key, time);
-        let own = || filling.and_then(|filling| filling.deleted.get(&(stream, table, key.to_vec())).cloned());
+        let own = || {
+            filling.and_then(|filling| filling.deleted.get(&(stream, table, key.to_vec())).cloned())
+        };
         for entry in self.shared.store.scan(Space::Versions, &from, &below) {
             let (found, value) = entry?;
             let found = version_key(found.as_ref())?;
@@ -112,7 +119,9 @@ impl<S: Store> Lookup<'_, S> {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
-            if view == LookupView::Copy && self.is_in_copy((table, stream), (found.time, version.xid)) {
+            if view == LookupView::Copy
+                && self.is_in_copy((table, stream), (found.time, version.xid))
+            {
                 continue;
             }
             let row = version.row.map(|row| row.0.to_vec());
@@ -132,7 +141,11 @@ impl<S: Store> Lookup<'_, S> {
             };
             match visibility {
                 VersionStatus::Valid => {
-                    return Ok(row.map(|row| EarlierRow { row, time: found.time, xid: version.xid }));
+                    return Ok(row.map(|row| EarlierRow {
+                        row,
+                        time: found.time,
+                        xid: version.xid,
+                    }));
                 }
                 VersionStatus::Removed(_) => return Ok(None),
                 VersionStatus::Superseded => {}
@@ -148,13 +161,16 @@ impl<S: Store> Lookup<'_, S> {
         base: HybridTime,
         key: &[u8],
     ) -> Result<Option<Vec<u8>>> {
-        let Some(copied) = self.shared.store.get(Space::Versions, &keys::version(table, key, base, stream))? else {
+        let Some(copied) =
+            self.shared.store.get(Space::Versions, &keys::version(table, key, base, stream))?
+        else {
             return Ok(None);
         };
         Ok(decode::<StoredVersion<'_>>("a version", copied.as_ref())?.row.map(|row| row.0.to_vec()))
     }
 
-    /// Returns the stream and time of the row that is visible under a key at a time, as far as is known now. Ignores versions at the time `without`.
+    /// Returns the stream and time of the row that is visible under a key at a time, as far as is
+    /// known now. Ignores versions at the time `without`.
     pub(crate) fn visible_writer_at(
         &self,
         table: TableId,
@@ -183,7 +199,8 @@ impl<S: Store> Lookup<'_, S> {
         Ok(best.filter(|_| chain.has_row()))
     }
 
-    /// Returns the key of the stream's first row within the bounds that exists at a time, as if the copy in progress were already visible.
+    /// Returns the key of the stream's first row within the bounds that exists at a time, as if the
+    /// copy in progress were already visible.
     pub(crate) fn first_live_key(
         &self,
         (table, stream): TablePart,

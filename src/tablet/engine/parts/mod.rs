@@ -1,4 +1,5 @@
-//! The components of a tablet's state, each with its own type. None has access to the whole tablet: each borrows the components that it needs.
+//! The components of a tablet's state, each with its own type. None has access to the whole tablet:
+//! each borrows the components that it needs.
 //!
 //! | what | files |
 //! |---|---|
@@ -17,11 +18,11 @@ pub(super) mod abandoned_copies;
 pub(super) mod branch;
 pub(super) mod branches;
 pub(super) mod chunks;
-pub(super) mod gc;
 pub(super) mod conflicts;
 pub(super) mod copies;
 pub(super) mod fencing;
 pub(super) mod fill;
+pub(super) mod gc;
 pub(super) mod histories;
 pub(super) mod keyspace;
 pub(super) mod load;

@@ -1,8 +1,14 @@
-//! A cache of the pages that scans have read. Reading a row from the store takes ten times as long, and longer the more versions it has.
+//! A cache of the pages that scans have read. Reading a row from the store takes ten times as long,
+//! and longer the more versions it has.
 //!
-//! A page contains the rows of a key range at a read point, and tracks the keys that may differ at a later one: those that had a newer version, and those written since. A later reader fetches only these from the store. If there are many of them, or there has been a truncation or a switch, the page is read again.
+//! A page contains the rows of a key range at a read point, and tracks the keys that may differ at
+//! a later one: those that had a newer version, and those written since. A later reader fetches
+//! only these from the store. If there are many of them, or there has been a truncation or a
+//! switch, the page is read again.
 //!
-//! No write is missed: a reader reserves its range *before* it takes its view of the store, and a writer reports its keys *after* it has written them, but before the tablet advances its received position.
+//! No write is missed: a reader reserves its range *before* it takes its view of the store, and a
+//! writer reports its keys *after* it has written them, but before the tablet advances its received
+//! position.
 
 use crate::coordinator::ReadPoint;
 use crate::limits::{PAGE_CACHE_IDLE_TICKS, SCAN_PAGE_BYTES};
@@ -19,7 +25,8 @@ use std::sync::Arc;
 
 /// A seek to one key costs as much as scanning this many rows.
 const ROWS_PER_SEEK: usize = 32;
-/// How many changed keys a page of any size tolerates, and how many a page that is being read tracks.
+/// How many changed keys a page of any size tolerates, and how many a page that is being read
+/// tracks.
 const CHANGED_MAX: (usize, usize) = (8, 4_096);
 /// The memory that a page uses in addition to its rows.
 const PAGE_OVERHEAD_BYTES: usize = 1 << 10;
@@ -41,7 +48,12 @@ pub(crate) struct ScanOutput {
 
 impl ScanOutput {
     pub(crate) fn up_to(max_bytes: usize) -> Self {
-        Self { rows: PackedRows::default(), max_rows: usize::MAX, max_bytes, changed: ChangedKeys::default() }
+        Self {
+            rows: PackedRows::default(),
+            max_rows: usize::MAX,
+            max_bytes,
+            changed: ChangedKeys::default(),
+        }
     }
 
     #[inline]
@@ -79,7 +91,8 @@ pub(crate) struct Scan {
     pub(crate) truncations: Arc<Truncations>,
 }
 
-/// The keys of a table after `after` (empty for the start), up to and including `through` (`None` for the end).
+/// The keys of a table after `after` (empty for the start), up to and including `through` (`None`
+/// for the end).
 #[derive(Clone)]
 struct Range {
     after: ByteView,
@@ -171,11 +184,19 @@ impl PageCache {
         let mut after = ByteView::from(after);
         loop {
             let Some(reservation) = self.pages.lock().reserve(scan, &after) else {
-                return Ok(read_range(&open()?, scan.table, &Range { after, through: None }, max_bytes)?.rows);
+                return Ok(read_range(
+                    &open()?,
+                    scan.table,
+                    &Range { after, through: None },
+                    max_bytes,
+                )?
+                .rows);
             };
             let start = reservation.range.after.clone();
-            let refreshed = open().and_then(|reader| refresh(&reader, scan, reservation, max_bytes));
-            let page = self.pages.lock().release(scan.table, &start, refreshed, self.capacity_bytes);
+            let refreshed =
+                open().and_then(|reader| refresh(&reader, scan, reservation, max_bytes));
+            let page =
+                self.pages.lock().release(scan.table, &start, refreshed, self.capacity_bytes);
             let (rows, through) = page?;
             let mut rows = PackedRows::following(rows, &after, max_bytes);
             match through {
@@ -188,11 +209,15 @@ impl PageCache {
         }
     }
 
-    /// Returns the row of one key (or no row), if a cached page is current for that key. Does not block.
+    /// Returns the row of one key (or no row), if a cached page is current for that key. Does not
+    /// block.
     pub(crate) fn row(&self, scan: &Scan, key: &[u8]) -> Option<PackedRows> {
         let (pages, key) = (self.pages.try_lock()?, ByteView::from(key));
         let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
-        let cached = page.cached.as_ref().filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
+        let cached = page
+            .cached
+            .as_ref()
+            .filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
         let is_unchanged = !page.changed.has_overflowed && !page.changed.keys.contains(&key);
         (is_unchanged && page.through.as_ref().is_none_or(|last| key <= *last)).then(|| {
             let mut found = PackedRows::default();
@@ -201,26 +226,36 @@ impl PageCache {
         })
     }
 
-    /// Collects the keys of versions that are about to be written or deleted. Pass the result to [`Self::written`] afterwards.
+    /// Collects the keys of versions that are about to be written or deleted. Pass the result to
+    /// [`Self::written`] afterwards.
     pub(crate) fn writing<'a>(&self, versions: impl Iterator<Item = &'a [u8]>) -> WriteSet {
         let tables: Vec<_> = self.pages.lock().tables.keys().copied().collect();
         let versions = versions.take_while(|_| !tables.is_empty()).filter_map(VersionKey::parse);
         let scanned = versions.filter(|version| tables.binary_search(&version.table).is_ok());
-        WriteSet { keys: scanned.map(|version| (version.table, version.row.into())).collect(), tables }
+        WriteSet {
+            keys: scanned.map(|version| (version.table, version.row.into())).collect(),
+            tables,
+        }
     }
 
     pub(crate) fn written(&self, written: &WriteSet) {
         let Pages { tables, bytes, .. } = &mut *self.pages.lock();
-        for (_, pages) in tables.iter_mut().filter(|(table, _)| written.tables.binary_search(table).is_err()) {
+        for (_, pages) in
+            tables.iter_mut().filter(|(table, _)| written.tables.binary_search(table).is_err())
+        {
             pages.values_mut().for_each(|page| page.changed.has_overflowed = true);
         }
         for (table, key) in written.keys.iter().filter(|_| !planted(Bug::PageMissesWrite)) {
             let Some(pages) = tables.get_mut(table) else { continue };
-            let Some((after, page)) = pages.range_mut::<ByteView, _>(..key).next_back() else { continue };
+            let Some((after, page)) = pages.range_mut::<ByteView, _>(..key).next_back() else {
+                continue;
+            };
             if page.through.as_ref().is_none_or(|through| key <= through) {
                 page.changed.add(key);
             }
-            if let Some(cached) = page.cached.as_ref().filter(|held| !page.changed.is_small_for(&held.rows)) {
+            if let Some(cached) =
+                page.cached.as_ref().filter(|held| !page.changed.is_small_for(&held.rows))
+            {
                 *bytes -= cached.bytes();
                 let after = after.clone();
                 pages.remove(&after);
@@ -239,11 +274,13 @@ impl PageCache {
 }
 
 impl Pages {
-    /// Reserves the range after a key. Returns `None` if another reader has reserved it, or it is cached at a later read point.
+    /// Reserves the range after a key. Returns `None` if another reader has reserved it, or it is
+    /// cached at a later read point.
     fn reserve(&mut self, scan: &Scan, after: &ByteView) -> Option<Reservation> {
         let pages = self.tables.entry(scan.table).or_default();
         let covering = pages.range_mut::<ByteView, _>((Unbounded, Included(after))).next_back();
-        if let Some((start, page)) = covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
+        if let Some((start, page)) =
+            covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
         {
             let cached = page.cached.take_if(|held| held.is_before(scan))?;
             self.bytes -= cached.bytes();
@@ -258,12 +295,19 @@ impl Pages {
             let start = start.clone();
             pages.remove(&start);
         }
-        let through = pages.range::<ByteView, _>((Excluded(after), Unbounded)).next().map(|(next, _)| next.clone());
-        pages.insert(after.clone(), Page { through: through.clone(), cached: None, changed: ChangedKeys::default() });
+        let through = pages
+            .range::<ByteView, _>((Excluded(after), Unbounded))
+            .next()
+            .map(|(next, _)| next.clone());
+        pages.insert(
+            after.clone(),
+            Page { through: through.clone(), cached: None, changed: ChangedKeys::default() },
+        );
         Some(Reservation { range: Range { after: after.clone(), through }, before: None })
     }
 
-    /// Ends a reservation, and caches the page if that is worthwhile. Returns its rows and its last key.
+    /// Ends a reservation, and caches the page if that is worthwhile. Returns its rows and its last
+    /// key.
     fn release(
         &mut self,
         table: TableId,
@@ -280,7 +324,14 @@ impl Pages {
         let result = (Arc::clone(&held.rows), through.clone());
         if changed.is_small_for(&held.rows) && self.bytes + held.bytes() <= capacity_bytes {
             self.bytes += held.bytes();
-            pages.insert(start.clone(), Page { through, cached: Some(CachedRows { last_read_tick: self.ticks, ..held }), changed });
+            pages.insert(
+                start.clone(),
+                Page {
+                    through,
+                    cached: Some(CachedRows { last_read_tick: self.ticks, ..held }),
+                    changed,
+                },
+            );
         }
         Ok(result)
     }
@@ -288,19 +339,35 @@ impl Pages {
     fn evict_idle(&mut self, max_idle_ticks: u64) {
         let is_idle = |cached: &&CachedRows| cached.last_read_tick + max_idle_ticks < self.ticks;
         self.tables.retain(|_, pages| {
-            pages.retain(|_, page| page.cached.as_ref().filter(is_idle).map(|idle| self.bytes -= idle.bytes()).is_none());
+            pages.retain(|_, page| {
+                page.cached
+                    .as_ref()
+                    .filter(is_idle)
+                    .map(|idle| self.bytes -= idle.bytes())
+                    .is_none()
+            });
             !pages.is_empty()
         });
     }
 }
 
-fn read_range(reader: &impl RowReader, table: TableId, range: &Range, max_bytes: usize) -> Result<ScanOutput> {
+fn read_range(
+    reader: &impl RowReader,
+    table: TableId,
+    range: &Range,
+    max_bytes: usize,
+) -> Result<ScanOutput> {
     let ((from, below), mut found) = (range.versions(table), ScanOutput::up_to(max_bytes));
     reader.rows(from, &below, &mut found).map(|()| found)
 }
 
 /// Brings a reserved page up to the scan's read point.
-fn refresh(reader: &impl RowReader, scan: &Scan, reservation: Reservation, max_bytes: usize) -> Result<Refreshed> {
+fn refresh(
+    reader: &impl RowReader,
+    scan: &Scan,
+    reservation: Reservation,
+    max_bytes: usize,
+) -> Result<Refreshed> {
     let Reservation { range, before } = reservation;
     let ScanOutput { mut rows, changed, .. } = match before {
         Some((cached, changed)) if changed.keys.is_empty() => {
@@ -312,11 +379,21 @@ fn refresh(reader: &impl RowReader, scan: &Scan, reservation: Reservation, max_b
     let through = rows.last().filter(|_| rows.more).map(|last| last.key.into()).or(range.through);
     rows.more = false;
     rows.shrink_to_fit();
-    let cached = CachedRows { rows: Arc::new(rows), at: scan.at, truncations: Arc::clone(&scan.truncations), last_read_tick: 0 };
+    let cached = CachedRows {
+        rows: Arc::new(rows),
+        at: scan.at,
+        truncations: Arc::clone(&scan.truncations),
+        last_read_tick: 0,
+    };
     Ok(Refreshed { cached, through, changed })
 }
 
-fn patched(reader: &impl RowReader, table: TableId, before: &PackedRows, changed: &ChangedKeys) -> Result<ScanOutput> {
+fn patched(
+    reader: &impl RowReader,
+    table: TableId,
+    before: &PackedRows,
+    changed: &ChangedKeys,
+) -> Result<ScanOutput> {
     let (mut found, mut before) = (ScanOutput::up_to(usize::MAX), before.iter().peekable());
     for key in &changed.keys {
         while let Some(row) = before.next_if(|row| row.key < &key[..]) {

@@ -1,25 +1,29 @@
 //! Reading a page of rows at a read point.
 
 use super::keyspace::version_key;
-use super::page_cache::{ScanOutput, RowReader, Scan};
+use super::page_cache::{RowReader, Scan, ScanOutput};
 use super::shared::Shared;
 use super::{local_read, read_history};
 use crate::coordinator::ReadPoint;
 use crate::limits::PAGE_BYTES;
-use crate::mvcc::{Chain, Offer, VersionMeta, Truncations};
+use crate::mvcc::{Chain, Offer, Truncations, VersionMeta};
 use crate::planted::{Bug, planted};
 use crate::record::{Key, PackedRow, PackedRows, SourceTabletId, TableId};
 use crate::tablet::format::{StoredVersion, decode, decode_row};
 use crate::tablet::keys::{self, VersionKey};
 use crate::tablet::store::{Read, Space, Store};
-use crate::tablet::{KeyRange, LocalRead, LocalRows, ReadPage, ReadRequest, Result, TabletError, VersionedRow};
+use crate::tablet::{
+    KeyRange, LocalRead, LocalRows, ReadPage, ReadRequest, Result, TabletError, VersionedRow,
+};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// How many irrelevant versions of a key are skipped one by one before seeking. A seek costs about as much as this many steps. If keys keep needing seeks, fewer steps are tried first.
+/// How many irrelevant versions of a key are skipped one by one before seeking. A seek costs about
+/// as much as this many steps. If keys keep needing seeks, fewer steps are tried first.
 const STEPS_BEFORE_SEEK: usize = 16;
 
-/// Reads a page. The tablet must have received the transaction log up to the read point. If `only` is set, other streams' versions are ignored.
+/// Reads a page. The tablet must have received the transaction log up to the read point. If `only`
+/// is set, other streams' versions are ignored.
 pub(crate) fn page<S: Store>(
     shared: &Shared<S>,
     request: &ReadRequest,
@@ -50,7 +54,8 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
         let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], with_rows: true });
         return local_read::read(shared, &LocalRead { table, at, rows });
     }
-    let (scan, max_bytes) = (Scan { table, at, truncations: shared.truncations() }, max_bytes.min(PAGE_BYTES));
+    let (scan, max_bytes) =
+        (Scan { table, at, truncations: shared.truncations() }, max_bytes.min(PAGE_BYTES));
     let open = || VersionReader::open(shared, request, Arc::clone(&scan.truncations), None);
     if key.is_none() && scan.truncations.are_all_visible(table, at) {
         return shared.store.pages.read(&scan, &after.unwrap_or_default().0, max_bytes, open);
@@ -59,12 +64,20 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
     open()?.rows(from, &below, &mut found).map(|()| found.rows)
 }
 
-/// Like [`packed`], but returns `None` unless the request is for one key that the page cache has. Does not block.
+/// Like [`packed`], but returns `None` unless the request is for one key that the page cache has.
+/// Does not block.
 pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<PackedRows> {
     let (&ReadRequest { table, at, .. }, horizon) = (request, shared.horizon());
-    let key = request.key.as_ref().filter(|_| !request.history && request.after.is_none() && !table.is_local())?;
+    let key = request
+        .key
+        .as_ref()
+        .filter(|_| !request.history && request.after.is_none() && !table.is_local())?;
     let is_retained = horizon.position <= at.position && horizon.time <= at.time;
-    shared.store.pages.row(&Scan { table, at, truncations: shared.truncations() }, &key.0).filter(|_| is_retained)
+    shared
+        .store
+        .pages
+        .row(&Scan { table, at, truncations: shared.truncations() }, &key.0)
+        .filter(|_| is_retained)
 }
 
 /// Returns the bounds of the version keys that a request covers.
@@ -124,7 +137,12 @@ impl PageBuilder {
 }
 
 impl Sink for PageBuilder {
-    fn row(&mut self, key: &[u8], &VersionMeta { time, position, stream, .. }: &VersionMeta, row: &[u8]) -> Result<bool> {
+    fn row(
+        &mut self,
+        key: &[u8],
+        &VersionMeta { time, position, stream, .. }: &VersionMeta,
+        row: &[u8],
+    ) -> Result<bool> {
         self.bytes += key.len() + row.len();
         let (key, row) = (Key(Bytes::copy_from_slice(key)), Some(decode_row(row)?));
         self.page.rows.push(VersionedRow { key, row, time, position, stream });
@@ -150,7 +168,10 @@ struct Best<T> {
 }
 
 impl<V: Read> VersionReader<V> {
-    /// The order matters. The truncations are taken before the view, so one that is garbage-collected later has removed nothing that the view still contains. They include those of the read point, because its position has been received. The horizon is checked after the view is taken, so it covers everything deleted before that.
+    /// The order matters. The truncations are taken before the view, so one that is
+    /// garbage-collected later has removed nothing that the view still contains. They include those
+    /// of the read point, because its position has been received. The horizon is checked after the
+    /// view is taken, so it covers everything deleted before that.
     fn open<S: Store<View = V>>(
         shared: &Shared<S>,
         &ReadRequest { table, at, .. }: &ReadRequest,
@@ -207,7 +228,8 @@ impl<V: Read> VersionReader<V> {
                     continue;
                 }
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
-                let (stamp, row_bytes) = (version.stamp(time, stream), version.row.map_or(0, |row| row.0.len()));
+                let (stamp, row_bytes) =
+                    (version.stamp(time, stream), version.row.map_or(0, |row| row.0.len()));
                 match chain.offer(&stamp) {
                     Offer::Best => best = Some(Best { value, row_bytes, stamp }),
                     Offer::Skipped if stamp.position > at.position => sink.changes_later(&row),
@@ -233,7 +255,9 @@ fn emit_row(
     best: Option<Best<impl AsRef<[u8]>>>,
     sink: &mut impl Sink,
 ) -> Result<bool> {
-    let Some(best) = best.filter(|_| chain.is_some_and(|chain| chain.has_row())) else { return Ok(false) };
+    let Some(best) = best.filter(|_| chain.is_some_and(|chain| chain.has_row())) else {
+        return Ok(false);
+    };
     let value = best.value.as_ref();
     sink.row(key, &best.stamp, &value[value.len() - best.row_bytes..])
 }

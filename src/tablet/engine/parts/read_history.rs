@@ -63,9 +63,16 @@ fn emit_history<V: Read>(
         match event {
             KeyEvent::Removed(by) => removed_from = Some(by),
             KeyEvent::Version(index) => {
-                let (Some(stamp), Some(value)) = (chain.get(index), values.get(index)) else { continue };
-                let to_row =
-                    |row, time, position| VersionedRow { key: key.clone(), row, time, position, stream: stamp.stream };
+                let (Some(stamp), Some(value)) = (chain.get(index), values.get(index)) else {
+                    continue;
+                };
+                let to_row = |row, time, position| VersionedRow {
+                    key: key.clone(),
+                    row,
+                    time,
+                    position,
+                    stream: stamp.stream,
+                };
                 if let Some(by) = removed_from.take() {
                     out.page.rows.push(to_row(None, by.time, by.position));
                 }

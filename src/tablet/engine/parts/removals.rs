@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Removals {
     /// The number of pending removals, by table part. Never zero.
     pending: BTreeMap<TablePart, u64>,
-    /// The last removed row for each content. The rows before it are mostly deleted, so without this hint, removing many identical rows one by one would rescan all those already removed.
+    /// The last removed row for each content. The rows before it are mostly deleted, so without
+    /// this hint, removing many identical rows one by one would rescan all those already removed.
     last: FxHashMap<(TableId, Vec<u8>), Vec<u8>>,
 }
 
@@ -39,13 +40,19 @@ impl Removals {
 
     /// Rejects a stream that removed a row that the tablet does not have.
     pub(crate) fn check<S: Store>(&self, lookup: &Lookup<'_, S>, stream: SourceTabletId) -> Result {
-        let pending = self.pending.keys().find(|(table, part_stream)| *part_stream == stream && !lookup.expects_copy((*table, stream)));
+        let pending = self.pending.keys().find(|(table, part_stream)| {
+            *part_stream == stream && !lookup.expects_copy((*table, stream))
+        });
         let Some((table, _)) = pending else { return Ok(()) };
         let name = lookup.schemas.name(*table);
-        Err(TabletError::Refused(format!(
-            "stream {stream} removed a row of table {name}, which has no primary key, and no such row is here: a column of \
-             it came and went in between, or rows were lost; untorn recopy --table {name} copies it anew, and the stream goes on"
-        ).into()))
+        Err(TabletError::Refused(
+            format!(
+                "stream {stream} removed a row of table {name}, which has no primary key, and no \
+             such row is here: a column of it came and went in between, or rows were lost; \
+             untorn recopy --table {name} copies it anew, and the stream goes on"
+            )
+            .into(),
+        ))
     }
 
     /// Returns the key of a row with this content that exists at a time.
@@ -76,7 +83,12 @@ impl Removals {
     }
 
     /// Discards a table part's pending removals, because another copy replaces its rows.
-    pub(crate) fn discard_part<S: Store>(&mut self, store: &S, batch: &mut StoreBatch, part: TablePart) -> Result {
+    pub(crate) fn discard_part<S: Store>(
+        &mut self,
+        store: &S,
+        batch: &mut StoreBatch,
+        part: TablePart,
+    ) -> Result {
         if !self.has_pending(part) {
             return Ok(());
         }

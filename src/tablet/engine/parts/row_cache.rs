@@ -1,4 +1,5 @@
-//! A size-limited cache of the newest version of keys in local tables. A cached version is read on the caller's task, whereas a store lookup searches each of the store's files on another thread.
+//! A size-limited cache of the newest version of keys in local tables. A cached version is read on
+//! the caller's task, whereas a store lookup searches each of the store's files on another thread.
 
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, TableId};
@@ -36,15 +37,20 @@ pub(crate) struct RowCache {
 
 impl RowCache {
     pub(crate) fn new(capacity_bytes: usize) -> Self {
-        let (entries, lifecycle) = (capacity_bytes / (2 * ENTRY_OVERHEAD_BYTES), DefaultLifecycle::default());
-        Self { rows: Cache::with(entries, capacity_bytes as u64, ByBytes, FxBuildHasher, lifecycle), steps: 0 }
+        let (entries, lifecycle) =
+            (capacity_bytes / (2 * ENTRY_OVERHEAD_BYTES), DefaultLifecycle::default());
+        Self {
+            rows: Cache::with(entries, capacity_bytes as u64, ByBytes, FxBuildHasher, lifecycle),
+            steps: 0,
+        }
     }
 
     pub(crate) fn get(&self, table: TableId, key: &[u8]) -> Option<&RowVersion> {
         self.rows.get(&(table, key.into()))
     }
 
-    /// Caches newly written versions. Called after the store has them, and before the tablet advances its received position.
+    /// Caches newly written versions. Called after the store has them, and before the tablet
+    /// advances its received position.
     pub(crate) fn written(&mut self, versions: Vec<(RowKey, RowVersion)>) {
         self.steps += 1;
         for (key, version) in versions {
@@ -54,7 +60,8 @@ impl RowCache {
         }
     }
 
-    /// Returns the step count, which a reader saves before it takes its view of the store and passes to [`Self::insert_if_current`].
+    /// Returns the step count, which a reader saves before it takes its view of the store and
+    /// passes to [`Self::insert_if_current`].
     pub(crate) fn steps(&self) -> u64 {
         self.steps
     }

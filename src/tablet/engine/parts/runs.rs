@@ -1,8 +1,14 @@
 //! Storing the provisional records of many small branches under one key.
 //!
-//! Most transactions are small, and are decided shortly after they arrive. With individual keys, their records would cost a write, a read and a delete per transaction and tablet, which is more than the resulting versions cost. So the records of the small branches that start in one batch are stored as one value, a **run**. A run is deleted with its last branch. Until then, a small companion key lists the remaining branches, so that a crash restores no decided one. The newest runs are also cached in memory.
+//! Most transactions are small, and are decided shortly after they arrive. With individual keys,
+//! their records would cost a write, a read and a delete per transaction and tablet, which is more
+//! than the resulting versions cost. So the records of the small branches that start in one batch
+//! are stored as one value, a **run**. A run is deleted with its last branch. Until then, a small
+//! companion key lists the remaining branches, so that a crash restores no decided one. The newest
+//! runs are also cached in memory.
 //!
-//! A branch that waits for a long time would keep its entire run on disk. So when a run is evicted from memory with few branches remaining, they get individual keys and the run is deleted.
+//! A branch that waits for a long time would keep its entire run on disk. So when a run is evicted
+//! from memory with few branches remaining, they get individual keys and the run is deleted.
 
 use super::keyspace::{branch_of, scan};
 use crate::limits::{RUN_BYTES, RUN_RECORD_BYTES_MAX};
@@ -72,7 +78,8 @@ impl RemainingBranches {
 /// The in-memory state of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    /// For each branch, the position at which it opened and the end offset of its record. Both are ascending.
+    /// For each branch, the position at which it opened and the end offset of its record. Both are
+    /// ascending.
     branches: Vec<(OpId, u32)>,
     remaining: RemainingBranches,
     /// The records, while they are cached in memory.
@@ -95,11 +102,14 @@ impl Run {
 
     fn remaining(&self) -> impl Iterator<Item = (OpId, Range<usize>)> {
         let opened = self.branches.iter().map(|(opened, _)| *opened).enumerate();
-        opened.filter(|(index, _)| self.remaining.has(*index)).map(|(place, opened)| (opened, self.record(place)))
+        opened
+            .filter(|(index, _)| self.remaining.has(*index))
+            .map(|(place, opened)| (opened, self.record(place)))
     }
 }
 
-/// A tablet's runs, each keyed by its last branch. The runs of one stream do not overlap, so only the first run at or after a branch can contain it.
+/// A tablet's runs, each keyed by its last branch. The runs of one stream do not overlap, so only
+/// the first run at or after a branch can contain it.
 #[derive(Default, Debug)]
 pub(crate) struct Runs {
     runs: BTreeMap<BranchId, Run>,
@@ -111,9 +121,11 @@ pub(crate) struct Runs {
 }
 
 impl Runs {
-    /// Locates a branch's record. A branch that was removed may reappear with other writes, and then has its own key.
+    /// Locates a branch's record. A branch that was removed may reappear with other writes, and
+    /// then has its own key.
     fn find(&self, branch: BranchId) -> Option<(BranchId, &Run, usize)> {
-        let (&id, run) = self.runs.range(branch..).next().filter(|(id, _)| id.stream == branch.stream)?;
+        let (&id, run) =
+            self.runs.range(branch..).next().filter(|(id, _)| id.stream == branch.stream)?;
         let index = run.index_of(branch.opened).filter(|place| run.remaining.has(*place))?;
         Some((id, run, index))
     }
@@ -174,23 +186,35 @@ impl Runs {
         for entry in scan(store, KeyKind::Run) {
             let (key, value) = entry?;
             let id = branch_of(key.as_ref()).ok_or_else(damaged)?;
-            let StoredRun { branches, records } = decode("a run of provisional records", value.as_ref())?;
+            let StoredRun { branches, records } =
+                decode("a run of provisional records", value.as_ref())?;
             let remaining = match store.get(Space::Undecided, &keys::run_remaining(id))? {
-                Some(stored) => RemainingBranches(decode("what is left of a run", stored.as_ref())?),
+                Some(stored) => {
+                    RemainingBranches(decode("what is left of a run", stored.as_ref())?)
+                }
                 None => RemainingBranches::all(branches.len()),
             };
             let run = Run { branches, remaining, records: None };
             for (opened, record) in run.remaining() {
                 let bytes = records.0.get(record).ok_or_else(damaged)?;
-                visit(BranchId { opened, ..id }, &ProvisionalRecord::decode_from_run(bytes)?, bytes.len())?;
+                visit(
+                    BranchId { opened, ..id },
+                    &ProvisionalRecord::decode_from_run(bytes)?,
+                    bytes.len(),
+                )?;
             }
             runs.runs.insert(id, run);
         }
         Ok(runs)
     }
 
-    /// Evicts the oldest runs until at most `max_bytes` are cached. Runs with little remaining data are dissolved and returned: pass them to [`Runs::written`] once `changes` is stored.
-    pub(crate) fn evict(&mut self, max_bytes: usize, changes: &mut StoreBatch) -> Result<Vec<BranchId>> {
+    /// Evicts the oldest runs until at most `max_bytes` are cached. Runs with little remaining data
+    /// are dissolved and returned: pass them to [`Runs::written`] once `changes` is stored.
+    pub(crate) fn evict(
+        &mut self,
+        max_bytes: usize,
+        changes: &mut StoreBatch,
+    ) -> Result<Vec<BranchId>> {
         let mut dissolved = Vec::new();
         while self.bytes_in_memory > max_bytes
             && let Some((id, records)) = self.evict_oldest()
@@ -200,9 +224,11 @@ impl Runs {
             if 4 * remaining_bytes >= run.bytes() {
                 continue;
             }
-            // The individual keys are written first, because they sort first. A reader may see part of the batch, and looks for them if the run is missing.
+            // The individual keys are written first, because they sort first. A reader may see part
+            // of the batch, and looks for them if the run is missing.
             for (opened, record) in run.remaining() {
-                let record = ProvisionalRecord::decode_from_run(records.get(record).unwrap_or_default())?;
+                let record =
+                    ProvisionalRecord::decode_from_run(records.get(record).unwrap_or_default())?;
                 let standalone_key = keys::provisional(BranchId { opened, ..id }, 0);
                 changes.put(Space::Undecided, standalone_key, encode(&record)?);
             }
@@ -223,7 +249,8 @@ impl Runs {
         }
     }
 
-    /// Adds the removal of these branches to the batch. Returns what remains of their runs, for [`Runs::finish_removal`].
+    /// Adds the removal of these branches to the batch. Returns what remains of their runs, for
+    /// [`Runs::finish_removal`].
     pub(crate) fn prepare_removal(
         &self,
         removed: &[BranchId],
@@ -244,7 +271,11 @@ impl Runs {
     }
 
     /// Updates the state after the removal of these branches has been stored.
-    pub(crate) fn finish_removal(&mut self, touched: BTreeMap<BranchId, RemainingBranches>, removed: &[BranchId]) {
+    pub(crate) fn finish_removal(
+        &mut self,
+        touched: BTreeMap<BranchId, RemainingBranches>,
+        removed: &[BranchId],
+    ) {
         for branch in removed {
             self.continued.remove(branch);
         }
@@ -274,9 +305,15 @@ impl RunBuilder {
         self.branches.is_empty()
     }
 
-    /// Adds the record of a branch that starts in this batch, if it is small. Returns its size if it was added.
-    pub(crate) fn try_add(&mut self, opened: OpId, record: &ProvisionalRecord<'_>) -> Result<Option<u64>> {
-        let (ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes)) = record else {
+    /// Adds the record of a branch that starts in this batch, if it is small. Returns its size if
+    /// it was added.
+    pub(crate) fn try_add(
+        &mut self,
+        opened: OpId,
+        record: &ProvisionalRecord<'_>,
+    ) -> Result<Option<u64>> {
+        let (ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes)) = record
+        else {
             return Ok(None);
         };
         if writes.iter().map(StoredWrite::bytes).sum::<usize>() > RUN_RECORD_BYTES_MAX {
@@ -289,7 +326,11 @@ impl RunBuilder {
     }
 
     /// Adds the runs to `changes`. Pass the result to [`Runs::written`] once they are stored.
-    pub(crate) fn write(mut self, stream: SourceTabletId, changes: &mut StoreBatch) -> Result<Vec<(BranchId, Run)>> {
+    pub(crate) fn write(
+        mut self,
+        stream: SourceTabletId,
+        changes: &mut StoreBatch,
+    ) -> Result<Vec<(BranchId, Run)>> {
         // The branches were added in the order in which their transactions ended.
         self.branches.sort_unstable_by_key(|(opened, _)| *opened);
         let (mut runs, last) = (Vec::new(), self.branches.last().map(|(opened, _)| *opened));
@@ -301,19 +342,28 @@ impl RunBuilder {
                 continue;
             }
             let id = BranchId { stream, opened };
-            let stored = StoredRun { branches: std::mem::take(&mut branches), records: Raw(&records) };
+            let stored =
+                StoredRun { branches: std::mem::take(&mut branches), records: Raw(&records) };
             changes.put(Space::Undecided, keys::run(id), encode(&stored)?);
             let StoredRun { mut branches, .. } = stored;
             branches.shrink_to_fit();
             let remaining = RemainingBranches::all(branches.len());
-            runs.push((id, Run { branches, remaining, records: Some(std::mem::take(&mut records).into()) }));
+            runs.push((
+                id,
+                Run { branches, remaining, records: Some(std::mem::take(&mut records).into()) },
+            ));
         }
         Ok(runs)
     }
 }
 
-/// Returns a branch's first record, if it is in a run. The lock is not held while the store is read.
-pub(crate) fn record_in_run<S: Store>(runs: &Mutex<Runs>, store: &S, branch: BranchId) -> Result<Option<Bytes>> {
+/// Returns a branch's first record, if it is in a run. The lock is not held while the store is
+/// read.
+pub(crate) fn record_in_run<S: Store>(
+    runs: &Mutex<Runs>,
+    store: &S,
+    branch: BranchId,
+) -> Result<Option<Bytes>> {
     let (id, record) = match runs.lock().find(branch) {
         Some((id, run, index)) => match &run.records {
             Some(records) => return Ok(Some(records.slice(run.record(index)))),
@@ -346,7 +396,8 @@ mod tests {
     use super::*;
     use crate::coordinator::{Decided, ReadPoint, Work};
     use crate::record::{
-        Cell, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row, TransactionId, Write, WriteOp,
+        Cell, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row, TransactionId, Write,
+        WriteOp,
     };
     use crate::tablet::engine::Engine;
     use crate::tablet::engine::crash_tests::{S1, TABLE, batch, running, schema};
@@ -362,8 +413,13 @@ mod tests {
     fn branches(term: u64, count: u64) -> ProvisionalBatch {
         let branch = |index: u64| {
             let name = format!("{term}-{index}");
-            let (key, cells) = (Key::from_columns([name.as_bytes()]), vec![Cell::Text(name.into()), Cell::Null]);
-            let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None, is_insert: false };
+            let (key, cells) =
+                (Key::from_columns([name.as_bytes()]), vec![Cell::Text(name.into()), Cell::Null]);
+            let op = WriteOp::Put {
+                row: Row { schema_version: 1, cells },
+                fill_from: None,
+                is_insert: false,
+            };
             let writes = vec![Write { at: OpId::new(term, index), table: TABLE, key, op }];
             BranchWrites { branch: opened(term, index), xid: 0, writes, adopt: None }
         };
@@ -388,7 +444,12 @@ mod tests {
 
     async fn commit(tablet: &dyn TabletLeader, position: u64, branch: BranchId) {
         let (transaction, time) = (TransactionId(position), HybridTime::from_u64(position));
-        decide(tablet, position, Work::Commit { transaction, time, branches: vec![branch], tablets: vec![] }).await;
+        decide(
+            tablet,
+            position,
+            Work::Commit { transaction, time, branches: vec![branch], tablets: vec![] },
+        )
+        .await;
     }
 
     async fn decide(tablet: &dyn TabletLeader, position: u64, work: Work) {
@@ -412,7 +473,8 @@ mod tests {
 
     async fn rows_of(tablet: &dyn TabletLeader, position: u64, key: Option<Key>) -> usize {
         let at = ReadPoint { position: LogPosition(position), time: HybridTime::MAX };
-        let request = ReadRequest { table: TABLE, at, key, after: None, history: false, max_bytes: 1 << 20 };
+        let request =
+            ReadRequest { table: TABLE, at, key, after: None, history: false, max_bytes: 1 << 20 };
         tablet.read(request).await.unwrap().rows.len()
     }
 

@@ -24,7 +24,8 @@ use tokio::sync::watch;
 pub(crate) struct Shared<S> {
     pub(crate) store: WatchedStore<S>,
     pub(crate) rows: Mutex<RowCache>,
-    /// How far the tablet has received the transaction log. The worker sets it, and readers wait for it.
+    /// How far the tablet has received the transaction log. The worker sets it, and readers wait
+    /// for it.
     pub(crate) received: watch::Sender<LogPosition>,
     /// How far the tablet's WAL is written and durable.
     pub(crate) wal: watch::Sender<WalEnds>,
@@ -69,7 +70,8 @@ impl<S> Shared<S> {
         self.truncations().switches().next().is_some()
     }
 
-    /// Returns the last time at which rows appeared or disappeared without records in the tablet's WAL.
+    /// Returns the last time at which rows appeared or disappeared without records in the tablet's
+    /// WAL.
     pub(crate) fn last_switch(&self) -> HybridTime {
         self.truncations().switches().map(|(.., switch)| switch.time).max().unwrap_or_default()
     }
@@ -102,18 +104,33 @@ impl<S: Store> Shared<S> {
     }
 
     /// Returns a branch's provisional record with this number, if there is one.
-    pub(crate) fn record(&self, branch: BranchId, number: u32) -> Result<Option<StoredRecord<S::Slice>>> {
+    pub(crate) fn record(
+        &self,
+        branch: BranchId,
+        number: u32,
+    ) -> Result<Option<StoredRecord<S::Slice>>> {
         if number == 0
             && let Some(record) = record_in_run(&self.runs, &self.store, branch)?
         {
             return Ok(Some(StoredRecord::InRun(record)));
         }
-        Ok(self.store.get(Space::Undecided, &keys::provisional(branch, number))?.map(StoredRecord::Standalone))
+        Ok(self
+            .store
+            .get(Space::Undecided, &keys::provisional(branch, number))?
+            .map(StoredRecord::Standalone))
     }
 
     /// Like [`Shared::record`], for callers that do not know how many records the branch has.
-    pub(crate) fn probe_record(&self, branch: BranchId, number: u32) -> Result<Option<StoredRecord<S::Slice>>> {
-        if number > 0 && !self.runs().is_continued(branch) { Ok(None) } else { self.record(branch, number) }
+    pub(crate) fn probe_record(
+        &self,
+        branch: BranchId,
+        number: u32,
+    ) -> Result<Option<StoredRecord<S::Slice>>> {
+        if number > 0 && !self.runs().is_continued(branch) {
+            Ok(None)
+        } else {
+            self.record(branch, number)
+        }
     }
 
     /// Calls `visit` for every write of a branch, in order.
@@ -150,7 +167,11 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
         let (time, position) = rest.u64().zip(rest.u64()).ok_or_else(|| damaged("truncation"))?;
         let (time, position) = (HybridTime::from_u64(time), LogPosition(position));
         // Most truncations have no XID.
-        let xid = if value.as_ref().is_empty() { 0 } else { decode("a truncation's number", value.as_ref())? };
+        let xid = if value.as_ref().is_empty() {
+            0
+        } else {
+            decode("a truncation's number", value.as_ref())?
+        };
         truncations.insert(table, stream, Truncation { time, position, xid });
     }
     for entry in scan(store, KeyKind::TableSwitch) {
@@ -164,7 +185,12 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
         let (key, value) = entry?;
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;
         let base = HybridTime::from_u64(rest.u64().ok_or_else(|| damaged("snapshot"))?);
-        truncations.insert_snapshot(table, stream, base, Arc::new(decode("what a snapshot sees", value.as_ref())?));
+        truncations.insert_snapshot(
+            table,
+            stream,
+            base,
+            Arc::new(decode("what a snapshot sees", value.as_ref())?),
+        );
     }
     Ok(truncations)
 }

@@ -2,7 +2,9 @@
 
 use super::row_cache::{RowKey, RowVersion};
 use crate::mvcc::{SwitchAt, Truncation};
-use crate::record::{BranchId, HybridTime, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
+use crate::record::{
+    BranchId, HybridTime, LogPosition, OpId, SourceTabletId, TableId, TransactionId,
+};
 use crate::tablet::store::StoreBatch;
 use rustc_hash::FxHashMap;
 
@@ -20,7 +22,8 @@ pub(crate) struct Step {
     pub(crate) local_applied: Option<HybridTime>,
     /// The step's versions in local tables.
     pub(crate) local_rows: Vec<(RowKey, RowVersion)>,
-    /// The branches being applied, if their effect depends on the stored rows. Recovery after a crash must know that they were partially written.
+    /// The branches being applied, if their effect depends on the stored rows. Recovery after a
+    /// crash must know that they were partially written.
     pub(crate) in_progress: Vec<BranchId>,
 }
 
@@ -32,7 +35,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) position: LogPosition,
     /// The branch whose writes are being applied. Set before its first write.
     pub(crate) branch: BranchId,
-    /// The transaction's XID, if the current write's table is being copied and the XID determines whether the copy includes the write. Otherwise 0.
+    /// The transaction's XID, if the current write's table is being copied and the XID determines
+    /// whether the copy includes the write. Otherwise 0.
     pub(crate) xid: u32,
     /// Whether the transaction wrote to this tablet through more than one stream.
     pub(crate) several_streams: bool,
@@ -55,7 +59,8 @@ impl<'a> ApplyContext<'a> {
         branches: &[BranchId],
         one_writer: bool,
     ) -> Self {
-        let several_streams = branches.iter().any(|branch| Some(branch.stream) != branches.first().map(|b| b.stream));
+        let several_streams =
+            branches.iter().any(|branch| Some(branch.stream) != branches.first().map(|b| b.stream));
         Self {
             step,
             transaction,
@@ -73,10 +78,12 @@ impl<'a> ApplyContext<'a> {
     }
 }
 
-/// The rows that a step writes and that lookups cannot see yet, each with its stream and time, or `None` if the key is deleted.
+/// The rows that a step writes and that lookups cannot see yet, each with its stream and time, or
+/// `None` if the key is deleted.
 pub(crate) type UnwrittenRows = FxHashMap<(TableId, Vec<u8>), Option<(SourceTabletId, HybridTime)>>;
 
-/// State for a transaction that changes keys: the old key may be deleted before the new key's write is filled from it.
+/// State for a transaction that changes keys: the old key may be deleted before the new key's write
+/// is filled from it.
 #[derive(Default)]
 pub(crate) struct FillContext {
     /// Rows that the transaction wrote and then deleted, by stream, table and key.
@@ -94,7 +101,8 @@ pub(crate) struct WaitingRow {
     pub(crate) row: Vec<u8>,
 }
 
-/// A position in the WAL: the last index at or before it, and the total size of the records up to there.
+/// A position in the WAL: the last index at or before it, and the total size of the records up to
+/// there.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct WalPosition {
     pub(crate) index: u64,

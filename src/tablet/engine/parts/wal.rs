@@ -1,6 +1,10 @@
-//! The tablet's WAL: the applied changes as a stream that a CDC service serves, so that a replica can be a source.
+//! The tablet's WAL: the applied changes as a stream that a CDC service serves, so that a replica
+//! can be a source.
 //!
-//! Records have the indexes 1, 2, 3, … and are stored in wire format. A transaction's records are written in or before the step that deletes its provisional records, and [`KeyKind::WalEnd`] advances in that step. After a crash, anything beyond it is a partial transaction, which is deleted and rewritten when the transaction is applied again.
+//! Records have the indexes 1, 2, 3, … and are stored in wire format. A transaction's records are
+//! written in or before the step that deletes its provisional records, and [`KeyKind::WalEnd`]
+//! advances in that step. After a crash, anything beyond it is a partial transaction, which is
+//! deleted and rewritten when the transaction is applied again.
 
 use super::schemas::Schemas;
 use super::step::{Step, WalPosition};
@@ -19,7 +23,8 @@ use tokio::sync::watch;
 
 /// The term of every position. A WAL only ever has one writer, and its indexes are never reused.
 pub(crate) const TERM: u64 = 1;
-/// The maximum ratio of trimmed to written records (or bytes). Greater than 1, so that trimming keeps up.
+/// The maximum ratio of trimmed to written records (or bytes). Greater than 1, so that trimming
+/// keeps up.
 const TRIMMED_PER_WRITTEN: u64 = 2;
 
 /// The positions that WAL readers wait for. Set by the worker.
@@ -55,7 +60,8 @@ pub(crate) struct TabletWal {
 pub(crate) enum WalTransaction {
     /// A transaction from the transaction log, with the same ID on all of its tablets.
     Decided(TransactionId),
-    /// The deletes that a truncation at this time causes for that transaction's rows on this tablet. They form a separate transaction on each tablet (see `operations/truncate.rs`).
+    /// The deletes that a truncation at this time causes for that transaction's rows on this
+    /// tablet. They form a separate transaction on each tablet (see `operations/truncate.rs`).
     Removed(TransactionId, HybridTime, ReplicaTabletId),
     /// A local commit or drop, identified by its unique time.
     Local(HybridTime),
@@ -73,7 +79,8 @@ fn transaction_id(transaction: WalTransaction) -> Option<cdc::SourceTransactionI
     Some(cdc::SourceTransactionId { id: id.into(), incarnation: 0 })
 }
 
-/// Returns a tablet's name as a source: its ID in the transaction log, which all tablets of that log agree on.
+/// Returns a tablet's name as a source: its ID in the transaction log, which all tablets of that
+/// log agree on.
 pub(crate) fn tablet_name(id: ReplicaTabletId) -> String {
     id.to_string()
 }
@@ -95,11 +102,13 @@ pub(crate) fn schema_record(schema: &TableSchema) -> cdc::Schema {
 /// Decodes a stored WAL record. Also returns its size.
 pub(crate) fn stored_record(value: &[u8]) -> Result<(cdc::CdcRecord, usize)> {
     let bytes = decode::<StoredWal<'_>>("a WAL record", value)?.record.0;
-    let record = cdc::CdcRecord::decode(bytes).map_err(|e| TabletError::Poisoned(format!("a WAL record: {e}")))?;
+    let record = cdc::CdcRecord::decode(bytes)
+        .map_err(|e| TabletError::Poisoned(format!("a WAL record: {e}")))?;
     Ok((record, bytes.len()))
 }
 
-/// Converts a key to its CDC form. A local table's key is encoded for sorting, so its text values are taken from the row.
+/// Converts a key to its CDC form. A local table's key is encoded for sorting, so its text values
+/// are taken from the row.
 pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> Vec<Bytes> {
     let Some(row) = row.filter(|_| schema.table.is_local()) else {
         return key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect();
@@ -182,7 +191,11 @@ impl TabletWal {
         let index = self.at.index + 1;
         let at = Some(cdc::OpId { term: TERM, index });
         let bytes = cdc::CdcRecord { at, record: Some(record) }.encode_to_vec();
-        batch.put(Space::Wal, keys::wal(index), encode(&StoredWal { offset: self.at.bytes, record: Raw(&bytes) })?);
+        batch.put(
+            Space::Wal,
+            keys::wal(index),
+            encode(&StoredWal { offset: self.at.bytes, record: Raw(&bytes) })?,
+        );
         self.at = WalPosition { index, bytes: self.at.bytes + bytes.len() as u64 };
         Ok(())
     }
@@ -217,8 +230,11 @@ impl TabletWal {
     ) -> Result {
         use cdc::write::Operation;
         let row = row.map(|row| decode_row(row.0)).transpose()?;
-        let Some(schema) = schemas.get(write.table, row.as_ref().map(|row| row.schema_version)) else {
-            return Err(TabletError::Refused(format!("the shape of table {} is not known here", write.table).into()));
+        let Some(schema) = schemas.get(write.table, row.as_ref().map(|row| row.schema_version))
+        else {
+            return Err(TabletError::Refused(
+                format!("the shape of table {} is not known here", write.table).into(),
+            ));
         };
         let table = schema.name.clone();
         if self.written_schemas.insert((schema.table, schema.version)) {
@@ -231,12 +247,18 @@ impl TabletWal {
             (_, Some(row)) => Operation::Put(row.into()),
             (_, None) => Operation::Delete(cdc::Delete {}),
         };
-        let record = cdc::Write { transaction: transaction_id(transaction), table, key, operation: Some(operation) };
+        let record = cdc::Write {
+            transaction: transaction_id(transaction),
+            table,
+            key,
+            operation: Some(operation),
+        };
         self.records += 1;
         self.append(&mut step.batch, Record::Write(record))
     }
 
-    /// Appends the Applying and Commit records that end a transaction. They take effect once the WAL's end is advanced past them ([`TabletWal::advance_end`]).
+    /// Appends the Applying and Commit records that end a transaction. They take effect once the
+    /// WAL's end is advanced past them ([`TabletWal::advance_end`]).
     pub(crate) fn commit(
         &mut self,
         step: &mut Step,
@@ -249,7 +271,8 @@ impl TabletWal {
         let transaction = transaction_id(id);
         let applying = cdc::Applying { transaction: transaction.clone(), records };
         // All involved tablets must write identical Commit records, so none includes record counts.
-        let involved = |&tablet: &_| cdc::InvolvedTablet { tablet: tablet_name(tablet), records: None };
+        let involved =
+            |&tablet: &_| cdc::InvolvedTablet { tablet: tablet_name(tablet), records: None };
         let involved = tablets.iter().map(involved).collect();
         let commit = cdc::Commit { transaction, commit_hybrid_time: time.to_u64(), involved };
         self.append(&mut step.batch, Record::Applying(applying))?;
@@ -259,11 +282,16 @@ impl TabletWal {
     /// Advances the WAL's end past everything appended so far, once this step is written.
     pub(crate) fn advance_end(&self, step: &mut Step) -> Result {
         step.wal_end = Some(self.at);
-        step.batch.put(Space::Wal, KeyKind::WalEnd.single_key(), encode(&(self.at.index, self.at.bytes, self.newest))?);
+        step.batch.put(
+            Space::Wal,
+            KeyKind::WalEnd.single_key(),
+            encode(&(self.at.index, self.at.bytes, self.newest))?,
+        );
         Ok(())
     }
 
-    /// Appends a SafeTime record, which states that the WAL contains everything committed at or before `time`.
+    /// Appends a SafeTime record, which states that the WAL contains everything committed at or
+    /// before `time`.
     pub(crate) fn safe_time(&mut self, step: &mut Step, time: HybridTime) -> Result {
         let record = Record::SafeTime(cdc::SafeTime { hybrid_time: time.to_u64() });
         self.append(&mut step.batch, record)?;
@@ -277,7 +305,9 @@ impl TabletWal {
         self.advance_end(step)
     }
 
-    /// Trims the records that every reader has acknowledged and those that exceed `max_bytes`, in proportion to what was written since `before`. If a first reader `needs_copy` anyway, nothing is retained for it.
+    /// Trims the records that every reader has acknowledged and those that exceed `max_bytes`, in
+    /// proportion to what was written since `before`. If a first reader `needs_copy` anyway,
+    /// nothing is retained for it.
     pub(crate) fn trim<S: Store>(
         &mut self,
         step: &mut Step,
@@ -291,10 +321,13 @@ impl TabletWal {
             acknowledged => acknowledged.unwrap_or_default(),
         };
         let bytes_through = |index: u64| match store.get(Space::Wal, &keys::wal(index + 1))? {
-            Some(next) => Ok::<_, TabletError>(decode::<StoredWal<'_>>("a WAL record", next.as_ref())?.offset),
+            Some(next) => {
+                Ok::<_, TabletError>(decode::<StoredWal<'_>>("a WAL record", next.as_ref())?.offset)
+            }
             None => Ok(self.end.bytes),
         };
-        // Finds the first index, starting at `from`, up to which the WAL has at least `bytes` bytes.
+        // Finds the first index, starting at `from`, up to which the WAL has at least `bytes`
+        // bytes.
         let first = |from: u64, bytes: u64| {
             let (mut from, mut above) = (from, self.end.index);
             while from < above {
@@ -310,11 +343,16 @@ impl TabletWal {
         // Trim no more than the size limit requires, so that nearly current readers can continue.
         let excess_bytes = self.end.bytes.saturating_sub(max_bytes);
         let trimmable = acknowledged.min(self.end.index).max(self.trimmed.index);
-        let target = if self.trimmed.bytes < excess_bytes { first(trimmable, excess_bytes)? } else { trimmable };
+        let target = if self.trimmed.bytes < excess_bytes {
+            first(trimmable, excess_bytes)?
+        } else {
+            trimmable
+        };
         // Limit the work in proportion to what was written, by count or by bytes.
         let paced_index = self.trimmed.index + (self.at.index - before.index) * TRIMMED_PER_WRITTEN;
         let bytes = self.trimmed.bytes + (self.at.bytes - before.bytes) * TRIMMED_PER_WRITTEN;
-        let upto = if target > paced_index { target.min(first(paced_index, bytes)?) } else { target };
+        let upto =
+            if target > paced_index { target.min(first(paced_index, bytes)?) } else { target };
         if upto <= self.trimmed.index {
             return Ok(());
         }
@@ -326,7 +364,8 @@ impl TabletWal {
         Ok(())
     }
 
-    /// Trims up to `limit` more records from a WAL that is no longer written. Returns whether there were any.
+    /// Trims up to `limit` more records from a WAL that is no longer written. Returns whether there
+    /// were any.
     pub(crate) fn trim_rest(&mut self, batch: &mut StoreBatch, limit: u64) -> bool {
         let (from, upto) = (self.trimmed.index + 1, self.end.index.min(self.trimmed.index + limit));
         (from..=upto).for_each(|index| batch.delete(Space::Wal, keys::wal(index)));

@@ -1,7 +1,7 @@
 //! The readers of the tablet's WAL, and their positions.
 
 use super::keyspace::scan;
-use crate::limits::{READER_INACTIVE_TICKS, READER_IDLE_TICKS};
+use crate::limits::{READER_IDLE_TICKS, READER_INACTIVE_TICKS};
 use crate::record::HybridTime;
 use crate::tablet::Result;
 use crate::tablet::change_log::TRANSIENT_READER_PREFIX;
@@ -65,14 +65,16 @@ impl WalReaders {
         Ok(())
     }
 
-    /// Ages the readers. Removes idle transient readers, and all readers that have not reached `min_index`.
+    /// Ages the readers. Removes idle transient readers, and all readers that have not reached
+    /// `min_index`.
     pub(crate) fn tick(&mut self, batch: &mut StoreBatch, min_index: u64) {
         self.readers.retain(|name, (index, idle_ticks)| {
             *idle_ticks = idle_ticks.saturating_add(1);
             if *index < min_index {
                 batch.delete(Space::Wal, keys::wal_reader(name));
             }
-            *index >= min_index && (*idle_ticks <= READER_IDLE_TICKS || !name.starts_with(TRANSIENT_READER_PREFIX))
+            *index >= min_index
+                && (*idle_ticks <= READER_IDLE_TICKS || !name.starts_with(TRANSIENT_READER_PREFIX))
         });
     }
 
@@ -80,7 +82,9 @@ impl WalReaders {
     pub(crate) fn record_safe_time(&mut self, index: u64, time: HybridTime, trimmed: u64) {
         let before = self.safe_times.iter().rev().nth(1);
         let last = self.safe_times.back().zip(before);
-        if last.is_some_and(|(last, before)| last.1.micros().saturating_sub(before.1.micros()) < SAFE_TIME_INTERVAL_MICROS) {
+        if last.is_some_and(|(last, before)| {
+            last.1.micros().saturating_sub(before.1.micros()) < SAFE_TIME_INTERVAL_MICROS
+        }) {
             self.safe_times.pop_back();
         }
         self.safe_times.push_back((index, time));
@@ -90,9 +94,12 @@ impl WalReaders {
         }
     }
 
-    /// Returns the slowest reader that can still continue, and the safe time that it has reached: it may request the rows as of that time. A long-inactive reader is ignored, because it needs only the WAL.
+    /// Returns the slowest reader that can still continue, and the safe time that it has reached:
+    /// it may request the rows as of that time. A long-inactive reader is ignored, because it needs
+    /// only the WAL.
     pub(crate) fn slowest(&self, trimmed: u64) -> Option<(&str, HybridTime)> {
-        let present = self.readers.iter().filter(|(_, (_, idle_ticks))| *idle_ticks <= READER_INACTIVE_TICKS);
+        let present =
+            self.readers.iter().filter(|(_, (_, idle_ticks))| *idle_ticks <= READER_INACTIVE_TICKS);
         let readers = present.map(|(name, (index, _))| (*index, name.as_str()));
         let (acknowledged, name) = readers.filter(|(index, _)| *index >= trimmed).min()?;
         let passed = self.safe_times.iter().take_while(|(index, _)| *index <= acknowledged).last();

@@ -23,7 +23,12 @@ impl<S: Store> Read for WatchedStore<S> {
         self.store.get(space, key)
     }
 
-    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a, S> {
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a, S> {
         self.store.scan(space, from, below)
     }
 }

@@ -1,6 +1,9 @@
 //! Enforcing one writer per key when there is no common clock.
 //!
-//! The order in which two servers wrote a key is unknown, so the second of two streams with a row under one key stops with an explicit error. Decided transactions are still applied completely, but nothing more is accepted from that stream until the other server's row is deleted. A row that moves between two servers, in one transaction or in two, is a delete on one of them.
+//! The order in which two servers wrote a key is unknown, so the second of two streams with a row
+//! under one key stops with an explicit error. Decided transactions are still applied completely,
+//! but nothing more is accepted from that stream until the other server's row is deleted. A row
+//! that moves between two servers, in one transaction or in two, is a delete on one of them.
 
 use super::copies::{TablePart, parse_part};
 use super::keyspace::{damaged, scan};
@@ -29,13 +32,18 @@ pub(crate) struct DoubleWrite {
 impl DoubleWrite {
     /// Returns the stream whose row remains when this stream deletes its own.
     fn other_than(self, stream: SourceTabletId) -> Option<SourceTabletId> {
-        if stream == self.first { Some(self.second) } else { (stream == self.second).then_some(self.first) }
+        if stream == self.first {
+            Some(self.second)
+        } else {
+            (stream == self.second).then_some(self.first)
+        }
     }
 }
 
 #[derive(Default, Debug)]
 pub(crate) struct Writers {
-    /// The streams that have ever written to each table. A table with a single writer needs no lookups.
+    /// The streams that have ever written to each table. A table with a single writer needs no
+    /// lookups.
     by_table: BTreeMap<TableId, BTreeSet<SourceTabletId>>,
     /// The keys for which two streams have a row.
     double_writes: BTreeMap<(TableId, Vec<u8>), DoubleWrite>,
@@ -69,15 +77,27 @@ impl Writers {
 
     /// Rejects a stream that put a row under a key where another stream has one.
     pub(crate) fn check(&self, schemas: &Schemas, stream: SourceTabletId) -> Result {
-        let Some(((table, key), double_write)) = self.double_writes.iter().find(|(_, twice)| twice.second == stream) else {
+        let Some(((table, key), double_write)) =
+            self.double_writes.iter().find(|(_, twice)| twice.second == stream)
+        else {
             return Ok(());
         };
         let key = format!("{:?}", Key(key.clone().into()));
-        Err(TabletError::WrittenTwice { table: schemas.name(*table), key, first: double_write.first })
+        Err(TabletError::WrittenTwice {
+            table: schemas.name(*table),
+            key,
+            first: double_write.first,
+        })
     }
 
-    /// Records that a stream writes to a table. Returns whether the table has several writers, and whether this one is new.
-    pub(crate) fn register(&mut self, batch: &mut StoreBatch, table: TableId, stream: SourceTabletId) -> (bool, bool) {
+    /// Records that a stream writes to a table. Returns whether the table has several writers, and
+    /// whether this one is new.
+    pub(crate) fn register(
+        &mut self,
+        batch: &mut StoreBatch,
+        table: TableId,
+        stream: SourceTabletId,
+    ) -> (bool, bool) {
         let writers = self.by_table.entry(table).or_default();
         let is_new = writers.insert(stream);
         if is_new {
@@ -101,13 +121,16 @@ impl Writers {
             None => lookup.visible_writer_at(write.table, write.key.0, HybridTime::MAX, None)?,
         };
         let others = current.filter(|(other, _)| *other != stream);
-        // A write to a hidden table part, such as a late one from a removed stream, does not change the visible row.
+        // A write to a hidden table part, such as a late one from a removed stream, does not change
+        // the visible row.
         let is_visible = !lookup.shared.truncations().is_hidden(write.table, stream);
         if deletes && planted(Bug::DeleteBeatsWrite) {
             return Ok(WriteEffect::Normal);
         }
         if deletes {
-            if let Some(other) = self.double_writes.get(&id).and_then(|double_write| double_write.other_than(stream)) {
+            if let Some(other) =
+                self.double_writes.get(&id).and_then(|double_write| double_write.other_than(stream))
+            {
                 self.clear_if(&mut applying.step.batch, |key, _| *key == id);
                 applying.step.unwritten.insert(id, Some((other, applying.time)));
                 return Ok(WriteEffect::KeepsOther(other));
@@ -129,7 +152,11 @@ impl Writers {
             && !self.double_writes.contains_key(&id)
         {
             let double_write = DoubleWrite { second: stream, first };
-            applying.step.batch.put(Space::Undecided, keys::double_write(write.table, write.key.0), encode(&double_write)?);
+            applying.step.batch.put(
+                Space::Undecided,
+                keys::double_write(write.table, write.key.0),
+                encode(&double_write)?,
+            );
             self.double_writes.insert(id.clone(), double_write);
         }
         if is_visible {
@@ -138,7 +165,8 @@ impl Writers {
         Ok(WriteEffect::Normal)
     }
 
-    /// Clears the double writes of these keys, whose rows from `first` have been deleted. Streams that they stopped may continue.
+    /// Clears the double writes of these keys, whose rows from `first` have been deleted. Streams
+    /// that they stopped may continue.
     pub(crate) fn clear_keys(
         &mut self,
         batch: &mut StoreBatch,
@@ -150,10 +178,16 @@ impl Writers {
 
     /// Clears the double writes that involve a table part whose rows a switch has replaced.
     pub(crate) fn clear_part(&mut self, batch: &mut StoreBatch, (table, stream): TablePart) {
-        self.clear_if(batch, |key, double_write| key.0 == table && (double_write.first == stream || double_write.second == stream));
+        self.clear_if(batch, |key, double_write| {
+            key.0 == table && (double_write.first == stream || double_write.second == stream)
+        });
     }
 
-    fn clear_if(&mut self, batch: &mut StoreBatch, predicate: impl Fn(&(TableId, Vec<u8>), &DoubleWrite) -> bool) {
+    fn clear_if(
+        &mut self,
+        batch: &mut StoreBatch,
+        predicate: impl Fn(&(TableId, Vec<u8>), &DoubleWrite) -> bool,
+    ) {
         self.double_writes.retain(|key, double_write| {
             let is_resolved = predicate(key, double_write);
             if is_resolved {

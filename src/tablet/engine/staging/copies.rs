@@ -1,6 +1,10 @@
-//! Table copies for a PostgreSQL replica. While a copy is in progress, the stream's writes to the table also become versions here, on top of the copied rows. When the copy becomes visible, its resulting rows are read by the rules of an embedded tablet and transferred to the server all at once.
+//! Table copies for a PostgreSQL replica. While a copy is in progress, the stream's writes to the
+//! table also become versions here, on top of the copied rows. When the copy becomes visible, its
+//! resulting rows are read by the rules of an embedded tablet and transferred to the server all at
+//! once.
 //!
-//! Nothing here deletes provisional records, because the server needs them. A decision that is resent after a crash therefore still finds them, and produces the same versions again.
+//! Nothing here deletes provisional records, because the server needs them. A decision that is
+//! resent after a crash therefore still finds them, and produces the same versions again.
 
 use crate::coordinator::{Decided, TableSwitch, Work};
 use crate::limits::{APPLY_BYTES, DROPPED_AT_ONCE_BYTES};
@@ -23,12 +27,18 @@ pub type PartSwitchAt = (TableId, SourceTabletId, SwitchAt);
 impl<S: Store> Engine<S> {
     /// Applies decisions to the copies in progress. Returns whether any copy is still in progress.
     pub async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
-        // A log entry becomes visible atomically, so the switches that make parts visible or hidden take effect after all its decisions.
+        // A log entry becomes visible atomically, so the switches that make parts visible or hidden
+        // take effect after all its decisions.
         work.sort_by_key(|Decided { position, work }| {
             let rank = match work {
                 Work::TableSwitch { switch: TableSwitch::Started { .. }, .. } => 0,
-                Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => 1,
-                Work::TableSwitch { switch: TableSwitch::Visible { .. } | TableSwitch::Hidden { .. }, .. } => 2,
+                Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => {
+                    1
+                }
+                Work::TableSwitch {
+                    switch: TableSwitch::Visible { .. } | TableSwitch::Hidden { .. },
+                    ..
+                } => 2,
             };
             (*position, rank)
         });
@@ -46,14 +56,26 @@ impl<S: Store> Engine<S> {
         self.shared.truncations().switches().collect()
     }
 
-    /// Reads the resulting rows of a copy, regardless of the received position, for one stream or for all.
-    pub async fn read_copied(&self, request: ReadRequest, only: Option<SourceTabletId>) -> Result<ReadPage> {
+    /// Reads the resulting rows of a copy, regardless of the received position, for one stream or
+    /// for all.
+    pub async fn read_copied(
+        &self,
+        request: ReadRequest,
+        only: Option<SourceTabletId>,
+    ) -> Result<ReadPage> {
         let shared = Arc::clone(&self.shared);
         self.queue.read(move || read::page(&shared, &request, only)).await
     }
 
-    /// Deletes a batch of a table's versions that the server has durably: the rows of copies whose switch is at or before `through`, and the writes on top of them. Starts at `from`, and returns the key to resume from, or `None` at the end.
-    pub async fn drop_copied(&self, table: TableId, through: LogPosition, from: Vec<u8>) -> Result<Option<Vec<u8>>> {
+    /// Deletes a batch of a table's versions that the server has durably: the rows of copies whose
+    /// switch is at or before `through`, and the writes on top of them. Starts at `from`, and
+    /// returns the key to resume from, or `None` at the end.
+    pub async fn drop_copied(
+        &self,
+        table: TableId,
+        through: LogPosition,
+        from: Vec<u8>,
+    ) -> Result<Option<Vec<u8>>> {
         self.call(ReplyWhen::Now, move |state| state.drop_copied(table, through, from)).await
     }
 }
@@ -70,10 +92,17 @@ impl<S: Store> TabletState<S> {
                     self.write_step(&mut step)?;
                 }
                 Work::Commit { transaction, time, branches, .. } => {
-                    let copied = |branch: &BranchId| self.copies.running().any(|(_, stream)| stream == branch.stream);
+                    let copied = |branch: &BranchId| {
+                        self.copies.running().any(|(_, stream)| stream == branch.stream)
+                    };
                     if branches.iter().any(copied) {
                         // Double writes are detected on the server, which has the rows.
-                        let applying = ApplyContext::new(&mut step, (*transaction, *time, *position), branches, false);
+                        let applying = ApplyContext::new(
+                            &mut step,
+                            (*transaction, *time, *position),
+                            branches,
+                            false,
+                        );
                         self.commit_to_copies(applying, branches)?;
                     }
                 }
@@ -87,15 +116,22 @@ impl<S: Store> TabletState<S> {
         Ok(self.copies.running().next().is_some())
     }
 
-    fn commit_to_copies(&mut self, mut applying: ApplyContext<'_>, branches: &[BranchId]) -> Result {
+    fn commit_to_copies(
+        &mut self,
+        mut applying: ApplyContext<'_>,
+        branches: &[BranchId],
+    ) -> Result {
         let present = self.branches.get_many(branches);
-        // A resent transaction may precede the base of the next copy, and must then leave its versions unchanged.
+        // A resent transaction may precede the base of the next copy, and must then leave its
+        // versions unchanged.
         let time = applying.time;
-        let is_during_copy = |state: &Self, part| state.copies.base(part).is_some_and(|base| time > base);
+        let is_during_copy =
+            |state: &Self, part| state.copies.base(part).is_some_and(|base| time > base);
         let is_order_dependent = present.iter().any(|(_, branch)| branch.is_order_dependent);
         if is_order_dependent {
             applying.filling = Some(FillContext::default());
-            // The transaction may have been applied before, and those versions must not be mistaken for its earlier writes.
+            // The transaction may have been applied before, and those versions must not be mistaken
+            // for its earlier writes.
             self.undo_writes(applying.step, applying.time, &present, &is_during_copy)?;
         }
         self.apply_writes(&mut applying, &present, &is_during_copy)?;
@@ -107,7 +143,12 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    fn drop_copied(&mut self, table: TableId, through: LogPosition, from: Vec<u8>) -> Result<Option<Vec<u8>>> {
+    fn drop_copied(
+        &mut self,
+        table: TableId,
+        through: LogPosition,
+        from: Vec<u8>,
+    ) -> Result<Option<Vec<u8>>> {
         let (first, below) = keys::table_versions(table);
         let truncations = self.shared.truncations();
         let mut step = Step::default();
@@ -141,7 +182,8 @@ mod tests {
     use crate::tablet::store::Read;
     use crate::tablet::{CopyBatch, TabletLeader};
 
-    /// A switch that hides a part takes effect after the rest of its entry, including the start of the copy that will replace the part.
+    /// A switch that hides a part takes effect after the rest of its entry, including the start of
+    /// the copy that will replace the part.
     #[tokio::test]
     async fn a_part_is_hidden_although_its_copy_begins_in_the_same_entry() {
         let tablet = running(MemoryStore::default());
@@ -151,7 +193,10 @@ mod tests {
         let work = switches.map(|switch| Work::TableSwitch { stream: S1, table: TABLE, switch });
         let work = work.map(|work| Decided { position: LogPosition(1), work });
         assert!(tablet.apply_to_copies(work.into()).await.unwrap(), "a copy is on its way");
-        assert_eq!(tablet.switches(), [(TABLE, S1, SwitchAt { position: LogPosition(1), time, base: None })]);
+        assert_eq!(
+            tablet.switches(),
+            [(TABLE, S1, SwitchAt { position: LogPosition(1), time, base: None })]
+        );
     }
 
     #[tokio::test]
@@ -173,13 +218,24 @@ mod tests {
         };
         let rows = (0..10_000).map(row).collect();
         let (stream, owner, seen, schema) = (S1, Epoch(1), XidSnapshot::default(), schema());
-        let copy =
-            CopyBatch { stream, owner, base, at_source_time: false, last: true, follows: None, seen, schema, rows };
+        let copy = CopyBatch {
+            stream,
+            owner,
+            base,
+            at_source_time: false,
+            last: true,
+            follows: None,
+            seen,
+            schema,
+            rows,
+        };
         tablet.copy_rows(copy).await.unwrap();
         tablet.apply_to_copies(switched(2, TableSwitch::Visible { base, time })).await.unwrap();
         let dropped_through = async |through| {
             let (mut batches, mut from) = (1, Vec::new());
-            while let Some(next) = tablet.drop_copied(TABLE, LogPosition(through), from).await.unwrap() {
+            while let Some(next) =
+                tablet.drop_copied(TABLE, LogPosition(through), from).await.unwrap()
+            {
                 (batches, from) = (batches + 1, next);
             }
             let (first, below) = keys::KeyKind::Version.bounds();

@@ -1,4 +1,5 @@
-//! Support for writing a transaction to the server before it has ended: reading its chunks as they arrive, and checking whether anything that they depend on is still unapplied.
+//! Support for writing a transaction to the server before it has ended: reading its chunks as they
+//! arrive, and checking whether anything that they depend on is still unapplied.
 
 use super::StagedWrites;
 use crate::record::{BranchId, OpId, SourceTabletId};
@@ -21,7 +22,9 @@ pub struct WrittenChunks {
 }
 
 impl<S: Store> Engine<S> {
-    /// Passes to `visit` the writes of a transaction's next chunks, up to and including number `newest` and not much more than `max_bytes`. Also returns the progress so far. Discarded chunks are skipped.
+    /// Passes to `visit` the writes of a transaction's next chunks, up to and including number
+    /// `newest` and not much more than `max_bytes`. Also returns the progress so far. Discarded
+    /// chunks are skipped.
     ///
     /// # Errors
     /// [`crate::tablet::TabletError::Poisoned`], or the error of `visit`.
@@ -60,22 +63,37 @@ impl<S: Store> Engine<S> {
             .await
     }
 
-    /// Whether a stream has been stored up to `upto`, and has no staged branches up to there except the `expected` ones.
-    pub async fn has_only(&self, stream: SourceTabletId, upto: OpId, expected: BTreeSet<BranchId>) -> Result<bool> {
+    /// Whether a stream has been stored up to `upto`, and has no staged branches up to there except
+    /// the `expected` ones.
+    pub async fn has_only(
+        &self,
+        stream: SourceTabletId,
+        upto: OpId,
+        expected: BTreeSet<BranchId>,
+    ) -> Result<bool> {
         self.call(ReplyWhen::Now, move |state| {
             let is_stored = state.fencing.watermark(stream).stored >= upto;
-            Ok(is_stored && state.branches.up_to(stream, upto).all(|branch| expected.contains(&branch)))
+            Ok(is_stored
+                && state.branches.up_to(stream, upto).all(|branch| expected.contains(&branch)))
         })
         .await
     }
 
-    /// Whether a branch starts with exactly these chunks: all of them up to the last one, and no others.
-    pub async fn begins_with(&self, branch: BranchId, transaction: StreamedTransaction, chunks: WrittenChunks) -> Result<bool> {
+    /// Whether a branch starts with exactly these chunks: all of them up to the last one, and no
+    /// others.
+    pub async fn begins_with(
+        &self,
+        branch: BranchId,
+        transaction: StreamedTransaction,
+        chunks: WrittenChunks,
+    ) -> Result<bool> {
         let shared = Arc::clone(&self.shared);
         self.queue
             .read(move || {
                 let Some(record) = shared.probe_record(branch, 0)? else { return Ok(false) };
-                let ProvisionalRecord::Adopted { connection, xid, chunks: adopted } = record.read()? else {
+                let ProvisionalRecord::Adopted { connection, xid, chunks: adopted } =
+                    record.read()?
+                else {
                     return Ok(false);
                 };
                 let written = adopted.iter().filter(|number| **number <= chunks.through).count();

@@ -1,4 +1,6 @@
-//! Staging for a PostgreSQL replica, whose rows are stored on its server. Provisional records are stored here by the usual rules, read when their transactions are decided, and deleted once the server has them durably.
+//! Staging for a PostgreSQL replica, whose rows are stored on its server. Provisional records are
+//! stored here by the usual rules, read when their transactions are decided, and deleted once the
+//! server has them durably.
 
 mod copies;
 mod large_transactions;
@@ -15,7 +17,9 @@ use crate::coordinator::{Applied, Decided, ReadPoint, TableSwitch, Work};
 use crate::limits::APPLY_BYTES;
 use crate::mvcc::SwitchAt;
 use crate::record::{BranchId, Epoch, LogPosition, SourceTabletId, TableSchema};
-use crate::tablet::format::{AppliedThrough, Chunk, ProvisionalRecord, StoredWrite, decode, encode};
+use crate::tablet::format::{
+    AppliedThrough, Chunk, ProvisionalRecord, StoredWrite, decode, encode,
+};
 use crate::tablet::keys::{self, KeyKind};
 use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, TabletError};
@@ -39,7 +43,8 @@ impl Cursor {
         Self { decision, ..Self::default() }
     }
 
-    /// Returns a cursor that skips a branch's chunks up to this number, which the server already has.
+    /// Returns a cursor that skips a branch's chunks up to this number, which the server already
+    /// has.
     #[must_use]
     pub fn skipping(self, branch: BranchId, chunks: u64) -> Self {
         Self { written: Some((branch, chunks)), ..self }
@@ -50,7 +55,8 @@ impl Cursor {
     }
 
     fn is_written(&self, branch: BranchId, chunk: u64) -> bool {
-        self.written.is_some_and(|(written_branch, through)| written_branch == branch && chunk <= through)
+        self.written
+            .is_some_and(|(written_branch, through)| written_branch == branch && chunk <= through)
     }
 }
 
@@ -80,7 +86,10 @@ fn missing_chunk() -> TabletError {
 }
 
 impl<S: Store> Engine<S> {
-    /// Passes to `visit` the writes of the decisions from a cursor up to, but excluding, decision `end`: at least one record or chunk, and not much more than `max_bytes`. Also returns the cursor to resume from, which is at `end` when all have been read. Discarded branches have no writes.
+    /// Passes to `visit` the writes of the decisions from a cursor up to, but excluding, decision
+    /// `end`: at least one record or chunk, and not much more than `max_bytes`. Also returns the
+    /// cursor to resume from, which is at `end` when all have been read. Discarded branches have no
+    /// writes.
     ///
     /// # Errors
     /// [`crate::tablet::TabletError::Poisoned`], or the error of `visit`.
@@ -99,20 +108,28 @@ impl<S: Store> Engine<S> {
                 let mut staged = Vec::with_capacity(items.len());
                 for item in &items {
                     let writes = match &item.stored {
-                        StagedValue::Chunk(value) => decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes,
+                        StagedValue::Chunk(value) => {
+                            decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes
+                        }
                         StagedValue::Record(record) => match record.read()? {
-                            ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes) => writes,
+                            ProvisionalRecord::Writes(writes)
+                            | ProvisionalRecord::WithXid(_, writes) => writes,
                             ProvisionalRecord::Adopted { .. } => continue,
                         },
                     };
-                    staged.push(StagedWrites { decision: item.decision, stream: item.stream, writes });
+                    staged.push(StagedWrites {
+                        decision: item.decision,
+                        stream: item.stream,
+                        writes,
+                    });
                 }
                 Ok((visit(&staged)?, next))
             })
             .await
     }
 
-    /// Deletes the records of decisions that the server has durably applied. The server has applied the transaction log up to `through`, and its newest applied decision is at `at_server`.
+    /// Deletes the records of decisions that the server has durably applied. The server has applied
+    /// the transaction log up to `through`, and its newest applied decision is at `at_server`.
     ///
     /// # Errors
     /// [`TabletError::Fenced`] and [`crate::tablet::TabletError::Poisoned`].
@@ -123,7 +140,10 @@ impl<S: Store> Engine<S> {
         at_server: LogPosition,
         work: Vec<Decided>,
     ) -> Result<Applied> {
-        self.call(ReplyWhen::Now, move |state| state.delete_applied(owner, through, at_server, &work)).await
+        self.call(ReplyWhen::Now, move |state| {
+            state.delete_applied(owner, through, at_server, &work)
+        })
+        .await
     }
 
     /// Returns how far the transaction log has been durably applied here.
@@ -131,13 +151,16 @@ impl<S: Store> Engine<S> {
         self.call(ReplyWhen::Now, |state| Ok(state.applied().applied)).await
     }
 
-    /// Returns the newest decision that the server is known to have applied. The server must never have less.
+    /// Returns the newest decision that the server is known to have applied. The server must never
+    /// have less.
     pub async fn applied_at_server(&self) -> Result<LogPosition> {
-        let read_stored =
-            |state: &mut TabletState<S>| match state.store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())? {
-                Some(value) => decode("the position applied at the server", value.as_ref()),
-                None => Ok(LogPosition::default()),
-            };
+        let read_stored = |state: &mut TabletState<S>| match state
+            .store
+            .get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?
+        {
+            Some(value) => decode("the position applied at the server", value.as_ref()),
+            None => Ok(LogPosition::default()),
+        };
         self.call(ReplyWhen::Now, read_stored).await
     }
 
@@ -147,19 +170,28 @@ impl<S: Store> Engine<S> {
         *self.shared.received.borrow()
     }
 
-    /// Records that all visible rows are about to be transferred to the server. Every version here is older than `from`, and what readers see does not change. The versions can be deleted once the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
+    /// Records that all visible rows are about to be transferred to the server. Every version here
+    /// is older than `from`, and what readers see does not change. The versions can be deleted once
+    /// the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
     pub async fn mark_transferred(&self, from: ReadPoint) -> Result {
         let mark = move |state: &mut TabletState<S>| {
             let mut step = Step::default();
             let truncations = state.shared.truncations();
-            let last: BTreeMap<_, _> =
-                truncations.switches().map(|(table, stream, switch)| ((table, stream), switch)).collect();
+            let last: BTreeMap<_, _> = truncations
+                .switches()
+                .map(|(table, stream, switch)| ((table, stream), switch))
+                .collect();
             for (part, SwitchAt { base, .. }) in last {
                 if let Some(base) = base
                     && state.copies.get(part).is_none()
                     && !state.copies.has_early(part)
                 {
-                    state.switch(&mut step, from.position, part, TableSwitch::Visible { base, time: from.time })?;
+                    state.switch(
+                        &mut step,
+                        from.position,
+                        part,
+                        TableSwitch::Visible { base, time: from.time },
+                    )?;
                 }
             }
             state.write_step(&mut step)
@@ -187,7 +219,13 @@ fn read_items<S: Store>(
     while at.decision < end {
         let branches: &[BranchId] = match work.get(at.decision).map(|decided| &decided.work) {
             Some(Work::Commit { branches, .. }) => branches,
-            Some(Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_)) | None => &[],
+            Some(
+                Work::Discard { .. }
+                | Work::TableSwitch { .. }
+                | Work::Left { .. }
+                | Work::Local(_),
+            )
+            | None => &[],
         };
         while let Some(&branch) = branches.get(at.branch) {
             let (decision, stream) = (at.decision, branch.stream);
@@ -199,9 +237,14 @@ fn read_items<S: Store>(
                             continue;
                         }
                         let key = keys::chunk(stream, connection, xid, number);
-                        let value = shared.store.get(Space::Undecided, &key)?.ok_or_else(missing_chunk)?;
+                        let value =
+                            shared.store.get(Space::Undecided, &key)?.ok_or_else(missing_chunk)?;
                         bytes += value.as_ref().len();
-                        items.push(StagedItem { decision, stream, stored: StagedValue::Chunk(value) });
+                        items.push(StagedItem {
+                            decision,
+                            stream,
+                            stored: StagedValue::Chunk(value),
+                        });
                         at.chunk += 1;
                         if bytes >= max_bytes {
                             return Ok((items, at));
@@ -209,7 +252,11 @@ fn read_items<S: Store>(
                     }
                 } else {
                     bytes += record.len();
-                    items.push(StagedItem { decision, stream, stored: StagedValue::Record(record) });
+                    items.push(StagedItem {
+                        decision,
+                        stream,
+                        stored: StagedValue::Record(record),
+                    });
                 }
                 (at.record, at.chunk) = (at.record + 1, 0);
                 if bytes >= max_bytes {
@@ -247,10 +294,15 @@ impl<S: Store> TabletState<S> {
                 self.write_step(&mut step)?;
             }
         }
-        let received = AppliedThrough { position: through.max(self.received.position), ..self.received };
+        let received =
+            AppliedThrough { position: through.max(self.received.position), ..self.received };
         step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
         if at_server > LogPosition::default() {
-            step.batch.put(Space::Undecided, KeyKind::AppliedAtServer.single_key(), encode(&at_server)?);
+            step.batch.put(
+                Space::Undecided,
+                KeyKind::AppliedAtServer.single_key(),
+                encode(&at_server)?,
+            );
         }
         self.write_step(&mut step)?;
         self.received = received;

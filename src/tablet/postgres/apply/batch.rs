@@ -1,4 +1,5 @@
-//! Applies a batch of decisions to the server in groups, while deleting the staged records that are already durable there.
+//! Applies a batch of decisions to the server in groups, while deleting the staged records that are
+//! already durable there.
 
 use super::group::DecisionBatch;
 use crate::coordinator::{Decided, Work};
@@ -12,9 +13,14 @@ use crate::tablet::{ApplyBatch, TabletError};
 use std::pin::pin;
 
 impl<S: Store> PostgresTablet<S> {
-    pub(crate) async fn apply_to(&self, server: &mut ServerState, batch: ApplyBatch) -> Result<(), TabletError> {
+    pub(crate) async fn apply_to(
+        &self,
+        server: &mut ServerState,
+        batch: ApplyBatch,
+    ) -> Result<(), TabletError> {
         if !server.progress.started && server.session.is_none() {
-            // Opening a session reveals whether a first cut committed although its response was lost.
+            // Opening a session reveals whether a first cut committed although its response was
+            // lost.
             server.session = Some(self.take_sessions(server).await?);
         }
         if !server.progress.started {
@@ -41,14 +47,18 @@ impl<S: Store> PostgresTablet<S> {
             let lsns = session.first().wal_positions().await;
             let (flushed, written) =
                 lsns.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
-            server.awaiting_cleanup.durable_at(written, DurableProgress { through, progress: server.progress.position });
+            server.awaiting_cleanup.durable_at(
+                written,
+                DurableProgress { through, progress: server.progress.position },
+            );
             server.awaiting_cleanup.flushed(flushed);
         }
         server.session = Some(session);
         Ok(())
     }
 
-    /// Applies decisions, and concurrently deletes some staged records of earlier ones. The inner error is from applying the decisions.
+    /// Applies decisions, and concurrently deletes some staged records of earlier ones. The inner
+    /// error is from applying the decisions.
     pub(crate) async fn apply_and_clean_up(
         &self,
         server: &mut ServerState,
@@ -78,7 +88,9 @@ impl<S: Store> PostgresTablet<S> {
         Ok(done)
     }
 
-    /// Removes the decisions and part switches that the server has already applied. They are resent after a lost response, or after a crash of the staging store, so they are recorded as applied here.
+    /// Removes the decisions and part switches that the server has already applied. They are resent
+    /// after a lost response, or after a crash of the staging store, so they are recorded as
+    /// applied here.
     pub(crate) fn remove_applied(
         &self,
         server: &mut ServerState,

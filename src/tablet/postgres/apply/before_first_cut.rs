@@ -1,4 +1,5 @@
-//! Decisions that arrive before the first cut are applied in the staging store. `copies::first_cut` explains why.
+//! Decisions that arrive before the first cut are applied in the staging store. `copies::first_cut`
+//! explains why.
 
 use crate::coordinator::{Decided, ReadPoint, Work};
 use crate::tablet::postgres::sessions::take_over::ProgressRow;
@@ -17,25 +18,34 @@ impl<S: Store> PostgresTablet<S> {
         let source_progress = self.source_progress(&batch.work);
         let newest = batch.work.iter().filter_map(|Decided { work, .. }| match work {
             Work::Commit { time, .. } => Some(*time),
-            Work::TableSwitch { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => None,
+            Work::TableSwitch { .. }
+            | Work::Discard { .. }
+            | Work::Left { .. }
+            | Work::Local(_) => None,
         });
         let newest = newest.max();
         self.large_transactions.on_applied(&batch.work);
         if received < batch.through {
             // If an earlier cut failed after this step, its decisions are resent.
             batch.work.retain(|decided| decided.position > received);
-            server.cleaned_up = self.staging.apply(ApplyBatch { follows: received, ..batch }).await?.applied;
+            server.cleaned_up =
+                self.staging.apply(ApplyBatch { follows: received, ..batch }).await?.applied;
         }
         let Some(safe) = safe else { return Ok(()) };
         let to = self.staging.received();
         let mut session = self.take_sessions(server).await?;
-        // Record this before the server commits, not after: if the response is lost or this process exits, this code does not run again. It has no visible effect until the server has committed.
+        // Record this before the server commits, not after: if the response is lost or this process
+        // exits, this code does not run again. It has no visible effect until the server has
+        // committed.
         let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
         self.staging.mark_transferred(ReadPoint { position: to, time }).await?;
-        if let Err(error) = self.first_cut((server.owner()?, server.progress), &mut session, to, &source_progress).await
+        if let Err(error) = self
+            .first_cut((server.owner()?, server.progress), &mut session, to, &source_progress)
+            .await
         {
             return Err(match self.handle_failure(server, session, &[].into(), error).await {
-                // None of the log entries is the cause, and under load a search for the refused one would never end.
+                // None of the log entries is the cause, and under load a search for the refused one
+                // would never end.
                 TabletError::Refused(problem) => TabletError::RefusedCopies(problem),
                 error => error,
             });

@@ -1,4 +1,7 @@
-//! Deletes staged records once they are durable on the server. The oldest are deleted in batches, concurrently with the server's next work, so that the server never waits. The rows of a copy, which may be many, are deleted in small batches with pauses in between; the storage engine reclaims their space.
+//! Deletes staged records once they are durable on the server. The oldest are deleted in batches,
+//! concurrently with the server's next work, so that the server never waits. The rows of a copy,
+//! which may be many, are deleted in small batches with pauses in between; the storage engine
+//! reclaims their space.
 
 use crate::record::{LogPosition, TableId};
 use crate::tablet::postgres::error::tablet_error;
@@ -14,7 +17,8 @@ use tracing::debug;
 const IDLE_SYNC_AFTER: Duration = Duration::from_secs(2);
 
 impl<S: Store> PostgresTablet<S> {
-    /// Makes everything that the server has applied durable, and deletes the oldest of its staged records.
+    /// Makes everything that the server has applied durable, and deletes the oldest of its staged
+    /// records.
     pub(crate) async fn sync_and_clean_up(&self) -> Result<Applied, TabletError> {
         let mut server = self.server.lock().await;
         let received = server.received;
@@ -22,7 +26,8 @@ impl<S: Store> PostgresTablet<S> {
             if server.needs_sync {
                 let mut session = self.take_sessions(&mut server).await?;
                 let synced = session.sync().await;
-                synced.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+                synced
+                    .map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
                 (server.session, server.needs_sync) = (Some(session), false);
             }
             server.note_durable();
@@ -33,7 +38,8 @@ impl<S: Store> PostgresTablet<S> {
         Ok(Applied { received, applied: server.cleaned_up })
     }
 
-    /// Deletes the staged rows of copies that are durable on the server. Runs for as long as it is polled.
+    /// Deletes the staged rows of copies that are durable on the server. Runs for as long as it is
+    /// polled.
     pub(crate) async fn clean_up_copies(&self) {
         tokio::join!(self.drop_durable_copies(), self.staging.run_background_work());
     }
@@ -45,7 +51,11 @@ impl<S: Store> PostgresTablet<S> {
         let (mut durable, mut done) = (self.durable_copies.subscribe(), BTreeSet::new());
         loop {
             let through = *durable.borrow_and_update();
-            let switches = self.staging.switches().into_iter().filter(|(_, _, switch)| switch.position <= through);
+            let switches = self
+                .staging
+                .switches()
+                .into_iter()
+                .filter(|(_, _, switch)| switch.position <= through);
             let switches = switches.map(|(table, stream, switch)| (table, stream, switch.position));
             let due: Vec<_> = switches.filter(|switch| !done.contains(switch)).collect();
             for table in due.iter().map(|(table, ..)| *table).collect::<BTreeSet<_>>() {
@@ -64,11 +74,13 @@ impl<S: Store> PostgresTablet<S> {
         }
     }
 
-    /// Records that copied rows are durable on the server. Normally that happens along with the server's next work; this handles an idle server.
+    /// Records that copied rows are durable on the server. Normally that happens along with the
+    /// server's next work; this handles an idle server.
     async fn record_durable_copies(&self) {
         {
             let mut server = self.server.lock().await;
-            let is_recorded = server.copies_applied_at.is_none_or(|since| since <= *self.durable_copies.borrow());
+            let is_recorded =
+                server.copies_applied_at.is_none_or(|since| since <= *self.durable_copies.borrow());
             if is_recorded || !server.progress.started {
                 return;
             }

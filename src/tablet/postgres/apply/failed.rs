@@ -4,7 +4,9 @@ use crate::coordinator::Decided;
 use crate::postgres::Failure;
 use crate::tablet::TabletError;
 use crate::tablet::postgres::checks::remedy;
-use crate::tablet::postgres::error::{RefusedCopy, ReplicaError, StatementError, is_refusal, tablet_error};
+use crate::tablet::postgres::error::{
+    RefusedCopy, ReplicaError, StatementError, is_refusal, tablet_error,
+};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::{PostgresTablet, ServerState};
 use crate::tablet::postgres::tables::types::is_missing_label;
@@ -12,7 +14,8 @@ use crate::tablet::store::Store;
 use std::sync::Arc;
 
 impl<S: Store> PostgresTablet<S> {
-    /// Converts the failure of a group to a tablet error, and rolls back any open server transaction.
+    /// Converts the failure of a group to a tablet error, and rolls back any open server
+    /// transaction.
     pub(super) async fn handle_failure(
         &self,
         server: &mut ServerState,
@@ -43,18 +46,28 @@ impl<S: Store> PostgresTablet<S> {
             return error;
         }
         let result = match (error, server_failure, refused_copy) {
-            (_, Some(failure), _) if !is_refusal(&failure) => self.describe_server_error(&mut session, &failure).await,
+            (_, Some(failure), _) if !is_refusal(&failure) => {
+                self.describe_server_error(&mut session, &failure).await
+            }
             (TabletError::Refused(problem), Some(failure), Some((info, values))) => {
-                let message = format!("a copy of table {} cannot be shown: {}", info.quoted, problem.message);
+                let message =
+                    format!("a copy of table {} cannot be shown: {}", info.quoted, problem.message);
                 let problem = problem.with_message(message);
                 let session = session.current_session();
                 let advised = match is_missing_label(&failure) {
-                    true => session.advise_labels(problem.clone().with_table(&info.schema.name), values).await,
-                    false => remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await,
+                    true => {
+                        session
+                            .advise_labels(problem.clone().with_table(&info.schema.name), values)
+                            .await
+                    }
+                    false => {
+                        remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
+                    }
                 };
                 TabletError::Refused(advised.unwrap_or(problem))
             }
-            // This includes runs that could not even be prepared: a row that one of their transactions needs may have been deleted.
+            // This includes runs that could not even be prepared: a row that one of their
+            // transactions needs may have been deleted.
             (error @ TabletError::Refused(_), ..) => {
                 Box::pin(self.find_refused_write(server, &mut session, work, error)).await
             }
@@ -69,7 +82,11 @@ impl<S: Store> PostgresTablet<S> {
     }
 
     /// Describes an error that no row caused, adding the lock holders or the missing privileges.
-    async fn describe_server_error(&self, session: &mut Sessions, failure: &Failure) -> TabletError {
+    async fn describe_server_error(
+        &self,
+        session: &mut Sessions,
+        failure: &Failure,
+    ) -> TabletError {
         let mut failure = failure.clone();
         if failure.code == "55P03"
             && let Ok(holders) = session.lock_holders().await
@@ -77,12 +94,22 @@ impl<S: Store> PostgresTablet<S> {
             failure.message = format!("{}; {holders}", failure.message);
         }
         let error = tablet_error(&failure, session.label(), session.role());
-        let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine) else {
+        let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine)
+        else {
             return error;
         };
         // The error does not name the table's schema.
-        let tables: Vec<String> =
-            self.staging.known_schemas().await.into_iter().flatten().map(|schema| schema.name).collect();
-        TabletError::Refused(remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables).await)
+        let tables: Vec<String> = self
+            .staging
+            .known_schemas()
+            .await
+            .into_iter()
+            .flatten()
+            .map(|schema| schema.name)
+            .collect();
+        TabletError::Refused(
+            remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables)
+                .await,
+        )
     }
 }

@@ -1,4 +1,6 @@
-//! Finds the row that a server refuses. The failed decisions are retried one transaction at a time, and the refused transaction's keys are then bisected. Each attempt runs under a savepoint, and none is committed.
+//! Finds the row that a server refuses. The failed decisions are retried one transaction at a time,
+//! and the refused transaction's keys are then bisected. Each attempt runs under a savepoint, and
+//! none is committed.
 
 use super::group::{Group, GroupCommit};
 use super::run::Preparation;
@@ -7,7 +9,9 @@ use crate::problem::{Details, Kind, Problem, command};
 use crate::record::{SourceTabletId, TableId, TransactionId};
 use crate::tablet::engine::Cursor;
 use crate::tablet::postgres::checks::remedy;
-use crate::tablet::postgres::error::{NO_ROW, ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, tablet_error};
+use crate::tablet::postgres::error::{
+    NO_ROW, ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, tablet_error,
+};
 use crate::tablet::postgres::rows::changes::{Changes, ColumnarRows};
 use crate::tablet::postgres::rows::coalesce::KeyWriters;
 use crate::tablet::postgres::rows::narrow_columns;
@@ -43,13 +47,15 @@ impl RefusedRow {
         let summary = format!("it refuses transaction {id}{row}: {}", failure.message);
         let details = Details { transaction: Some(id), ..advice.clone().into_details() };
         if failure.code == SHARED_TRUNCATE {
-            let problem = Problem::from(Details { kind: Kind::SharedTruncate, message: summary, ..details });
+            let problem =
+                Problem::from(Details { kind: Kind::SharedTruncate, message: summary, ..details });
             return problem
                 .with_remedy("skip it, and copy the table again")
                 .with_command(skip)
                 .with_recopy(&failure.origin.table);
         }
-        let message = format!("{summary} (SQLSTATE {}), in the statement {statement}", failure.code);
+        let message =
+            format!("{summary} (SQLSTATE {}), in the statement {statement}", failure.code);
         let problem = Problem::from(Details { message, ..details });
         match (&advice.remedy, &advice.sql) {
             (Some(remedy), Some(_)) => {
@@ -58,7 +64,9 @@ impl RefusedRow {
             (remedy, _) => {
                 let fix = remedy.as_deref().unwrap_or("fix the cause");
                 problem
-                    .with_remedy(format!("{fix} (`untorn retry` tries at once), or give the transaction up"))
+                    .with_remedy(format!(
+                        "{fix} (`untorn retry` tries at once), or give the transaction up"
+                    ))
                     .with_command(skip)
             }
         }
@@ -66,7 +74,9 @@ impl RefusedRow {
 }
 
 impl<S: Store> PostgresTablet<S> {
-    /// Finds the refused write among the decisions that the server has not applied, and applies those at earlier log positions. Returns `batch_error`, the error of all decisions together, if there is no more specific one.
+    /// Finds the refused write among the decisions that the server has not applied, and applies
+    /// those at earlier log positions. Returns `batch_error`, the error of all decisions together,
+    /// if there is no more specific one.
     pub(crate) async fn find_refused_write(
         &self,
         server: &mut ServerState,
@@ -84,8 +94,11 @@ impl<S: Store> PostgresTablet<S> {
             Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return batch_error,
         };
         let Some((index, refused, missing_from)) = found else { return batch_error };
-        // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports that.
-        let before = work.partition_point(|decided| work.get(index).is_some_and(|at| decided.position < at.position));
+        // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports
+        // that.
+        let before = work.partition_point(|decided| {
+            work.get(index).is_some_and(|at| decided.position < at.position)
+        });
         let _ = self.apply_before(server, session, work, from..before).await;
         if let Some((table, stream)) = missing_from {
             return TabletError::MissingRow { stream, table, key: refused.key };
@@ -104,9 +117,17 @@ impl<S: Store> PostgresTablet<S> {
         let before = work.get(range.clone()).unwrap_or_default();
         let Some(last) = before.last() else { return Ok(()) };
         let to = last.position;
-        let group = Group { work, at: Cursor::at(range.start), end: range.end, next_end: None, written: None };
+        let group = Group {
+            work,
+            at: Cursor::at(range.start),
+            end: range.end,
+            next_end: None,
+            written: None,
+        };
         session.roll_back().await?;
-        let done = self.commit_group(session, group, None, GroupCommit::new(server, to, &[])?, PutMode::Merge).await;
+        let done = self
+            .commit_group(session, group, None, GroupCommit::new(server, to, &[])?, PutMode::Merge)
+            .await;
         self.retry_with_replace(session, group, GroupCommit::new(server, to, &[])?, done).await?;
         server.progress.position = to;
         server.needs_sync = !self.options.synchronous_commit;
@@ -123,7 +144,9 @@ impl<S: Store> PostgresTablet<S> {
         session.run_on_all("BEGIN").await?;
         session.first().set_up_workers().await?;
         for index in from..work.len() {
-            let Some(Decided { position, work: Work::Commit { transaction, .. } }) = work.get(index) else {
+            let Some(Decided { position, work: Work::Commit { transaction, .. } }) =
+                work.get(index)
+            else {
                 continue;
             };
             session.run_on_all("SAVEPOINT whole").await?;
@@ -134,15 +157,23 @@ impl<S: Store> PostgresTablet<S> {
             session.run_on_all("ROLLBACK TO whole").await?;
             let found = self.find_key(session, work, index, run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
-            let row = found.unwrap_or(RefusedRow { key: String::new(), refusal, advice, missing_from: None });
-            let (problem, RefusedRow { key, missing_from: lacks, .. }) = (row.problem(*transaction), row);
-            let refused = RefusedWrite { transaction: *transaction, position: *position, key, problem };
+            let row = found.unwrap_or(RefusedRow {
+                key: String::new(),
+                refusal,
+                advice,
+                missing_from: None,
+            });
+            let (problem, RefusedRow { key, missing_from: lacks, .. }) =
+                (row.problem(*transaction), row);
+            let refused =
+                RefusedWrite { transaction: *transaction, position: *position, key, problem };
             return Ok(Some((index, refused, lacks)));
         }
         Ok(None)
     }
 
-    /// Writes one transaction to the server. If it is refused, returns the refused run's cursor and key count, and the error.
+    /// Writes one transaction to the server. If it is refused, returns the refused run's cursor and
+    /// key count, and the error.
     async fn try_transaction(
         &self,
         session: &mut Sessions,
@@ -151,7 +182,8 @@ impl<S: Store> PostgresTablet<S> {
     ) -> Result<Option<((Cursor, usize), StatementError)>, ReplicaError> {
         let (mut at, mut writers) = (Cursor::at(index), KeyWriters::default());
         while at.decision == index {
-            let (changes, next, next_writers) = self.run_at(session, work, at, index, writers, None).await?;
+            let (changes, next, next_writers) =
+                self.run_at(session, work, at, index, writers, None).await?;
             let keys = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {
                 return Ok(Some(((at, keys), refusal)));
@@ -161,7 +193,8 @@ impl<S: Store> PostgresTablet<S> {
         Ok(None)
     }
 
-    /// Writes the keys of a refused run to the server in order, halving the batch size until a single key is refused.
+    /// Writes the keys of a refused run to the server in order, halving the batch size until a
+    /// single key is refused.
     async fn find_key(
         &self,
         session: &mut Sessions,
@@ -172,10 +205,18 @@ impl<S: Store> PostgresTablet<S> {
         let (mut from, mut batch_size) = (0, keys.div_ceil(2));
         while from < keys {
             let range = from..from + batch_size;
-            let (changes, ..) = self.run_at(session, work, at, index, KeyWriters::default(), Some(range)).await?;
-            let (first, values) = (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
-            let widening_sql = if batch_size == 1 { narrow_columns::widening_sql(&changes) } else { String::new() };
-            let table = changes.first_changed().map(|table| (Arc::clone(&table.info), changes.stream_of(table)));
+            let (changes, ..) =
+                self.run_at(session, work, at, index, KeyWriters::default(), Some(range)).await?;
+            let (first, values) =
+                (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
+            let widening_sql = if batch_size == 1 {
+                narrow_columns::widening_sql(&changes)
+            } else {
+                String::new()
+            };
+            let table = changes
+                .first_changed()
+                .map(|table| (Arc::clone(&table.info), changes.stream_of(table)));
             session.run_on_all("SAVEPOINT few").await?;
             match session.try_changes(changes).await? {
                 None => {
@@ -187,16 +228,28 @@ impl<S: Store> PostgresTablet<S> {
                     let (failure, mut missing_from) = (&refusal.failure, None);
                     let mut advice = session.label().problem(Kind::RowRefused, "");
                     if let Some((info, stream)) = table {
-                        advice = remedy::advise(&mut session.current_session().sql, advice, failure, &info).await?;
+                        advice = remedy::advise(
+                            &mut session.current_session().sql,
+                            advice,
+                            failure,
+                            &info,
+                        )
+                        .await?;
                         // A trigger that suppressed the row would also suppress it in a copy.
                         let copy_would_help = failure.code == NO_ROW && !info.may_suppress_rows;
-                        missing_from = stream.filter(|_| copy_would_help).map(|stream| (info.schema.table, stream));
+                        missing_from = stream
+                            .filter(|_| copy_would_help)
+                            .map(|stream| (info.schema.table, stream));
                     }
                     if let Some(values) = values.filter(|_| is_missing_label(failure)) {
                         advice = session.current_session().advise_labels(advice, values).await?;
                     }
-                    if narrow_columns::TOO_NARROW.contains(&&*failure.code) && !widening_sql.is_empty() {
-                        advice = advice.with_remedy("the source has more room for the value").with_sql(widening_sql);
+                    if narrow_columns::TOO_NARROW.contains(&&*failure.code)
+                        && !widening_sql.is_empty()
+                    {
+                        advice = advice
+                            .with_remedy("the source has more room for the value")
+                            .with_sql(widening_sql);
                     }
                     return Ok(first.map(|key| RefusedRow { key, refusal, advice, missing_from }));
                 }
@@ -221,15 +274,21 @@ impl<S: Store> PostgresTablet<S> {
         loop {
             match self.build_run(work, at, index + 1, writers.clone(), only.clone()).await? {
                 Preparation::Ready(run) => return Ok((run.changes, run.next, run.writers)),
-                Preparation::UnknownTables(tables) => self.look_up_tables(session, &tables, self.options.missing).await?,
+                Preparation::UnknownTables(tables) => {
+                    self.look_up_tables(session, &tables, self.options.missing).await?
+                }
             }
         }
     }
 }
 
 impl Sessions {
-    /// Writes a run to the server and checks deferred constraints. Returns the error if a row is refused.
-    async fn try_changes(&mut self, changes: Changes) -> Result<Option<StatementError>, ReplicaError> {
+    /// Writes a run to the server and checks deferred constraints. Returns the error if a row is
+    /// refused.
+    async fn try_changes(
+        &mut self,
+        changes: Changes,
+    ) -> Result<Option<StatementError>, ReplicaError> {
         let refused = match self.apply_changes(changes, PutMode::Replace).await {
             Ok(()) => {
                 let checked = self.run_on_all("SET CONSTRAINTS ALL IMMEDIATE").await;
@@ -246,11 +305,23 @@ impl Sessions {
 
 /// Returns the types and values of a single-row run.
 fn typed_values(changes: &Changes) -> (Vec<String>, Vec<String>) {
-    let rows = changes.tables.iter().chain(&changes.row_by_row).flat_map(|table| table.puts.iter().chain(&table.patches));
+    let rows = changes
+        .tables
+        .iter()
+        .chain(&changes.row_by_row)
+        .flat_map(|table| table.puts.iter().chain(&table.patches));
     let values_of = |rows: &ColumnarRows| {
-        let cells = rows.column_indexes().zip(&rows.texts).filter_map(|(index, texts)| Some((index, texts.get(0)?.to_vec())));
-        let typed = |(index, text): (usize, Vec<u8>)| (rows.info.columns[index].1.clone(), String::from_utf8(text));
-        cells.map(typed).filter_map(|(type_name, text)| Some((type_name, text.ok()?))).collect::<Vec<_>>()
+        let cells = rows
+            .column_indexes()
+            .zip(&rows.texts)
+            .filter_map(|(index, texts)| Some((index, texts.get(0)?.to_vec())));
+        let typed = |(index, text): (usize, Vec<u8>)| {
+            (rows.info.columns[index].1.clone(), String::from_utf8(text))
+        };
+        cells
+            .map(typed)
+            .filter_map(|(type_name, text)| Some((type_name, text.ok()?)))
+            .collect::<Vec<_>>()
     };
     rows.flat_map(values_of).unzip()
 }

@@ -1,6 +1,8 @@
-//! Applies decisions to the server: a group of complete source transactions becomes one server transaction.
+//! Applies decisions to the server: a group of complete source transactions becomes one server
+//! transaction.
 //!
-//! A group is sent in runs of bounded size. While the server executes one run, the next is read and prepared on the storage thread.
+//! A group is sent in runs of bounded size. While the server executes one run, the next is read and
+//! prepared on the storage thread.
 
 use super::run::{Preparation, PreparedRun};
 use crate::coordinator::Decided;
@@ -22,7 +24,9 @@ use futures::future::OptionFuture;
 use std::sync::Arc;
 
 impl<S: Store> PostgresTablet<S> {
-    /// Applies a group as one server transaction, which advances the server to `to`. `ready` is the group's first run, if it is already prepared. Returns the number of changed rows, and the first run of the next group, which was prepared in the meantime.
+    /// Applies a group as one server transaction, which advances the server to `to`. `ready` is the
+    /// group's first run, if it is already prepared. Returns the number of changed rows, and the
+    /// first run of the next group, which was prepared in the meantime.
     pub(crate) async fn commit_group(
         &self,
         session: &mut Sessions,
@@ -54,18 +58,26 @@ impl<S: Store> PostgresTablet<S> {
             let PreparedRun { changes, next, writers: put_by } = run;
             rows += changes.row_count();
             if next.decision >= end {
-                let then = then.map(|then| self.build_run(work, Cursor::at(end), then, KeyWriters::default(), None));
-                let (changed, ahead) = tokio::join!(session.apply_changes(changes, put_mode), OptionFuture::from(then));
+                let then = then.map(|then| {
+                    self.build_run(work, Cursor::at(end), then, KeyWriters::default(), None)
+                });
+                let (changed, ahead) = tokio::join!(
+                    session.apply_changes(changes, put_mode),
+                    OptionFuture::from(then)
+                );
                 changed?;
                 break match ahead {
                     Some(Ok(Preparation::Ready(run))) => Some(run),
-                    // Its missing table information, or its error, is handled when the next group starts.
+                    // Its missing table information, or its error, is handled when the next group
+                    // starts.
                     Some(Ok(Preparation::UnknownTables(_)) | Err(_)) | None => None,
                 };
             }
             let retry_writers = put_by.clone();
-            let (changed, built) =
-                tokio::join!(session.apply_changes(changes, put_mode), self.build_run(work, next, end, put_by, None));
+            let (changed, built) = tokio::join!(
+                session.apply_changes(changes, put_mode),
+                self.build_run(work, next, end, put_by, None)
+            );
             changed?;
             run = match built? {
                 Preparation::Ready(run) => run,
@@ -81,7 +93,8 @@ impl<S: Store> PostgresTablet<S> {
         self.swap_in_copies(session, parts, put_mode).await?;
         for (position, transaction, cause) in skipped {
             let position = i64::try_from(position.0).unwrap_or(i64::MAX);
-            let note = "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
+            let note =
+                "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
             session.first().execute(note, &[&position, &transaction.to_string(), &cause]).await?;
         }
         session.commit(&owner, to).await?;
@@ -120,7 +133,9 @@ impl<S: Store> PostgresTablet<S> {
         let (mut from, mut ready, mut next_end) = (0, None, None);
         loop {
             // The run that was prepared ahead assumes this end.
-            let planned = next_end.take().unwrap_or_else(|| batch.group_end(from, batch.parts, server.group_size));
+            let planned = next_end
+                .take()
+                .unwrap_or_else(|| batch.group_end(from, batch.parts, server.group_size));
             let end = self.large_transactions.group_end(batch.work, from, planned);
             let next = batch.next_group(from, end, server.group_size);
             let ready_now = ready.take().filter(|_| end == planned);
@@ -135,7 +150,8 @@ impl<S: Store> PostgresTablet<S> {
         }
     }
 
-    /// Applies a group: all of it, or the remainder if an early session has already written its beginning.
+    /// Applies a group: all of it, or the remainder if an early session has already written its
+    /// beginning.
     async fn apply_group(
         &self,
         server: &mut ServerState,
@@ -146,7 +162,16 @@ impl<S: Store> PostgresTablet<S> {
         let NextGroup { group, to, switches: shown, .. } = *next;
         let is_without_copies = shown.is_empty() && !server.is_copying;
         let done = match self.take_early_writes(is_without_copies, group.decisions()).await {
-            None => self.commit_group(session, group, ready, GroupCommit::new(server, to, shown)?, PutMode::Merge).await,
+            None => {
+                self.commit_group(
+                    session,
+                    group,
+                    ready,
+                    GroupCommit::new(server, to, shown)?,
+                    PutMode::Merge,
+                )
+                .await
+            }
             Some(early) => self.finish_early_group(server, session, next, early).await,
         };
         self.retry_with_replace(session, group, GroupCommit::new(server, to, shown)?, done).await
@@ -160,14 +185,36 @@ impl<S: Store> PostgresTablet<S> {
         EarlyWrites { session: mut early, written }: EarlyWrites,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
         let NextGroup { group, to, switches: shown, .. } = *next;
-        let rest = Group { at: group.at.skipping(written.branch, written.last_chunk), written: Some(&written), ..group };
-        match self.commit_group(&mut early, rest, None, GroupCommit::new(server, to, shown)?, PutMode::Merge).await {
-            // Retry as if nothing had been written. The progress row shows whether the early transaction really did not commit.
+        let rest = Group {
+            at: group.at.skipping(written.branch, written.last_chunk),
+            written: Some(&written),
+            ..group
+        };
+        match self
+            .commit_group(
+                &mut early,
+                rest,
+                None,
+                GroupCommit::new(server, to, shown)?,
+                PutMode::Merge,
+            )
+            .await
+        {
+            // Retry as if nothing had been written. The progress row shows whether the early
+            // transaction really did not commit.
             Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
                 self.clear_table_cache();
-                self.commit_group(session, group, None, GroupCommit::new(server, to, shown)?, PutMode::Merge).await
+                self.commit_group(
+                    session,
+                    group,
+                    None,
+                    GroupCommit::new(server, to, shown)?,
+                    PutMode::Merge,
+                )
+                .await
             }
-            // The early session may hold locks for a while. Reopening the owner's session terminates it.
+            // The early session may hold locks for a while. Reopening the owner's session
+            // terminates it.
             Err(ReplicaError::Server(_)) => Err(ReplicaError::ProgressMoved),
             done => {
                 session.first().clear_caches();
@@ -176,7 +223,8 @@ impl<S: Store> PostgresTablet<S> {
         }
     }
 
-    /// Records that the server has applied a group. Returns whether that may have changed the cached table information.
+    /// Records that the server has applied a group. Returns whether that may have changed the
+    /// cached table information.
     async fn note_group(
         &self,
         server: &mut ServerState,
@@ -220,34 +268,49 @@ pub(crate) struct DecisionBatch<'a> {
 }
 
 impl<'a> DecisionBatch<'a> {
-    /// Returns the group of the decisions `from..end`, with the part switches that take effect with it.
+    /// Returns the group of the decisions `from..end`, with the part switches that take effect with
+    /// it.
     fn next_group(&self, from: usize, end: usize, size: GroupSize) -> NextGroup<'a> {
         let &Self { work, parts, through } = self;
         // A part switch takes effect with the last group before it.
         let at = parts.first().map(|part| part.position);
         let at = at.filter(|at| work.get(end).is_none_or(|next| next.position > *at));
-        let (switches, later) = parts.split_at(at.map_or(0, |at| parts.partition_point(|part| part.position <= at)));
+        let (switches, later) =
+            parts.split_at(at.map_or(0, |at| parts.partition_point(|part| part.position <= at)));
         let to = match at {
             _ if end == work.len() && later.is_empty() => through,
             Some(at) => at,
             None => work.get(end.saturating_sub(1)).map_or(through, |decided| decided.position),
         };
-        // Which parts are hidden after a switch is not known in advance, so no run is prepared ahead.
-        let next_end = (end < work.len() && switches.is_empty()).then(|| self.group_end(end, later, size));
-        NextGroup { group: Group { work, at: Cursor::at(from), end, next_end, written: None }, to, switches, later }
+        // Which parts are hidden after a switch is not known in advance, so no run is prepared
+        // ahead.
+        let next_end =
+            (end < work.len() && switches.is_empty()).then(|| self.group_end(end, later, size));
+        NextGroup {
+            group: Group { work, at: Cursor::at(from), end, next_end, written: None },
+            to,
+            switches,
+            later,
+        }
     }
 
-    /// Returns the decisions that may have caused a failure. Those after a pending part switch are examined only once it is applied.
+    /// Returns the decisions that may have caused a failure. Those after a pending part switch are
+    /// examined only once it is applied.
     pub(crate) fn attempted(&self, applied: LogPosition) -> Arc<[Decided]> {
         let next = self.parts.iter().find(|part| part.position > applied);
-        let end = next.map_or(self.work.len(), |part| self.work.partition_point(|d| d.position <= part.position));
+        let end = next.map_or(self.work.len(), |part| {
+            self.work.partition_point(|d| d.position <= part.position)
+        });
         if end < self.work.len() { self.work[..end].into() } else { Arc::clone(self.work) }
     }
 
-    /// Returns the end of the group that starts at `from`. It never extends past the next part switch.
+    /// Returns the end of the group that starts at `from`. It never extends past the next part
+    /// switch.
     fn group_end(&self, from: usize, parts: &[PartSwitch], size: GroupSize) -> usize {
         let end = size.end(self.work, from);
-        let before = |part: &PartSwitch| self.work.partition_point(|decided| decided.position <= part.position);
+        let before = |part: &PartSwitch| {
+            self.work.partition_point(|decided| decided.position <= part.position)
+        };
         parts.first().map_or(end, |part| end.min(before(part)))
     }
 }
@@ -296,13 +359,25 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
-    pub(crate) fn new(server: &ServerState, to: LogPosition, parts: &[PartSwitch]) -> Result<Self, TabletError> {
-        let skipped = server.skipped.iter().filter(|(position, ..)| *position <= to).cloned().collect();
-        Ok(Self { owner: server.owner()?, from: server.progress, to, parts: parts.to_vec(), skipped })
+    pub(crate) fn new(
+        server: &ServerState,
+        to: LogPosition,
+        parts: &[PartSwitch],
+    ) -> Result<Self, TabletError> {
+        let skipped =
+            server.skipped.iter().filter(|(position, ..)| *position <= to).cloned().collect();
+        Ok(Self {
+            owner: server.owner()?,
+            from: server.progress,
+            to,
+            parts: parts.to_vec(),
+            skipped,
+        })
     }
 }
 
-/// Whether a unique or exclusion constraint was violated, perhaps only because the conflicting row has not been updated yet.
+/// Whether a unique or exclusion constraint was violated, perhaps only because the conflicting row
+/// has not been updated yet.
 fn is_unique_violation(failure: &Failure) -> bool {
     matches!(failure.code.as_str(), "23505" | "23P01")
 }

@@ -1,10 +1,24 @@
-//! Writes large transactions to the server while they are still in progress on their source, in an uncommitted transaction of a separate "early" session. When the source transaction is decided, the rest of it is written, the progress row advances, and the early transaction commits. A bulk load is therefore visible shortly after its commit, and later transactions do not wait for its rows.
+//! Writes large transactions to the server while they are still in progress on their source, in an
+//! uncommitted transaction of a separate "early" session. When the source transaction is decided,
+//! the rest of it is written, the progress row advances, and the early transaction commits. A bulk
+//! load is therefore visible shortly after its commit, and later transactions do not wait for its
+//! rows.
 //!
-//! This is only an optimization: the chunks are staged as usual, and on any error the early transaction is rolled back and the decision is applied from the staged data. Three rules make the result the same:
+//! This is only an optimization: the chunks are staged as usual, and on any error the early
+//! transaction is rolled back and the decision is applied from the staged data. Three rules make
+//! the result the same:
 //!
-//! - **Nothing is written before its dependencies.** A chunk is written only once the server has applied every transaction of its stream that ended before the chunk was created ([`crate::record::ChunkBatch::follows`]). Transactions that end later wrote other rows, because the source keeps this one's rows locked. If other streams also write to the table, every write must lock its key on the server, so that applying an earlier transaction with the same key blocks on that lock.
-//! - **It never blocks other sessions for long.** If any session waits for it, whether the owner's or a user's `ALTER TABLE`, it is rolled back promptly. It does not handle TRUNCATE, which is applied at the end and also removes the rows written before it.
-//! - **It is used only if the branch adopts exactly what was written**: no chunk of a rolled-back subtransaction, and no other branch of the same transaction.
+//! - **Nothing is written before its dependencies.** A chunk is written only once the server has
+//!   applied every transaction of its stream that ended before the chunk was created
+//!   ([`crate::record::ChunkBatch::follows`]). Transactions that end later wrote other rows,
+//!   because the source keeps this one's rows locked. If other streams also write to the table,
+//!   every write must lock its key on the server, so that applying an earlier transaction with the
+//!   same key blocks on that lock.
+//! - **It never blocks other sessions for long.** If any session waits for it, whether the owner's
+//!   or a user's `ALTER TABLE`, it is rolled back promptly. It does not handle TRUNCATE, which is
+//!   applied at the end and also removes the rows written before it.
+//! - **It is used only if the branch adopts exactly what was written**: no chunk of a rolled-back
+//!   subtransaction, and no other branch of the same transaction.
 //!
 //! With several replica servers, nothing is written early.
 
@@ -20,7 +34,9 @@ use crate::tablet::postgres::rows::coalesce::KeyWriters;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::take_over::Owner;
 use crate::tablet::postgres::state::PostgresTablet;
-use crate::tablet::postgres::state::large_transactions::{AbandonReason, EarlySession, EarlyWrites, WrittenPrefix};
+use crate::tablet::postgres::state::large_transactions::{
+    AbandonReason, EarlySession, EarlyWrites, WrittenPrefix,
+};
 use crate::tablet::postgres::statements::change::PutMode;
 use crate::tablet::postgres::tables::find::MissingPolicy;
 use crate::tablet::postgres::tables::info::newest;
@@ -33,14 +49,21 @@ use std::time::{Duration, Instant};
 const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often to check whether an idle early session blocks another session.
 const BLOCKING_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long an early session may be idle. It holds back vacuum on the server, as the source transaction does on the source.
+/// How long an early session may be idle. It holds back vacuum on the server, as the source
+/// transaction does on the source.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
 impl<S: Store> PostgresTablet<S> {
     /// Writes large transactions early. Runs for as long as it is polled.
     pub(crate) async fn write_large_transactions(&self) {
         loop {
-            let open = self.large_transactions.open.lock().await.as_ref().map(|open| (open.streamed, open.written));
+            let open = self
+                .large_transactions
+                .open
+                .lock()
+                .await
+                .as_ref()
+                .map(|open| (open.streamed, open.written));
             if let Some((streamed, pending)) = self.large_transactions.next(open) {
                 if let Some(owner) = self.wait_until_applied(streamed, pending.follows).await {
                     self.write_chunks(&owner, streamed, pending.newest).await;
@@ -54,11 +77,17 @@ impl<S: Store> PostgresTablet<S> {
         }
     }
 
-    /// Waits until all dependencies of a transaction's chunks are applied, and returns the owner. Returns `None` if it is too late to write early.
-    async fn wait_until_applied(&self, streamed: StreamedTransaction, follows: OpId) -> Option<Owner> {
+    /// Waits until all dependencies of a transaction's chunks are applied, and returns the owner.
+    /// Returns `None` if it is too late to write early.
+    async fn wait_until_applied(
+        &self,
+        streamed: StreamedTransaction,
+        follows: OpId,
+    ) -> Option<Owner> {
         while self.large_transactions.is_pending(streamed) {
             let mut check = pin!(self.owner_once_applied(streamed.0, follows));
-            // The task that applies decisions may be blocked by the early transaction while this code waits for that task.
+            // The task that applies decisions may be blocked by the early transaction while this
+            // code waits for that task.
             let found = loop {
                 tokio::select! {
                     biased;
@@ -75,11 +104,13 @@ impl<S: Store> PostgresTablet<S> {
         None
     }
 
-    /// Returns the owner if the server has applied everything that a stream delivered up to a position.
+    /// Returns the owner if the server has applied everything that a stream delivered up to a
+    /// position.
     async fn owner_once_applied(&self, stream: SourceTabletId, follows: OpId) -> Option<Owner> {
         let (owner, applied) = {
             let server = self.server.lock().await;
-            let owner = server.owner.clone().filter(|_| server.progress.started && !server.is_copying)?;
+            let owner =
+                server.owner.clone().filter(|_| server.progress.started && !server.is_copying)?;
             (owner, server.awaiting_cleanup.branches_through(stream, follows))
         };
         // Errors of the staging store are reported to its other callers.
@@ -87,11 +118,13 @@ impl<S: Store> PostgresTablet<S> {
         matches!(all_applied, Ok(true)).then_some(owner)
     }
 
-    /// Rolls back the early transaction if it blocks another session, has been idle for too long, or is no longer needed.
+    /// Rolls back the early transaction if it blocks another session, has been idle for too long,
+    /// or is no longer needed.
     async fn yield_to_waiting(&self) {
         let mut slot = self.large_transactions.open.lock().await;
         let Some(mut open) = slot.take() else { return };
-        let is_due = self.large_transactions.pending().get(&open.streamed).map(|pending| pending.is_due);
+        let is_due =
+            self.large_transactions.pending().get(&open.streamed).map(|pending| pending.is_due);
         let keep = match is_due {
             // The task that applies it is about to take the session.
             Some(true) => true,
@@ -102,8 +135,10 @@ impl<S: Store> PostgresTablet<S> {
         if keep {
             *slot = Some(open);
         } else {
-            self.large_transactions
-                .abandon(open.streamed, &AbandonReason::because("somebody waits for one of its locks, or it stands still"));
+            self.large_transactions.abandon(
+                open.streamed,
+                &AbandonReason::because("somebody waits for one of its locks, or it stands still"),
+            );
             let _ = open.session.roll_back().await;
         }
     }
@@ -111,7 +146,8 @@ impl<S: Store> PostgresTablet<S> {
     /// Writes a transaction's staged chunks, up to `newest`.
     async fn write_chunks(&self, owner: &Owner, streamed: StreamedTransaction, newest: u64) {
         let mut slot = self.large_transactions.open.lock().await;
-        // Take the session out of its slot, so that cancellation cannot leave a busy session behind.
+        // Take the session out of its slot, so that cancellation cannot leave a busy session
+        // behind.
         let existing = slot.take().filter(|open| open.streamed == streamed);
         if !self.large_transactions.start_writing(streamed) {
             *slot = existing;
@@ -130,12 +166,19 @@ impl<S: Store> PostgresTablet<S> {
         }
     }
 
-    async fn open_early(&self, owner: &Owner, streamed: StreamedTransaction) -> Result<EarlySession, AbandonReason> {
+    async fn open_early(
+        &self,
+        owner: &Owner,
+        streamed: StreamedTransaction,
+    ) -> Result<EarlySession, AbandonReason> {
         let taken_over = || AbandonReason::because("another owner has taken the server over");
-        let session = Sessions::open_early(&self.servers, owner, self.options.synchronous_commit).await?;
+        let session =
+            Sessions::open_early(&self.servers, owner, self.options.synchronous_commit).await?;
         let mut session = session.ok_or_else(taken_over)?;
         if crate::postgres::citus_version(&mut session.first().sql).await?.is_some() {
-            return Err(AbandonReason::because("it could not give way to those who wait at the workers of Citus"));
+            return Err(AbandonReason::because(
+                "it could not give way to those who wait at the workers of Citus",
+            ));
         }
         Ok(EarlySession {
             streamed,
@@ -162,11 +205,15 @@ impl<S: Store> PostgresTablet<S> {
                 return Err(AbandonReason::because("it truncates a table"));
             }
             if !changes.row_by_row.is_empty() {
-                return Err(AbandonReason::because("triggers of a table are to see changes in their order"));
+                return Err(AbandonReason::because(
+                    "triggers of a table are to see changes in their order",
+                ));
             }
             tables.extend(changes.tables.iter().map(|table| table.info.schema.table));
-            let (changed, ahead) =
-                tokio::join!(session.apply_changes(changes, PutMode::Merge), self.build_from_chunks(*of, written_after, newest));
+            let (changed, ahead) = tokio::join!(
+                session.apply_changes(changes, PutMode::Merge),
+                self.build_from_chunks(*of, written_after, newest)
+            );
             changed?;
             (*written, *used) = (written_after, Instant::now());
             // A run whose table information is not cached is prepared again.
@@ -189,7 +236,9 @@ impl<S: Store> PostgresTablet<S> {
             match self.build_from_chunks(streamed, written, newest).await? {
                 Ok(run) => return Ok(run),
                 // Missing tables and columns are created only by the owner's transaction.
-                Err(unknown) => self.look_up_tables(session, &unknown, MissingPolicy::default()).await?,
+                Err(unknown) => {
+                    self.look_up_tables(session, &unknown, MissingPolicy::default()).await?
+                }
             }
         }
     }
@@ -204,7 +253,10 @@ impl<S: Store> PostgresTablet<S> {
         let build_run = move |staged: &[StagedWrites<'_>]| {
             build_run(staged, &cache, (|_| false, &hidden), &mut KeyWriters::default(), None)
         };
-        let (built, written_after) = self.staging.next_chunks(streamed, written, newest, REPLICA_RUN_BYTES, build_run).await?;
+        let (built, written_after) = self
+            .staging
+            .next_chunks(streamed, written, newest, REPLICA_RUN_BYTES, build_run)
+            .await?;
         Ok(built.map(|changes| (changes, written_after)))
     }
 
@@ -216,26 +268,47 @@ impl<S: Store> PostgresTablet<S> {
     ) -> Result<(), ReplicaError> {
         for table in &written.tables {
             if let Some(info) = newest(&self.table_cache(), *table) {
-                session.first().note_writers(info, &BTreeSet::from([written.branch.stream]), false).await?;
+                session
+                    .first()
+                    .note_writers(info, &BTreeSet::from([written.branch.stream]), false)
+                    .await?;
             }
         }
         Ok(())
     }
 
-    /// Takes the early session that has written the beginning of one of these transactions, if its writes are usable. They never are while copies are involved.
-    pub(crate) async fn take_early_writes(&self, is_without_copies: bool, work: &[Decided]) -> Option<EarlyWrites> {
+    /// Takes the early session that has written the beginning of one of these transactions, if its
+    /// writes are usable. They never are while copies are involved.
+    pub(crate) async fn take_early_writes(
+        &self,
+        is_without_copies: bool,
+        work: &[Decided],
+    ) -> Option<EarlyWrites> {
         let (index, streamed, branch) = self.large_transactions.find_early(work)?;
-        self.large_transactions.pending().entry(streamed).and_modify(|pending| pending.is_due = true);
+        self.large_transactions
+            .pending()
+            .entry(streamed)
+            .and_modify(|pending| pending.is_due = true);
         let open = self.large_transactions.open.lock().await.take();
         self.large_transactions.pending().remove(&streamed);
         // Another large transaction may be ready by now.
         self.large_transactions.wake.notify_one();
-        let EarlySession { written, mut session, tables, .. } = open.filter(|open| open.streamed == streamed)?;
-        let is_alone = matches!(&work[index].work, Work::Commit { branches, .. } if branches[..] == [branch]);
-        if is_alone && is_without_copies && matches!(self.staging.begins_with(branch, streamed, written).await, Ok(true)) {
+        let EarlySession { written, mut session, tables, .. } =
+            open.filter(|open| open.streamed == streamed)?;
+        let is_alone =
+            matches!(&work[index].work, Work::Commit { branches, .. } if branches[..] == [branch]);
+        if is_alone
+            && is_without_copies
+            && matches!(self.staging.begins_with(branch, streamed, written).await, Ok(true))
+        {
             let mut before = work[..index].iter().flat_map(|decided| decided.work.branches());
             let follows_other_streams = before.any(|before| before.stream != branch.stream);
-            let written = WrittenPrefix { branch, last_chunk: written.through, tables, follows_other_streams };
+            let written = WrittenPrefix {
+                branch,
+                last_chunk: written.through,
+                tables,
+                follows_other_streams,
+            };
             return Some(EarlyWrites { session, written });
         }
         let _ = session.roll_back().await;

@@ -7,7 +7,7 @@ use crate::tablet::TabletError;
 use crate::tablet::engine::{Cursor, StagedWrites};
 use crate::tablet::postgres::error::ReplicaError;
 use crate::tablet::postgres::rows::changes::Changes;
-use crate::tablet::postgres::rows::coalesce::{NetEffect, KeyWriters, RunError};
+use crate::tablet::postgres::rows::coalesce::{KeyWriters, NetEffect, RunError};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::postgres::state::table_parts::TableParts;
@@ -33,17 +33,20 @@ pub(crate) enum Preparation {
 /// Whether a decision's transaction wrote to this tablet through several streams.
 fn has_several_streams(decided: &Decided) -> bool {
     match &decided.work {
-        Work::Commit { branches, .. } => {
-            branches.iter().any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream))
+        Work::Commit { branches, .. } => branches
+            .iter()
+            .any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream)),
+        Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {
+            false
         }
-        Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => false,
     }
 }
 
 /// The tables and schema versions that must be looked up on the server.
 pub(crate) type UncachedTables = Vec<(TableId, u32)>;
 
-/// Converts staged writes to changes; see [`NetEffect::from_writes`] and [`Changes::from_net_effect`].
+/// Converts staged writes to changes; see [`NetEffect::from_writes`] and
+/// [`Changes::from_net_effect`].
 pub(crate) fn build_run(
     staged: &[StagedWrites<'_>],
     cache: &TableCache,
@@ -51,10 +54,15 @@ pub(crate) fn build_run(
     writers: &mut KeyWriters,
     only: Option<&Range<usize>>,
 ) -> Result<Result<Changes, UncachedTables>, TabletError> {
-    let changes = NetEffect::from_writes(staged, cache, several_and_hidden, writers).and_then(|net| {
-        let unknown = net.unknown_tables(cache)?;
-        if unknown.is_empty() { Changes::from_net_effect(&net, cache, only) } else { Err(RunError::UnknownTables(unknown)) }
-    });
+    let changes =
+        NetEffect::from_writes(staged, cache, several_and_hidden, writers).and_then(|net| {
+            let unknown = net.unknown_tables(cache)?;
+            if unknown.is_empty() {
+                Changes::from_net_effect(&net, cache, only)
+            } else {
+                Err(RunError::UnknownTables(unknown))
+            }
+        });
     match changes {
         Ok(changes) => Ok(Ok(changes)),
         Err(RunError::UnknownTables(tables)) => Ok(Err(tables)),
@@ -74,16 +82,23 @@ impl<S: Store> PostgresTablet<S> {
     ) -> Result<Preparation, TabletError> {
         let cache = Arc::clone(&self.table_cache());
         // A row that is executed individually takes much more memory than its stored size.
-        let max_bytes = if cache.values().any(|info| info.is_order_sensitive) { REPLICA_RUN_BYTES / 8 } else { REPLICA_RUN_BYTES };
+        let max_bytes = if cache.values().any(|info| info.is_order_sensitive) {
+            REPLICA_RUN_BYTES / 8
+        } else {
+            REPLICA_RUN_BYTES
+        };
         let decisions = Arc::clone(work);
         let hidden = self.incomplete.hidden();
         let build_run = move |staged: &[StagedWrites<'_>]| {
             let mut writers = writers;
-            let is_multi_stream = |decision: usize| decisions.get(decision).is_some_and(has_several_streams);
-            let changes = build_run(staged, &cache, (is_multi_stream, &hidden), &mut writers, only.as_ref())?;
+            let is_multi_stream =
+                |decision: usize| decisions.get(decision).is_some_and(has_several_streams);
+            let changes =
+                build_run(staged, &cache, (is_multi_stream, &hidden), &mut writers, only.as_ref())?;
             Ok(changes.map(|changes| (changes, writers)))
         };
-        let (built, next) = self.staging.read_staged(Arc::clone(work), at, end, max_bytes, build_run).await?;
+        let (built, next) =
+            self.staging.read_staged(Arc::clone(work), at, end, max_bytes, build_run).await?;
         Ok(match built {
             Ok((changes, writers)) => Preparation::Ready(PreparedRun { changes, next, writers }),
             Err(unknown) => Preparation::UnknownTables(unknown),
@@ -102,7 +117,9 @@ impl<S: Store> PostgresTablet<S> {
         loop {
             match self.build_run(work, at, end, writers.clone(), None).await? {
                 Preparation::Ready(run) => return Ok(run),
-                Preparation::UnknownTables(tables) => self.look_up_tables(session, &tables, self.options.missing).await?,
+                Preparation::UnknownTables(tables) => {
+                    self.look_up_tables(session, &tables, self.options.missing).await?
+                }
             }
         }
     }

@@ -1,6 +1,9 @@
-//! Records in the progress row up to where each source server is visible, so that a client with access only to the replica can tell up to which position of each source server it is complete.
+//! Records in the progress row up to where each source server is visible, so that a client with
+//! access only to the replica can tell up to which position of each source server it is complete.
 //!
-//! Under `release = "ordered"`, a transaction is decided only after everything that ended before it in its stream, and a branch is identified by the end of its commit or PREPARE record. The last visible branch of each stream therefore gives the position, without querying the source.
+//! Under `release = "ordered"`, a transaction is decided only after everything that ended before it
+//! in its stream, and a branch is identified by the end of its commit or PREPARE record. The last
+//! visible branch of each stream therefore gives the position, without querying the source.
 
 use crate::coordinator::{Decided, Work};
 use crate::record::SourceTabletId;
@@ -26,7 +29,9 @@ fn source_progress(names: &StreamNames, work: &[Decided]) -> String {
         }
     }
     let lsn = |end: u64| format!("{:X}/{:X}", end >> 32, end & 0xFFFF_FFFF);
-    let advanced = ends.into_iter().filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));
+    let advanced = ends
+        .into_iter()
+        .filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));
     serde_json::Value::Object(advanced.collect()).to_string()
 }
 
@@ -38,7 +43,10 @@ mod tests {
     #[test]
     fn the_last_committed_branch_of_each_stream_counts() {
         let decided = |branches: &[(u32, u64)], commit: bool| {
-            let branch = |&(stream, end)| BranchId { stream: SourceTabletId(stream), opened: OpId::new(end, 1) };
+            let branch = |&(stream, end)| BranchId {
+                stream: SourceTabletId(stream),
+                opened: OpId::new(end, 1),
+            };
             let branches = branches.iter().map(branch).collect();
             let (transaction, time) = (TransactionId(1), HybridTime::MIN);
             let work = if commit {
@@ -54,7 +62,8 @@ mod tests {
             decided(&[(1, 99)], false),
             decided(&[(2, 5)], true),
         ];
-        let names: StreamNames = [(SourceTabletId(0), "a".to_owned()), (SourceTabletId(1), "b".to_owned())].into();
+        let names: StreamNames =
+            [(SourceTabletId(0), "a".to_owned()), (SourceTabletId(1), "b".to_owned())].into();
         assert_eq!(source_progress(&names, &work), r#"{"a":"1/FF","b":"0/7"}"#);
         assert_eq!(source_progress(&StreamNames::new(), &work), "{}");
     }

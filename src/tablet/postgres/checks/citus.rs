@@ -5,7 +5,8 @@ use crate::record::TableSchema;
 use crate::tablet::postgres::sessions::citus::is_distributed;
 use crate::tablet::postgres::tables::names::quoted;
 
-/// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its workers.
+/// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its
+/// workers.
 const MISSING_WORKER_GRANT: &str = "
     SELECT pg_catalog.format('SELECT run_command_on_workers(%L);',
                pg_catalog.format('GRANT SET ON PARAMETER session_replication_role TO %I', current_user))
@@ -23,16 +24,30 @@ pub(super) async fn findings(
         return Ok(found);
     }
     if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
-        found.push((true, "the role may not set session_replication_role at the Citus workers".to_owned(), grant));
+        found.push((
+            true,
+            "the role may not set session_replication_role at the Citus workers".to_owned(),
+            grant,
+        ));
     }
-    for table in tables.iter().filter(|table| has_several_servers || table.columns.iter().all(|column| !column.key)) {
+    for table in tables
+        .iter()
+        .filter(|table| has_several_servers || table.columns.iter().all(|column| !column.key))
+    {
         let name = quoted(&table.name);
         if is_distributed(sql, &name).await? {
             let cause = match has_several_servers {
-                true => "Citus cannot prepare a transaction that writes to it; make this the only replica server",
+                true => {
+                    "Citus cannot prepare a transaction that writes to it; make this the only \
+                     replica server"
+                }
                 false => "it has no key, so its first UPDATE or DELETE stops replication",
             };
-            found.push((has_several_servers, format!("table {name} is distributed: {cause}"), String::new()));
+            found.push((
+                has_several_servers,
+                format!("table {name} is distributed: {cause}"),
+                String::new(),
+            ));
         }
     }
     Ok(found)

@@ -1,10 +1,12 @@
-//! Checks for what a server would refuse, before replication starts ([`check`]). `apply::find_refused` diagnoses a refusal after it has happened.
+//! Checks for what a server would refuse, before replication starts ([`check`]).
+//! `apply::find_refused` diagnoses a refusal after it has happened.
 //!
-//! [`skip`] lets an operator skip a refused transaction. `rows::narrow_columns` and [`onward_publication`] diagnose two specific causes.
+//! [`skip`] lets an operator skip a refused transaction. `rows::narrow_columns` and
+//! [`onward_publication`] diagnose two specific causes.
 
 pub mod check;
 mod citus;
-pub mod skip;
 pub mod onward_publication;
 pub mod remedy;
 mod schema;
+pub mod skip;

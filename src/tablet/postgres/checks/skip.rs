@@ -20,9 +20,15 @@ impl<S: Store> PostgresTablet<S> {
         server: &mut ServerState,
         transaction: TransactionId,
     ) -> Result<SkipEffects, TabletError> {
-        let is_refused = |refused: &RefusedTransaction| committed_at(&refused.work, refused.index) == Some(transaction);
-        let Some(RefusedTransaction { index: number, work }) = server.refused.take_if(|refused| is_refused(refused)) else {
-            return Err(TabletError::Refused(format!("transaction {transaction} is not refused right now").into()));
+        let is_refused = |refused: &RefusedTransaction| {
+            committed_at(&refused.work, refused.index) == Some(transaction)
+        };
+        let Some(RefusedTransaction { index: number, work }) =
+            server.refused.take_if(|refused| is_refused(refused))
+        else {
+            return Err(TabletError::Refused(
+                format!("transaction {transaction} is not refused right now").into(),
+            ));
         };
         let rows: FxHashSet<Row> = self.written_rows(&work, number).await?.into_iter().collect();
         let mut dependents = Vec::new();
@@ -34,13 +40,22 @@ impl<S: Store> PostgresTablet<S> {
         }
         server.to_skip.insert(transaction);
         let written: FxHashSet<TableId> = rows.iter().map(|(table, _)| *table).collect();
-        let schemas = self.staging.known_schemas().await?.into_iter().filter(|schema| written.contains(&schema.table));
+        let schemas = self
+            .staging
+            .known_schemas()
+            .await?
+            .into_iter()
+            .filter(|schema| written.contains(&schema.table));
         let tables: BTreeSet<String> = schemas.map(|schema| schema.name).collect();
         Ok(SkipEffects { tables: tables.into_iter().collect(), dependents })
     }
 
     /// Returns the rows that a decision's transaction wrote.
-    async fn written_rows(&self, work: &Arc<[Decided]>, index: usize) -> Result<Vec<Row>, TabletError> {
+    async fn written_rows(
+        &self,
+        work: &Arc<[Decided]>,
+        index: usize,
+    ) -> Result<Vec<Row>, TabletError> {
         let (mut rows, mut at) = (Vec::new(), Cursor::at(index));
         while at.decision == index {
             let written = |staged: &[crate::tablet::engine::StagedWrites<'_>]| {
@@ -49,8 +64,10 @@ impl<S: Store> PostgresTablet<S> {
                     .map(|write| (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0))))
                     .collect::<Vec<_>>())
             };
-            let (more, next) =
-                self.staging.read_staged(Arc::clone(work), at, index + 1, REPLICA_RUN_BYTES, written).await?;
+            let (more, next) = self
+                .staging
+                .read_staged(Arc::clone(work), at, index + 1, REPLICA_RUN_BYTES, written)
+                .await?;
             rows.extend(more);
             at = next;
         }

@@ -1,11 +1,19 @@
-//! The first cut. Until then the staging store acts as the replica, like an embedded tablet, and the server has no readers. Copied rows and everything that is decided in the meantime become versions in the staging store and are reported as applied, so a copy can take days without accumulating state in memory. Then all rows that are visible there are transferred to the server in one transaction, and from then on decisions are applied to the server.
+//! The first cut. Until then the staging store acts as the replica, like an embedded tablet, and
+//! the server has no readers. Copied rows and everything that is decided in the meantime become
+//! versions in the staging store and are reported as applied, so a copy can take days without
+//! accumulating state in memory. Then all rows that are visible there are transferred to the server
+//! in one transaction, and from then on decisions are applied to the server.
 //!
-//! The transferred rows stay staged until they are durable on the server, and are transferred again if it loses them. If the response to the cut is lost, the next session finds out whether it committed, before any further versions are written to the staging store.
+//! The transferred rows stay staged until they are durable on the server, and are transferred again
+//! if it loses them. If the response to the cut is lost, the next session finds out whether it
+//! committed, before any further versions are written to the staging store.
 
 use crate::coordinator::ReadPoint;
 use crate::limits::PAGE_BYTES;
 use crate::problem::Kind;
-use crate::record::{Cell, HybridTime, LogPosition, Row, SourceTabletId, TableId, TableSchema, table_name};
+use crate::record::{
+    Cell, HybridTime, LogPosition, Row, SourceTabletId, TableId, TableSchema, table_name,
+};
 use crate::tablet::postgres::checks::remedy::not_empty;
 use crate::tablet::postgres::error::{RefusedCopy, ReplicaError, StatementError};
 use crate::tablet::postgres::rows::copy_format;
@@ -25,7 +33,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<S: Store> PostgresTablet<S> {
-    /// Transfers all rows that are visible in the staging store at `to` to the server, and advances the server to that position.
+    /// Transfers all rows that are visible in the staging store at `to` to the server, and advances
+    /// the server to that position.
     pub(crate) async fn first_cut(
         &self,
         (owner, from): (Owner, ProgressRow),
@@ -37,14 +46,25 @@ impl<S: Store> PostgresTablet<S> {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
         }
-        let (missing, visible) = (MissingPolicy { is_full_copy: true, ..self.options.missing }, visible_tables(&self.staging));
-        let schemas: BTreeMap<TableId, TableSchema> =
-            self.staging.known_schemas().await?.into_iter().map(|schema| (schema.table, schema)).collect();
-        for table in self.in_load_order(session, schemas.values().map(|schema| (schema, schema.table))).await? {
+        let (missing, visible) = (
+            MissingPolicy { is_full_copy: true, ..self.options.missing },
+            visible_tables(&self.staging),
+        );
+        let schemas: BTreeMap<TableId, TableSchema> = self
+            .staging
+            .known_schemas()
+            .await?
+            .into_iter()
+            .map(|schema| (schema.table, schema))
+            .collect();
+        for table in self
+            .in_load_order(session, schemas.values().map(|schema| (schema, schema.table)))
+            .await?
+        {
             self.transfer_rows(session, table, to, None, missing, PutMode::Merge).await?;
             // A table without rows has not been looked up, and so not created, yet.
-            let is_needed =
-                visible.contains(&table) && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
+            let is_needed = visible.contains(&table)
+                && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
             if missing.create_tables && is_needed && newest(&self.table_cache(), table).is_none() {
                 self.look_up_tables(session, &[(table, 0)], missing).await?;
             }
@@ -52,7 +72,8 @@ impl<S: Store> PostgresTablet<S> {
         session.commit(&owner, to).await
     }
 
-    /// Sorts the items into the order in which their tables can be filled: see [`TableInfo::has_check_functions`].
+    /// Sorts the items into the order in which their tables can be filled: see
+    /// [`TableInfo::has_check_functions`].
     pub(crate) async fn in_load_order<'a, T>(
         &self,
         session: &mut Sessions,
@@ -66,12 +87,14 @@ impl<S: Store> PostgresTablet<S> {
             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace";
         let mut items: Vec<_> = items.collect();
         let checked = session.first().query(query, &[]).await?;
-        let checked: BTreeSet<String> = checked.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+        let checked: BTreeSet<String> =
+            checked.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
         items.sort_by_key(|(schema, _)| checked.contains(&schema.name));
         Ok(items.into_iter().map(|(_, item)| item).collect())
     }
 
-    /// Transfers a table's rows that are visible in the staging store at a position to the server: those of one stream, or all.
+    /// Transfers a table's rows that are visible in the staging store at a position to the server:
+    /// those of one stream, or all.
     pub(crate) async fn transfer_rows(
         &self,
         session: &mut Sessions,
@@ -84,9 +107,12 @@ impl<S: Store> PostgresTablet<S> {
         let at = ReadPoint { position, time: HybridTime::MAX };
         let (mut after, mut has_started) = (None, false);
         loop {
-            let request = ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
+            let request =
+                ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
             let page = self.staging.read_copied(request, only).await?;
-            let rows = || page.rows.iter().filter_map(|versioned| Some((versioned, versioned.row.as_ref()?)));
+            let rows = || {
+                page.rows.iter().filter_map(|versioned| Some((versioned, versioned.row.as_ref()?)))
+            };
             let versions: BTreeSet<u32> = rows().map(|(_, row)| row.schema_version).collect();
             for version in versions {
                 let version_rows = || rows().filter(|(_, row)| row.schema_version == version);
@@ -98,17 +124,36 @@ impl<S: Store> PostgresTablet<S> {
                         replica.ensure_empty(&info).await?;
                     }
                     if only.is_none() {
-                        replica.note_writers(&info, &version_rows().map(|(versioned, _)| versioned.stream).collect(), false).await?;
+                        replica
+                            .note_writers(
+                                &info,
+                                &version_rows().map(|(versioned, _)| versioned.stream).collect(),
+                                false,
+                            )
+                            .await?;
                     }
-                    let shard_rows = version_rows().filter(|(versioned, _)| info.sharding.shard_of_key(&versioned.key.0) == shard);
+                    let shard_rows = version_rows().filter(|(versioned, _)| {
+                        info.sharding.shard_of_key(&versioned.key.0) == shard
+                    });
                     if put_mode == PutMode::Replace {
-                        replica.free_keys(&info, shard_rows.clone().map(|(versioned, _)| &versioned.key)).await?;
+                        replica
+                            .free_keys(
+                                &info,
+                                shard_rows.clone().map(|(versioned, _)| &versioned.key),
+                            )
+                            .await?;
                     }
                     let copied = replica.copy_rows(&info, shard_rows.map(|(_, row)| row)).await;
                     if let Err(StatementError { failure, .. }) = copied {
-                        let rows = version_rows().map(|(_, row)| row).filter(|_| is_missing_label(&failure));
+                        let rows = version_rows()
+                            .map(|(_, row)| row)
+                            .filter(|_| is_missing_label(&failure));
                         let values = custom_type_values(&info, rows);
-                        return Err(ReplicaError::Copy(Box::new(RefusedCopy { shape: info, failure, values })));
+                        return Err(ReplicaError::Copy(Box::new(RefusedCopy {
+                            shape: info,
+                            failure,
+                            values,
+                        })));
                     }
                 }
             }
@@ -121,9 +166,13 @@ impl<S: Store> PostgresTablet<S> {
 }
 
 impl ReplicaSession {
-    /// Refuses a copy into a table that contains rows which untorn did not write. Rows that it replicated under a former table name are deleted.
+    /// Refuses a copy into a table that contains rows which untorn did not write. Rows that it
+    /// replicated under a former table name are deleted.
     pub(crate) async fn ensure_empty(&mut self, info: &TableInfo) -> Result<(), ReplicaError> {
-        let any = format!("SELECT xmin::text = pg_current_xact_id()::xid::text FROM {} LIMIT 1", info.relation_expr);
+        let any = format!(
+            "SELECT xmin::text = pg_current_xact_id()::xid::text FROM {} LIMIT 1",
+            info.relation_expr
+        );
         let any = self.sql.query(&any, &[]).await?;
         let Some(any) = any.first() else { return Ok(()) };
         if any.get(0) {
@@ -137,18 +186,22 @@ impl ReplicaSession {
         Err(TabletError::Refused(problem.at(self.label()).with_table(&info.schema.name)).into())
     }
 
-    /// Returns the error for rows that this same transaction created: a trigger or rule on the server must have written them.
+    /// Returns the error for rows that this same transaction created: a trigger or rule on the
+    /// server must have written them.
     async fn trigger_rows_error(&mut self, info: &TableInfo) -> Result<ReplicaError, ReplicaError> {
         let fix = "SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
                     FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal ORDER BY 1";
-        let fix: Vec<String> = self.sql.query(fix, &[]).await?.iter().map(|row| row.get(0)).collect();
+        let fix: Vec<String> =
+            self.sql.query(fix, &[]).await?.iter().map(|row| row.get(0)).collect();
         let message = format!(
-            "a trigger or rule here writes to table {} when rows of another table come, and the source sends what it holds, too",
+            "a trigger or rule here writes to table {} when rows of another table come, and the \
+             source sends what it holds, too",
             info.quoted
         );
-        let problem = (self.label().problem(Kind::TableDefinition, message).with_table(&info.schema.name))
-            .with_remedy("let it fire for others only; it is one of these")
-            .with_sql(fix.join("\n"));
+        let problem =
+            (self.label().problem(Kind::TableDefinition, message).with_table(&info.schema.name))
+                .with_remedy("let it fire for others only; it is one of these")
+                .with_sql(fix.join("\n"));
         Ok(TabletError::Refused(problem).into())
     }
 
@@ -161,7 +214,8 @@ impl ReplicaSession {
         let names: Vec<&str> = info.columns.iter().map(|(name, _)| name.as_str()).collect();
         let statement = format!("COPY {} ({}) FROM STDIN", info.quoted, names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
-        let (mut text, limits) = (Vec::with_capacity(PAGE_BYTES), narrow_columns::length_limits(info));
+        let (mut text, limits) =
+            (Vec::with_capacity(PAGE_BYTES), narrow_columns::length_limits(info));
         for row in rows {
             for &(index, limit) in &limits {
                 if let Some(Cell::Text(value)) = row.cells.get(index) {
@@ -178,7 +232,10 @@ impl ReplicaSession {
 }
 
 /// Returns the distinct values of the columns whose types are not built in, each with its type.
-fn custom_type_values<'a>(info: &TableInfo, rows: impl Iterator<Item = &'a Row>) -> (Vec<String>, Vec<String>) {
+fn custom_type_values<'a>(
+    info: &TableInfo,
+    rows: impl Iterator<Item = &'a Row>,
+) -> (Vec<String>, Vec<String>) {
     let cells = rows.flat_map(|row| info.columns.iter().zip(&row.cells));
     let values = cells.filter_map(|((_, type_name), cell)| match cell {
         Cell::Text(text) if !type_name.starts_with("pg_catalog.") => {

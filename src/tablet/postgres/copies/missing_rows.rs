@@ -1,4 +1,6 @@
-//! Rows that the source changes but has never sent, because they came with an attached partition or a row filter was widened. Their table is recopied automatically. Until that copy is visible, changes are applied only to the rows that exist.
+//! Rows that the source changes but has never sent, because they came with an attached partition or
+//! a row filter was widened. Their table is recopied automatically. Until that copy is visible,
+//! changes are applied only to the rows that exist.
 
 use crate::record::{SourceTabletId, TableId};
 use crate::tablet::postgres::state::PostgresTablet;
@@ -7,6 +9,7 @@ use crate::tablet::store::Store;
 impl<S: Store> PostgresTablet<S> {
     /// Records that copies of these parts were requested because rows are missing.
     pub(crate) fn await_rows(&self, parts: &[(TableId, SourceTabletId)]) {
-        self.incomplete.add_lacking_rows(parts.iter().map(|(table, _)| *table), || self.clear_table_cache());
+        self.incomplete
+            .add_lacking_rows(parts.iter().map(|(table, _)| *table), || self.clear_table_cache());
     }
 }

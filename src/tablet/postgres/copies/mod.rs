@@ -1,6 +1,8 @@
-//! Table copies: the initial one, before the replica has readers ([`first_cut`]), and later ones that are swapped in ([`swap_in`]).
+//! Table copies: the initial one, before the replica has readers ([`first_cut`]), and later ones
+//! that are swapped in ([`swap_in`]).
 //!
-//! Two situations trigger a copy automatically: rows that were never sent ([`missing_rows`]), and a crash that emptied a table ([`unlogged`]).
+//! Two situations trigger a copy automatically: rows that were never sent ([`missing_rows`]), and a
+//! crash that emptied a table ([`unlogged`]).
 
 pub mod first_cut;
 pub mod missing_rows;

@@ -1,10 +1,25 @@
-//! Table copies while the server has readers: for an added table, an added source server, or a recopy.
+//! Table copies while the server has readers: for an added table, an added source server, or a
+//! recopy.
 //!
-//! Readers access the server directly and see every committed row. A copy is therefore built in the staging store ([`crate::tablet::engine::Engine::apply_to_copies`]), from the copied rows and, on top of them, whatever their stream writes to the table in the meantime. It becomes visible at a position in the transaction log ([`crate::coordinator::TableSwitch::Shown`]). A group of decisions ends there, and its transaction also swaps in the complete part: the old rows are deleted and the copy's current rows are inserted. So a reader never sees a partial copy, or a transaction that is torn by one.
+//! Readers access the server directly and see every committed row. A copy is therefore built in the
+//! staging store ([`crate::tablet::engine::Engine::apply_to_copies`]), from the copied rows and, on
+//! top of them, whatever their stream writes to the table in the meantime. It becomes visible at a
+//! position in the transaction log ([`crate::coordinator::TableSwitch::Shown`]). A group of
+//! decisions ends there, and its transaction also swaps in the complete part: the old rows are
+//! deleted and the copy's current rows are inserted. So a reader never sees a partial copy, or a
+//! transaction that is torn by one.
 //!
-//! From the position at which a stream's part of a table is hidden ([`crate::coordinator::TableSwitch::Hidden`]), the stream's writes to it are not applied to the server. Existing rows, including those of a removed source server, stay unchanged until a copy replaces them, because they cannot be hidden from readers.
+//! From the position at which a stream's part of a table is hidden
+//! ([`crate::coordinator::TableSwitch::Hidden`]), the stream's writes to it are not applied to the
+//! server. Existing rows, including those of a removed source server, stay unchanged until a copy
+//! replaces them, because they cannot be hidden from readers.
 //!
-//! The server does not record which rows came from which stream (`untorn.writers` only records which streams wrote to a table). A table's visible rows are therefore replaced all at once: the transaction leader makes the copies of all its parts visible at one position. The rows of a part that becomes visible for the first time are added, and a row whose key already exists is refused. If two parts that replace a table have the same key, the later row wins and the overlap is recorded.
+//! The server does not record which rows came from which stream (`untorn.writers` only records
+//! which streams wrote to a table). A table's visible rows are therefore replaced all at once: the
+//! transaction leader makes the copies of all its parts visible at one position. The rows of a part
+//! that becomes visible for the first time are added, and a row whose key already exists is
+//! refused. If two parts that replace a table have the same key, the later row wins and the overlap
+//! is recorded.
 
 use crate::coordinator::{Decided, Work};
 use crate::record::{LogPosition, SourceTabletId};
@@ -21,14 +36,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl<S: Store> PostgresTablet<S> {
     /// Applies decisions to the copies that are in progress.
-    pub(crate) async fn apply_to_copies(&self, server: &mut ServerState, work: &[Decided]) -> Result<(), TabletError> {
-        if server.is_copying || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. })) {
+    pub(crate) async fn apply_to_copies(
+        &self,
+        server: &mut ServerState,
+        work: &[Decided],
+    ) -> Result<(), TabletError> {
+        if server.is_copying
+            || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
+        {
             server.is_copying = self.staging.apply_to_copies(work.to_vec()).await?;
         }
         Ok(())
     }
 
-    /// Recomputes the hidden parts as of `through`. Called when the server has passed a part switch, or may have done so before its session was opened.
+    /// Recomputes the hidden parts as of `through`. Called when the server has passed a part
+    /// switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, through: LogPosition) {
         let mut hidden = TableParts::new();
         for (table, stream, switch) in self.staging.switches() {
@@ -40,11 +62,13 @@ impl<S: Store> PostgresTablet<S> {
                 None => hidden.insert((table, stream)),
             };
         }
-        // An early transaction may have written rows that are now hidden, or skipped rows that are now visible.
+        // An early transaction may have written rows that are now hidden, or skipped rows that are
+        // now visible.
         self.incomplete.set_hidden(hidden, || self.large_transactions.clear());
     }
 
-    /// Swaps in copies, in the open transaction. Parts that are still to be swapped in are treated as hidden, so the first copy of a table deletes their old rows.
+    /// Swaps in copies, in the open transaction. Parts that are still to be swapped in are treated
+    /// as hidden, so the first copy of a table deletes their old rows.
     pub(crate) async fn swap_in_copies(
         &self,
         session: &mut Sessions,
@@ -58,15 +82,20 @@ impl<S: Store> PostgresTablet<S> {
             self.clear_table_cache();
         }
         hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
-        let stored_schemas = if parts.len() > 1 { self.staging.known_schemas().await? } else { Vec::new() };
-        let schemas: BTreeMap<_, _> = stored_schemas.iter().map(|schema| (schema.table, schema)).collect();
-        if let Some(known) =
-            parts.iter().map(|part| Some((*schemas.get(&part.table)?, *part))).collect::<Option<Vec<_>>>()
+        let stored_schemas =
+            if parts.len() > 1 { self.staging.known_schemas().await? } else { Vec::new() };
+        let schemas: BTreeMap<_, _> =
+            stored_schemas.iter().map(|schema| (schema.table, schema)).collect();
+        if let Some(known) = parts
+            .iter()
+            .map(|part| Some((*schemas.get(&part.table)?, *part)))
+            .collect::<Option<Vec<_>>>()
             && !known.is_empty()
         {
             parts = self.in_load_order(session, known.into_iter()).await?;
         }
-        // Tables whose rows are all written by this transaction, so that a user could not delete a conflicting one.
+        // Tables whose rows are all written by this transaction, so that a user could not delete a
+        // conflicting one.
         let mut replaced = BTreeSet::new();
         for part in parts {
             let put_mode = if replaced.contains(&part.table) { put_mode } else { PutMode::Merge };
@@ -118,7 +147,8 @@ impl<S: Store> PostgresTablet<S> {
             }
             replica.note_writers(info, &BTreeSet::from([stream]), false).await?;
         }
-        // Everything that the same log entry decided, before or after the switch, becomes visible with the copy.
+        // Everything that the same log entry decided, before or after the switch, becomes visible
+        // with the copy.
         self.transfer_rows(session, table, position, Some(stream), missing, put_mode).await?;
         Ok(!has_other_rows)
     }

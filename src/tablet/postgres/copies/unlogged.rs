@@ -1,4 +1,7 @@
-//! Tables that are UNLOGGED on the server. Crash recovery empties them, while `untorn.progress` still claims that their rows exist. `untorn.unlogged`, which is emptied with them, has a row for each such table that was written to; if that row is missing, the table is recopied. Until then changes are applied only to the rows that exist, and the replica is not reported as ready.
+//! Tables that are UNLOGGED on the server. Crash recovery empties them, while `untorn.progress`
+//! still claims that their rows exist. `untorn.unlogged`, which is emptied with them, has a row for
+//! each such table that was written to; if that row is missing, the table is recopied. Until then
+//! changes are applied only to the rows that exist, and the replica is not reported as ready.
 
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::store::Store;
@@ -8,7 +11,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<S: Store> PostgresTablet<S> {
-    /// Detects a crash of a server while nothing is written to it. Runs for as long as it is polled.
+    /// Detects a crash of a server while nothing is written to it. Runs for as long as it is
+    /// polled.
     pub(crate) async fn watch_for_crashes(&self) {
         let mut is_lost = false;
         loop {

@@ -49,7 +49,8 @@ impl Array {
         Ok(())
     }
 
-    /// Converts an array of text to another element type. Returns `None` if any value cannot be converted unambiguously.
+    /// Converts an array of text to another element type. Returns `None` if any value cannot be
+    /// converted unambiguously.
     #[must_use]
     pub fn convert_to(&self, element_type: Type) -> Option<Self> {
         let (mut values, mut value) = (Self { element_type, ..Self::default() }, Vec::new());
@@ -96,14 +97,19 @@ impl Array {
 
 impl ToSql for Array {
     /// If the statement expects a scalar, writes the first value.
-    fn to_sql(&self, expected: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+    fn to_sql(
+        &self,
+        expected: &Type,
+        out: &mut BytesMut,
+    ) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
         if !matches!(expected.kind(), Kind::Array(_)) {
             let Some(value) = self.get(0) else { return Ok(IsNull::Yes) };
             out.put_slice(value);
             return Ok(IsNull::No);
         }
         let dimensions = u32::from(self.length > 0);
-        // Reserve space for the following data too, so that the buffer of a large message does not double in size.
+        // Reserve space for the following data too, so that the buffer of a large message does not
+        // double in size.
         out.reserve(self.bytes.len() + self.bytes.len() / 16 + HEADER_BYTES);
         out.put_u32(dimensions);
         out.put_slice(&self.bytes[4..8]);

@@ -1,6 +1,10 @@
-//! Values in PostgreSQL's binary format. Rows arrive and are stored as text, but a server that receives text spends a tenth of an update, and a third of an insert, on parsing it.
+//! Values in PostgreSQL's binary format. Rows arrive and are stored as text, but a server that
+//! receives text spends a tenth of an update, and a third of an insert, on parsing it.
 //!
-//! Only values with an unambiguous meaning are converted. If a column contains anything else (`infinity`, a number that is out of range), the whole column is sent as text for that run, so that the server reports any error. COPY uses one format for all columns, so in that case the other columns are sent as text too.
+//! Only values with an unambiguous meaning are converted. If a column contains anything else
+//! (`infinity`, a number that is out of range), the whole column is sent as text for that run, so
+//! that the server reports any error. COPY uses one format for all columns, so in that case the
+//! other columns are sent as text too.
 
 use crate::postgres::timestamp;
 use bytes::BufMut;
@@ -37,7 +41,8 @@ pub fn type_of(quoted: &str) -> Option<Type> {
 pub fn is_text(quoted: &str) -> bool {
     // Newer versions quote `json`.
     let json = ["pg_catalog.json", "pg_catalog.\"json\""];
-    matches!(quoted, "pg_catalog.text" | "pg_catalog.\"varchar\"" | "pg_catalog.bpchar") || json.contains(&quoted)
+    matches!(quoted, "pg_catalog.text" | "pg_catalog.\"varchar\"" | "pg_catalog.bpchar")
+        || json.contains(&quoted)
 }
 
 /// Appends the binary format of a value, given its text. Returns `None` if it cannot be converted.
@@ -53,8 +58,10 @@ pub fn write(ty: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         Type::INT2 => out.put_i16(text.parse().ok()?),
         Type::INT4 => out.put_i32(text.parse().ok()?),
         Type::INT8 => out.put_i64(text.parse().ok()?),
-        Type::FLOAT4 => out.put_f32(text.parse().ok().filter(|number: &f32| number.is_normal() || is_zero(text))?),
-        Type::FLOAT8 => out.put_f64(text.parse().ok().filter(|number: &f64| number.is_normal() || is_zero(text))?),
+        Type::FLOAT4 => out
+            .put_f32(text.parse().ok().filter(|number: &f32| number.is_normal() || is_zero(text))?),
+        Type::FLOAT8 => out
+            .put_f64(text.parse().ok().filter(|number: &f64| number.is_normal() || is_zero(text))?),
         Type::NUMERIC => numeric(text, out)?,
         Type::UUID => {
             let before = out.len();
@@ -94,13 +101,17 @@ fn hex(mut digits: impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Encodes a `numeric`: `-12345.67` becomes the base-10000 digits `1 2345.6700`, with the weight of the first digit and the display scale.
+/// Encodes a `numeric`: `-12345.67` becomes the base-10000 digits `1 2345.6700`, with the weight of
+/// the first digit and the display scale.
 fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let (sign, text) = text.strip_prefix('-').map_or((0, text), |text| (0x4000, text));
     let (integer, decimals) = text.split_once('.').unwrap_or((text, ""));
     let integer = integer.trim_start_matches('0');
     let is_plain = integer.bytes().chain(decimals.bytes()).all(|digit| digit.is_ascii_digit());
-    if !text.contains(|digit: char| digit.is_ascii_digit()) || !is_plain || decimals.len() > NUMERIC_SCALE_MAX {
+    if !text.contains(|digit: char| digit.is_ascii_digit())
+        || !is_plain
+        || decimals.len() > NUMERIC_SCALE_MAX
+    {
         return None;
     }
     let integer_digits = integer.len().div_ceil(NUMERIC_DIGITS);
@@ -111,9 +122,14 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     out.put_i16(i16::try_from(decimals.len()).ok()?);
     let padding = (NUMERIC_DIGITS - integer.len() % NUMERIC_DIGITS) % NUMERIC_DIGITS;
     let zeros = std::iter::repeat(b'0');
-    let mut all = zeros.clone().take(padding).chain(integer.bytes()).chain(decimals.bytes()).chain(zeros);
+    let mut all =
+        zeros.clone().take(padding).chain(integer.bytes()).chain(decimals.bytes()).chain(zeros);
     for _ in 0..digits {
-        out.put_u16(all.by_ref().take(NUMERIC_DIGITS).fold(0, |digit, next| digit * 10 + u16::from(next - b'0')));
+        out.put_u16(
+            all.by_ref()
+                .take(NUMERIC_DIGITS)
+                .fold(0, |digit, next| digit * 10 + u16::from(next - b'0')),
+        );
     }
     Some(())
 }
@@ -130,7 +146,8 @@ mod tests {
 
     #[test]
     fn values_match_the_server_encoding() {
-        // From PostgreSQL: SELECT int8send(-2), numeric_send(-12345.67), …; the server itself strips a numeric's leading and trailing zeros.
+        // From PostgreSQL: SELECT int8send(-2), numeric_send(-12345.67), …; the server itself
+        // strips a numeric's leading and trailing zeros.
         let table = [
             ("bool", "t", "01"),
             ("int2", "-2", "fffe"),
@@ -149,7 +166,11 @@ mod tests {
             ("timestamptz", "2000-01-01 00:00:01+00", "00000000000f4240"),
         ];
         for (quoted, text, expected) in table {
-            assert_eq!(encoded(&format!("pg_catalog.{quoted}"), text).as_deref(), Some(expected), "{quoted} {text}");
+            assert_eq!(
+                encoded(&format!("pg_catalog.{quoted}"), text).as_deref(),
+                Some(expected),
+                "{quoted} {text}"
+            );
         }
     }
 

@@ -1,4 +1,6 @@
-//! A run's net effect as statement parameters: for each table and kind of change, one array per column, sorted by key. It is built on the storage thread, so that the next run is prepared while the server executes this one.
+//! A run's net effect as statement parameters: for each table and kind of change, one array per
+//! column, sorted by key. It is built on the storage thread, so that the next run is prepared while
+//! the server executes this one.
 
 use super::array::Array;
 use super::binary;
@@ -18,10 +20,12 @@ pub struct ColumnarRows {
     pub included: Vec<bool>,
     /// The text values of each included column.
     pub texts: Vec<Array>,
-    /// The same columns in the server's binary format, where conversion is possible; see [`binary`].
+    /// The same columns in the server's binary format, where conversion is possible; see
+    /// [`binary`].
     binary_columns: Vec<Option<Array>>,
     pub count: u64,
-    /// For each row that is put or deleted, whether its key came from an INSERT on the source, so that it should not exist on the server.
+    /// For each row that is put or deleted, whether its key came from an INSERT on the source, so
+    /// that it should not exist on the server.
     pub inserted: Vec<bool>,
 }
 
@@ -35,7 +39,8 @@ pub struct MovedRow {
     pub from: Vec<Vec<u8>>,
 }
 
-/// The changes to one table on one server. They are applied in this order: complete the moved rows, truncate, deletes and removes, puts, patches.
+/// The changes to one table on one server. They are applied in this order: complete the moved rows,
+/// truncate, deletes and removes, puts, patches.
 #[derive(Debug)]
 pub struct TableChanges {
     /// The index of the server.
@@ -50,7 +55,8 @@ pub struct TableChanges {
     pub moved: Vec<MovedRow>,
     /// The key columns of rows to delete.
     pub deletes: Option<ColumnarRows>,
-    /// For a table without a key: the contents of the rows to delete. Each deletes one matching row.
+    /// For a table without a key: the contents of the rows to delete. Each deletes one matching
+    /// row.
     pub removes: Vec<ColumnarRows>,
     pub puts: Vec<ColumnarRows>,
     /// Rows in which only some columns change.
@@ -71,16 +77,25 @@ impl TableChanges {
 /// The changes of one run.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// The changes by table. A sharded table has an entry for each of its servers, even if the run has no rows for that server, so that all of them record the table's writers.
+    /// The changes by table. A sharded table has an entry for each of its servers, even if the run
+    /// has no rows for that server, so that all of them record the table's writers.
     pub tables: Vec<TableChanges>,
-    /// Changes that are applied afterward, one row at a time and in this order; see [`NetEffect::row_by_row`].
+    /// Changes that are applied afterward, one row at a time and in this order; see
+    /// [`NetEffect::row_by_row`].
     pub row_by_row: Vec<TableChanges>,
 }
 
 impl ColumnarRows {
     fn new(info: &Arc<TableInfo>, included: Vec<bool>) -> Self {
         let texts = included.iter().filter(|given| **given).map(|_| Array::default()).collect();
-        Self { info: Arc::clone(info), included, texts, binary_columns: Vec::new(), count: 0, inserted: Vec::new() }
+        Self {
+            info: Arc::clone(info),
+            included,
+            texts,
+            binary_columns: Vec::new(),
+            count: 0,
+            inserted: Vec::new(),
+        }
     }
 
     /// Appends the included cells of a row.
@@ -98,15 +113,21 @@ impl ColumnarRows {
 
     /// Adds the binary format of the columns. Call it after all rows have been pushed.
     fn with_binary(mut self) -> Self {
-        let types =
-            self.column_indexes().map(|index| self.info.columns.get(index).and_then(|(_, type_name)| binary::type_of(type_name)));
-        self.binary_columns = self.texts.iter().zip(types).map(|(texts, ty)| texts.convert_to(ty?)).collect();
+        let types = self.column_indexes().map(|index| {
+            self.info.columns.get(index).and_then(|(_, type_name)| binary::type_of(type_name))
+        });
+        self.binary_columns =
+            self.texts.iter().zip(types).map(|(texts, ty)| texts.convert_to(ty?)).collect();
         self
     }
 
     /// Iterates over the indexes of the included columns.
     pub fn column_indexes(&self) -> impl Iterator<Item = usize> + Clone {
-        self.included.iter().enumerate().filter(|(_, is_included)| **is_included).map(|(index, _)| index)
+        self.included
+            .iter()
+            .enumerate()
+            .filter(|(_, is_included)| **is_included)
+            .map(|(index, _)| index)
     }
 
     /// Returns the array that is sent for a column: binary if available, otherwise text.
@@ -119,14 +140,19 @@ impl ColumnarRows {
     /// Iterates over the rows' keys. In a table without a key, all columns form the key.
     pub fn keys(&self) -> impl Iterator<Item = Key> {
         // The position of a column among the included ones.
-        let nth = |index: &usize| self.included.iter().take(*index).filter(|is_included| **is_included).count();
+        let nth = |index: &usize| {
+            self.included.iter().take(*index).filter(|is_included| **is_included).count()
+        };
         let key_columns: Vec<usize> = match &self.info.key[..] {
             [] => (0..self.texts.len()).collect(),
             key => key.iter().map(nth).collect(),
         };
         let mut columns: Vec<_> = key_columns.iter().map(|&nth| self.texts[nth].cells()).collect();
-        (0..self.count)
-            .map(move |_| Key::from_columns(columns.iter_mut().map(|texts| texts.next().flatten().unwrap_or_default())))
+        (0..self.count).map(move |_| {
+            Key::from_columns(
+                columns.iter_mut().map(|texts| texts.next().flatten().unwrap_or_default()),
+            )
+        })
     }
 
     /// Returns the rows whose entry in `mask` is true.
@@ -145,15 +171,23 @@ impl ColumnarRows {
     /// Whether both can use the same statement: they have the same columns, sent as the same types.
     #[must_use]
     pub fn has_same_layout(&self, other: &Self) -> bool {
-        let has_same_type = |index| self.parameter(index).map(Array::element_type) == other.parameter(index).map(Array::element_type);
-        Arc::ptr_eq(&self.info, &other.info) && self.included == other.included && self.column_indexes().all(has_same_type)
+        let has_same_type = |index| {
+            self.parameter(index).map(Array::element_type)
+                == other.parameter(index).map(Array::element_type)
+        };
+        Arc::ptr_eq(&self.info, &other.info)
+            && self.included == other.included
+            && self.column_indexes().all(has_same_type)
     }
 
     /// Collects the keys of all these rows, which must have the same table and schema version.
     #[must_use]
     pub fn keys_of(all: &[&Self]) -> Option<Self> {
         let info = &all.first()?.info;
-        let mut keys = Self::new(info, (0..info.columns.len()).map(|index| info.key.contains(&index)).collect());
+        let mut keys = Self::new(
+            info,
+            (0..info.columns.len()).map(|index| info.key.contains(&index)).collect(),
+        );
         for rows in all {
             for (index, texts) in info.key.iter().zip(&mut keys.texts) {
                 let nth = rows.column_indexes().position(|included| included == *index)?;
@@ -164,9 +198,13 @@ impl ColumnarRows {
         Some(keys.with_binary())
     }
 
-    /// Collects keys that should not exist on the server. Returns `None` if there are none, or if the table has no key.
+    /// Collects keys that should not exist on the server. Returns `None` if there are none, or if
+    /// the table has no key.
     #[must_use]
-    pub fn from_inserted_keys<'a>(info: &Arc<TableInfo>, mut keys: impl Iterator<Item = &'a Key>) -> Option<Self> {
+    pub fn from_inserted_keys<'a>(
+        info: &Arc<TableInfo>,
+        mut keys: impl Iterator<Item = &'a Key>,
+    ) -> Option<Self> {
         let cache = TableCache::default();
         let mut builder = ChangesBuilder::new(&cache, info.schema.table, info);
         info.key.first()?;
@@ -181,8 +219,10 @@ impl ColumnarRows {
         for moved in rows {
             let cell = |cell: &'_ Option<Option<Vec<u8>>>| cell.clone().flatten();
             let owned: Vec<Option<Vec<u8>>> = moved.cells.iter().map(cell).collect();
-            let cells: Vec<CellRef<'_>> =
-                owned.iter().map(|cell| cell.as_deref().map_or(CellRef::Null, CellRef::Text)).collect();
+            let cells: Vec<CellRef<'_>> = owned
+                .iter()
+                .map(|cell| cell.as_deref().map_or(CellRef::Null, CellRef::Text))
+                .collect();
             all.push(&cells).ok()?;
         }
         Some(all)
@@ -193,7 +233,9 @@ impl Changes {
     /// The number of changed rows.
     #[must_use]
     pub fn row_count(&self) -> u64 {
-        let count = |table: &TableChanges| table.rows().map(|rows| rows.count).sum::<u64>() + table.moved.len() as u64;
+        let count = |table: &TableChanges| {
+            table.rows().map(|rows| rows.count).sum::<u64>() + table.moved.len() as u64
+        };
         self.tables.iter().chain(&self.row_by_row).map(count).sum()
     }
 
@@ -214,9 +256,11 @@ impl Changes {
     #[must_use]
     pub fn first_key(&self) -> Option<String> {
         self.tables.iter().chain(&self.row_by_row).find_map(|table| {
-            let key = table.rows().flat_map(ColumnarRows::keys).next().map(|key| format!("{key:?}"));
+            let key =
+                table.rows().flat_map(ColumnarRows::keys).next().map(|key| format!("{key:?}"));
             let moved = table.moved.first().map(|moved| {
-                let texts: Vec<_> = moved.from.iter().map(|text| String::from_utf8_lossy(text)).collect();
+                let texts: Vec<_> =
+                    moved.from.iter().map(|text| String::from_utf8_lossy(text)).collect();
                 format!("({})", texts.join(","))
             });
             Some(format!("{} {}", table.info.quoted, key.or(moved)?))
@@ -225,13 +269,23 @@ impl Changes {
 }
 
 impl Changes {
-    /// Encodes a net effect. `only` selects a range of its keys, which is used to find a refused one.
-    pub fn from_net_effect(net: &NetEffect<'_>, cache: &TableCache, only: Option<&Range<usize>>) -> Result<Self, RunError> {
+    /// Encodes a net effect. `only` selects a range of its keys, which is used to find a refused
+    /// one.
+    pub fn from_net_effect(
+        net: &NetEffect<'_>,
+        cache: &TableCache,
+        only: Option<&Range<usize>>,
+    ) -> Result<Self, RunError> {
         let mut changes = Self::default();
         let mut numbers = 0_usize..;
-        let mut is_selected = || numbers.next().is_some_and(|number| only.is_none_or(|only| only.contains(&number)));
+        let mut is_selected =
+            || numbers.next().is_some_and(|number| only.is_none_or(|only| only.contains(&number)));
         for (id, table) in net.in_order() {
-            changes.tables.extend(table_changes((id, table), cache, (&mut is_selected, only.is_none()))?);
+            changes.tables.extend(table_changes(
+                (id, table),
+                cache,
+                (&mut is_selected, only.is_none()),
+            )?);
         }
         for (id, table) in &net.row_by_row {
             let single = table_changes((*id, table), cache, (&mut is_selected, only.is_none()))?;
@@ -241,7 +295,8 @@ impl Changes {
     }
 }
 
-/// Builds a table's changes for each server that stores rows of it. `all` is whether every key is selected.
+/// Builds a table's changes for each server that stores rows of it. `all` is whether every key is
+/// selected.
 fn table_changes(
     (id, table): (TableId, &TableEffect<'_>),
     cache: &TableCache,
@@ -251,7 +306,8 @@ fn table_changes(
     let mut keys: Vec<_> = table.keys.iter().map(|(key, effect)| (*key, effect, false)).collect();
     table.inserted.iter().for_each(|&index| keys[index].2 = true);
     if info.integer_key {
-        // Sort in the order of the server's index. Negative keys are out of order, but at least grouped.
+        // Sort in the order of the server's index. Negative keys are out of order, but at least
+        // grouped.
         keys.sort_by(|(a, ..), (b, ..)| (a.len(), a).cmp(&(b.len(), b)));
     } else {
         keys.sort_by_key(|(key, ..)| *key);
@@ -315,7 +371,10 @@ impl<'a> ChangesBuilder<'a> {
     }
 
     fn version_info(&self, version: u32, cells: usize) -> Result<Arc<TableInfo>, RunError> {
-        let info = self.cache.get(&(self.id, version)).ok_or(RunError::UnknownTables(vec![(self.id, version)]))?;
+        let info = self
+            .cache
+            .get(&(self.id, version))
+            .ok_or(RunError::UnknownTables(vec![(self.id, version)]))?;
         if info.columns.len() != cells {
             let message = format!("a staged row of {} has {cells} cells", info.quoted);
             return Err(RunError::Tablet(TabletError::Poisoned(message)));
@@ -353,8 +412,12 @@ impl<'a> ChangesBuilder<'a> {
 
     fn patch(&mut self, row: &RowRef<'_>) -> Result<(), RunError> {
         let info = self.version_info(row.version, row.cells.len())?;
-        let included: Vec<bool> = row.cells.iter().map(|cell| *cell != CellRef::Unchanged).collect();
-        let rows = self.patches.entry((row.version, included.clone())).or_insert_with(|| ColumnarRows::new(&info, included));
+        let included: Vec<bool> =
+            row.cells.iter().map(|cell| *cell != CellRef::Unchanged).collect();
+        let rows = self
+            .patches
+            .entry((row.version, included.clone()))
+            .or_insert_with(|| ColumnarRows::new(&info, included));
         rows.push(&row.cells)
     }
 
@@ -365,13 +428,18 @@ impl<'a> ChangesBuilder<'a> {
             CellRef::Text(text) => Some(Some(text.to_vec())),
             CellRef::Unchanged => None,
         };
-        self.moved.push(MovedRow { info, cells: row.cells.iter().map(cell).collect(), from: columns(from)? });
+        self.moved.push(MovedRow {
+            info,
+            cells: row.cells.iter().map(cell).collect(),
+            from: columns(from)?,
+        });
         Ok(())
     }
 
     fn delete(&mut self, key: &[u8], is_inserted: bool) -> Result<(), RunError> {
         let info = self.info;
-        let included: Vec<bool> = (0..info.columns.len()).map(|index| info.key.contains(&index)).collect();
+        let included: Vec<bool> =
+            (0..info.columns.len()).map(|index| info.key.contains(&index)).collect();
         let rows = self.deletes.get_or_insert_with(|| ColumnarRows::new(info, included));
         let texts = columns(key)?;
         if texts.len() != info.key.len() {
@@ -389,5 +457,7 @@ impl<'a> ChangesBuilder<'a> {
 
 fn columns(key: &[u8]) -> Result<Vec<Vec<u8>>, RunError> {
     let key = Key(bytes::Bytes::copy_from_slice(key));
-    key.columns().ok_or_else(|| RunError::Tablet(TabletError::Poisoned(format!("{key:?} is not an encoded key"))))
+    key.columns().ok_or_else(|| {
+        RunError::Tablet(TabletError::Poisoned(format!("{key:?} is not an encoded key")))
+    })
 }

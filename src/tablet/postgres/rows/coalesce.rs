@@ -1,4 +1,5 @@
-//! Pure code that reduces a run of writes to the last write of each key. The lost ordering is not observable, because the whole run becomes visible atomically.
+//! Pure code that reduces a run of writes to the last write of each key. The lost ordering is not
+//! observable, because the whole run becomes visible atomically.
 
 use crate::record::{Key, SourceTabletId, TableId};
 use crate::tablet::TabletError;
@@ -36,7 +37,8 @@ pub enum RowEffect<'a> {
     Merged(RowRef<'a>),
     /// A partial update: the cells that are marked as unchanged keep their values.
     Patch(RowRef<'a>),
-    /// The new row, whose unchanged cells are those that the server stored under another key before the run.
+    /// The new row, whose unchanged cells are those that the server stored under another key before
+    /// the run.
     Moved { row: RowRef<'a>, from: &'a [u8] },
     /// The row is deleted.
     Delete,
@@ -51,11 +53,13 @@ pub struct TableEffect<'a> {
     pub streams: BTreeSet<SourceTabletId>,
     /// The keys in arrival order, which is usually the order of the server's index.
     pub keys: IndexMap<&'a [u8], RowEffect<'a>, FxBuildHasher>,
-    /// The ascending indexes in `keys` of the keys whose first write is an INSERT. They should not exist on the server.
+    /// The ascending indexes in `keys` of the keys whose first write is an INSERT. They should not
+    /// exist on the server.
     pub inserted: Vec<usize>,
     /// A key that was inserted although an earlier write in the run had left a row under it.
     pub overlap: Option<&'a [u8]>,
-    /// The rows to delete from a table without a key: the key derived from their content, and a row with that content.
+    /// The rows to delete from a table without a key: the key derived from their content, and a row
+    /// with that content.
     pub removed: Vec<(&'a [u8], &'a [u8])>,
     /// The schema version with which each stream writes keyless rows.
     versions: FxHashMap<SourceTabletId, u32>,
@@ -63,14 +67,23 @@ pub struct TableEffect<'a> {
 
 impl<'a> TableEffect<'a> {
     /// Returns the effect of a single write.
-    fn from_write(stream: SourceTabletId, write: &StoredWrite<'a>, cache: &TableCache) -> Result<Self, RunError> {
+    fn from_write(
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+        cache: &TableCache,
+    ) -> Result<Self, RunError> {
         let mut table = Self::default();
         table.apply(stream, write, cache)?;
         Ok(table)
     }
 
     /// Adds the next write of the run.
-    fn apply(&mut self, stream: SourceTabletId, write: &StoredWrite<'a>, cache: &TableCache) -> Result<(), RunError> {
+    fn apply(
+        &mut self,
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+        cache: &TableCache,
+    ) -> Result<(), RunError> {
         let key = write.key.0;
         match write.op {
             StoredOp::Put(row) => drop(self.keys.insert(key, RowEffect::Put(row.0))),
@@ -95,7 +108,8 @@ impl<'a> TableEffect<'a> {
         Ok(())
     }
 
-    /// Adds a row whose unchanged cells come from an earlier write in the run, or else from the server's row.
+    /// Adds a row whose unchanged cells come from an earlier write in the run, or else from the
+    /// server's row.
     fn apply_patch(
         &mut self,
         (stream, table): (SourceTabletId, TableId),
@@ -110,8 +124,8 @@ impl<'a> TableEffect<'a> {
                 None => Err(RunError::UnknownTables(vec![(table, new.version)])),
                 Some(info) if info.may_lack_rows() => Ok(()),
                 Some(_) => Err(RunError::Tablet(TabletError::Refused(format!(
-                    "a write of stream {stream} to table {table} leaves cells unchanged, and the row {:?} that they are to be \
-                     taken from is gone",
+                    "a write of stream {stream} to table {table} leaves cells unchanged, and the \
+                     row {:?} that they are to be taken from is gone",
                     Key(bytes::Bytes::copy_from_slice(from))
                 ).into()))),
             };
@@ -134,8 +148,13 @@ impl<'a> TableEffect<'a> {
         Ok(())
     }
 
-    /// Records the schema version with which a stream writes a keyless row. If the version has changed, takes out and returns the effect accumulated so far.
-    fn change_version(&mut self, stream: SourceTabletId, write: &StoredWrite<'a>) -> Result<Option<Self>, RunError> {
+    /// Records the schema version with which a stream writes a keyless row. If the version has
+    /// changed, takes out and returns the effect accumulated so far.
+    fn change_version(
+        &mut self,
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+    ) -> Result<Option<Self>, RunError> {
         let (StoredOp::Put(row) | StoredOp::Remove(row)) = write.op else { return Ok(None) };
         if !Key::has_content(write.key.0) {
             return Ok(None);
@@ -151,14 +170,19 @@ impl<'a> TableEffect<'a> {
     /// Whether the effect is exactly one put, under a key other than `key`.
     fn is_put_of_other_key(&self, key: &[u8]) -> bool {
         let put = self.keys.first().filter(|_| self.keys.len() == 1);
-        put.is_some_and(|(put, effect)| *put != key && matches!(effect, RowEffect::Put(_) | RowEffect::Moved { .. }))
+        put.is_some_and(|(put, effect)| {
+            *put != key && matches!(effect, RowEffect::Put(_) | RowEffect::Moved { .. })
+        })
     }
 
-    /// Cancels removals against rows that the same run adds. It does not matter which of several identical rows is removed.
+    /// Cancels removals against rows that the same run adds. It does not matter which of several
+    /// identical rows is removed.
     fn cancel_removed(&mut self) {
         let mut added: FxHashMap<&[u8], Vec<&[u8]>> = FxHashMap::default();
-        let removed_contents: FxHashSet<&[u8]> = self.removed.iter().map(|(content, _)| *content).collect();
-        for key in self.keys.keys().filter(|key| removed_contents.contains(Key::routing_part(key))) {
+        let removed_contents: FxHashSet<&[u8]> =
+            self.removed.iter().map(|(content, _)| *content).collect();
+        for key in self.keys.keys().filter(|key| removed_contents.contains(Key::routing_part(key)))
+        {
             added.entry(Key::routing_part(key)).or_default().push(key);
         }
         self.removed.retain(|(content, _)| match added.get_mut(content).and_then(Vec::pop) {
@@ -172,13 +196,18 @@ impl<'a> TableEffect<'a> {
 #[derive(Default)]
 pub struct NetEffect<'a> {
     pub tables: BTreeMap<TableId, TableEffect<'a>>,
-    /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a table is altered, the content of its rows is encoded differently.
+    /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a
+    /// table is altered, the content of its rows is encoded differently.
     pub before: Vec<(TableId, TableEffect<'a>)>,
-    /// Effects on tables whose triggers or rules observe each change: one per write, in order, after everything else. An update that changes a key is one effect, which includes the delete of the old key.
+    /// Effects on tables whose triggers or rules observe each change: one per write, in order,
+    /// after everything else. An update that changes a key is one effect, which includes the delete
+    /// of the old key.
     pub row_by_row: Vec<(TableId, TableEffect<'a>)>,
 }
 
-/// For the current multi-stream transaction: the keys that it has put and not deleted, each with the stream that put it. Its streams are processed one after another, and such a row has moved to that stream, so other streams' writes to the key are ignored.
+/// For the current multi-stream transaction: the keys that it has put and not deleted, each with
+/// the stream that put it. Its streams are processed one after another, and such a row has moved to
+/// that stream, so other streams' writes to the key are ignored.
 #[derive(Clone, Default, Debug)]
 pub struct KeyWriters {
     decision: usize,
@@ -228,13 +257,24 @@ pub fn decode_row(bytes: &[u8]) -> Result<RowRef<'_>, RunError> {
     postcard::from_bytes(bytes).map_err(corrupt)
 }
 
-/// Fills a row's unchanged cells from an earlier row. Cells that the earlier row lacks too remain unchanged.
-fn fill<'a>(cache: &TableCache, table: TableId, new: &mut RowRef<'a>, old: &RowRef<'a>) -> Result<(), RunError> {
-    let info_of = |version: u32| cache.get(&(table, version)).ok_or(RunError::UnknownTables(vec![(table, version)]));
+/// Fills a row's unchanged cells from an earlier row. Cells that the earlier row lacks too remain
+/// unchanged.
+fn fill<'a>(
+    cache: &TableCache,
+    table: TableId,
+    new: &mut RowRef<'a>,
+    old: &RowRef<'a>,
+) -> Result<(), RunError> {
+    let info_of = |version: u32| {
+        cache.get(&(table, version)).ok_or(RunError::UnknownTables(vec![(table, version)]))
+    };
     let is_same_version = new.version == old.version;
     let (new_info, old_info) = (info_of(new.version)?, info_of(old.version)?);
-    for (index, cell) in new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged) {
-        let from = if is_same_version { Some(index) } else { same_column(new_info, index, old_info) };
+    for (index, cell) in
+        new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged)
+    {
+        let from =
+            if is_same_version { Some(index) } else { same_column(new_info, index, old_info) };
         if let Some(found) = from.and_then(|from| old.cells.get(from)) {
             *cell = *found;
         }
@@ -268,7 +308,8 @@ impl<'a> RowEffect<'a> {
 }
 
 impl<'a> NetEffect<'a> {
-    /// Computes the net effect of staged writes, in order. `is_multi_stream` returns whether a decision's transaction has several streams. Writes to hidden table parts are ignored.
+    /// Computes the net effect of staged writes, in order. `is_multi_stream` returns whether a
+    /// decision's transaction has several streams. Writes to hidden table parts are ignored.
     pub fn from_writes(
         staged: &[StagedWrites<'a>],
         cache: &TableCache,
@@ -276,8 +317,11 @@ impl<'a> NetEffect<'a> {
         writers: &mut KeyWriters,
     ) -> Result<Self, RunError> {
         let mut net = Self::default();
-        let order_sensitive: BTreeSet<TableId> =
-            cache.values().filter(|info| info.is_order_sensitive).map(|shape| shape.schema.table).collect();
+        let order_sensitive: BTreeSet<TableId> = cache
+            .values()
+            .filter(|info| info.is_order_sensitive)
+            .map(|shape| shape.schema.table)
+            .collect();
         for StagedWrites { decision, stream, writes } in staged {
             let (several, first) = (is_multi_stream(*decision), net.row_by_row.len());
             if several {
@@ -297,9 +341,12 @@ impl<'a> NetEffect<'a> {
                 if several && !writers.record_write(*stream, write) {
                     continue;
                 }
-                // A transaction on several source servers may move a row between them, so its delete may still follow.
+                // A transaction on several source servers may move a row between them, so its
+                // delete may still follow.
                 let write = &match write.op {
-                    StoredOp::Insert(row) if several => StoredWrite { op: StoredOp::Put(row), ..*write },
+                    StoredOp::Insert(row) if several => {
+                        StoredWrite { op: StoredOp::Put(row), ..*write }
+                    }
                     _ => *write,
                 };
                 if !order_sensitive.is_empty() && order_sensitive.contains(&write.table) {
@@ -314,7 +361,8 @@ impl<'a> NetEffect<'a> {
         Ok(net)
     }
 
-    /// Adds a write to those that are executed row by row. `first` is the index at which those of its decision and stream start.
+    /// Adds a write to those that are executed row by row. `first` is the index at which those of
+    /// its decision and stream start.
     fn add_row_by_row(
         &mut self,
         first: usize,
@@ -323,10 +371,14 @@ impl<'a> NetEffect<'a> {
         cache: &TableCache,
     ) -> Result<(), RunError> {
         match (write.op, &mut self.row_by_row[first..]) {
-            (StoredOp::Delete, [.., (table, put)]) if *table == write.table && put.is_put_of_other_key(write.key.0) => {
+            (StoredOp::Delete, [.., (table, put)])
+                if *table == write.table && put.is_put_of_other_key(write.key.0) =>
+            {
                 put.keys.insert(write.key.0, RowEffect::Delete);
             }
-            _ => self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?)),
+            _ => {
+                self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?))
+            }
         }
         Ok(())
     }
@@ -345,7 +397,9 @@ impl<'a> NetEffect<'a> {
             let mut known = None;
             let versions = net.keys.values().filter_map(|effect| match effect {
                 RowEffect::Put(bytes) => Some(decode_version(bytes)),
-                RowEffect::Merged(row) | RowEffect::Patch(row) | RowEffect::Moved { row, .. } => Some(Ok(row.version)),
+                RowEffect::Merged(row) | RowEffect::Patch(row) | RowEffect::Moved { row, .. } => {
+                    Some(Ok(row.version))
+                }
                 RowEffect::Delete => None,
             });
             for version in versions.chain(net.removed.iter().map(|(_, row)| decode_version(row))) {
@@ -388,7 +442,8 @@ mod tests {
         let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
         let columns = vec![column("id", true), column("a", false), column("b", false)];
         let schema = TableSchema { table: TABLE, name: "public.t".into(), version: 1, columns };
-        let columns = ["id", "a", "b"].map(|name| (name.to_owned(), "pg_catalog.int8".to_owned())).into();
+        let columns =
+            ["id", "a", "b"].map(|name| (name.to_owned(), "pg_catalog.int8".to_owned())).into();
         let (quoted, relation_expr) = ("t".to_owned(), "ONLY t".to_owned());
         let (key, key_operators) = (vec![0], vec![(String::new(), "=".to_owned())]);
         let (exact_types, sharding) = (vec!["bigint".to_owned(); 3], Sharding::default());
@@ -433,11 +488,14 @@ mod tests {
         Key::from_columns([id.as_bytes()]).0.to_vec()
     }
 
-    /// Returns the net effect of a run of `stream key row|delete|truncate [from]`, one line per key.
+    /// Returns the net effect of a run of `stream key row|delete|truncate [from]`, one line per
+    /// key.
     fn net(several: bool, writes: &[(u32, &str, &[&'static str], Option<&str>)]) -> Vec<String> {
         let stored: Vec<_> = writes
             .iter()
-            .map(|(stream, id, cells, from)| (*stream, key(id), row_of(cells), from.map(key), cells.first().copied()))
+            .map(|(stream, id, cells, from)| {
+                (*stream, key(id), row_of(cells), from.map(key), cells.first().copied())
+            })
             .collect();
         let staged: Vec<_> = stored
             .iter()
@@ -445,7 +503,9 @@ mod tests {
                 let op = match *first {
                     Some("delete") => StoredOp::Delete,
                     Some("truncate") => StoredOp::Truncate,
-                    _ if row_has_unchanged(row) => StoredOp::Fill { row: Raw(row), from: from.as_deref().map(Raw) },
+                    _ if row_has_unchanged(row) => {
+                        StoredOp::Fill { row: Raw(row), from: from.as_deref().map(Raw) }
+                    }
                     _ => StoredOp::Put(Raw(row)),
                 };
                 let writes = vec![StoredWrite { table: TABLE, key: Raw(key), op }];
@@ -453,7 +513,13 @@ mod tests {
             })
             .collect();
         let cache = table_cache();
-        let net = NetEffect::from_writes(&staged, &cache, (|_| several, &BTreeSet::new()), &mut KeyWriters::default()).unwrap();
+        let net = NetEffect::from_writes(
+            &staged,
+            &cache,
+            (|_| several, &BTreeSet::new()),
+            &mut KeyWriters::default(),
+        )
+        .unwrap();
         Changes::from_net_effect(&net, &cache, None).unwrap();
         let table = &net.tables[&TABLE];
         let mut lines: Vec<String> = table
@@ -472,7 +538,9 @@ mod tests {
                 let kind = match effect {
                     RowEffect::Put(_) | RowEffect::Merged(_) => "put".to_owned(),
                     RowEffect::Patch(_) => "patch".to_owned(),
-                    RowEffect::Moved { from, .. } => format!("from {:?}", Key(bytes::Bytes::copy_from_slice(from))),
+                    RowEffect::Moved { from, .. } => {
+                        format!("from {:?}", Key(bytes::Bytes::copy_from_slice(from)))
+                    }
                     RowEffect::Delete => "delete".to_owned(),
                 };
                 format!("{key:?} {kind} {cells}").trim_end().to_owned()
@@ -515,14 +583,18 @@ mod tests {
             (1, "5", &["5", "-", "n"], Some("9")),
             (1, "9", &["delete"], None),
         ];
-        let expected = ["(1) delete", "(2) put 2 x y", "(4) put 4 c n", "(5) from (9) 5 - n", "(9) delete"];
+        let expected =
+            ["(1) delete", "(2) put 2 x y", "(4) put 4 c n", "(5) from (9) 5 - n", "(9) delete"];
         assert_eq!(net(false, writes), expected);
     }
 
     #[test]
     fn a_truncation_empties_what_came_before_it() {
-        let writes: &[(u32, &str, &[&str], Option<&str>)] =
-            &[(1, "1", &["1", "a", "b"], None), (1, "", &["truncate"], None), (1, "2", &["2", "a", "b"], None)];
+        let writes: &[(u32, &str, &[&str], Option<&str>)] = &[
+            (1, "1", &["1", "a", "b"], None),
+            (1, "", &["truncate"], None),
+            (1, "2", &["2", "a", "b"], None),
+        ];
         assert_eq!(net(false, writes), ["truncated", "(2) put 2 a b"]);
     }
 
@@ -541,21 +613,38 @@ mod tests {
     #[test]
     fn an_insert_expects_its_key_to_be_free() {
         let (keys, row) = (["1", "2", "3"].map(key), row_of(&["1", "a", "b"]));
-        let (put, insert, delete) = (StoredOp::Put(Raw(&row)), StoredOp::Insert(Raw(&row)), StoredOp::Delete);
+        let (put, insert, delete) =
+            (StoredOp::Put(Raw(&row)), StoredOp::Insert(Raw(&row)), StoredOp::Delete);
         let expected = |several: bool, ops: &[(usize, StoredOp<'_>)]| {
-            let writes = ops.iter().map(|&(key, op)| StoredWrite { table: TABLE, key: Raw(&keys[key]), op }).collect();
+            let writes = ops
+                .iter()
+                .map(|&(key, op)| StoredWrite { table: TABLE, key: Raw(&keys[key]), op })
+                .collect();
             let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
-            let net =
-                NetEffect::from_writes(&staged, &table_cache(), (|_| several, &BTreeSet::new()), &mut KeyWriters::default()).unwrap();
-            let table = Changes::from_net_effect(&net, &table_cache(), None).unwrap().tables.remove(0);
-            let inserted = table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted.clone());
+            let net = NetEffect::from_writes(
+                &staged,
+                &table_cache(),
+                (|_| several, &BTreeSet::new()),
+                &mut KeyWriters::default(),
+            )
+            .unwrap();
+            let table =
+                Changes::from_net_effect(&net, &table_cache(), None).unwrap().tables.remove(0);
+            let inserted =
+                table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted.clone());
             (inserted.collect::<Vec<_>>(), table.overlap.is_some())
         };
-        assert_eq!(expected(false, &[(2, insert), (0, put), (1, insert), (2, put)]), (vec![false, true, true], false));
+        assert_eq!(
+            expected(false, &[(2, insert), (0, put), (1, insert), (2, put)]),
+            (vec![false, true, true], false)
+        );
         assert_eq!(expected(false, &[(0, insert), (0, delete)]), (vec![true], false));
         assert_eq!(expected(false, &[(0, delete), (0, insert)]), (vec![false], false));
         assert_eq!(expected(false, &[(0, put), (0, insert)]), (vec![false], true));
-        assert_eq!(expected(true, &[(0, insert), (1, put), (1, insert)]), (vec![false, false], false));
+        assert_eq!(
+            expected(true, &[(0, insert), (1, put), (1, insert)]),
+            (vec![false, false], false)
+        );
     }
 
     #[test]
@@ -564,7 +653,8 @@ mod tests {
         let cells = |text: &'static str| [Cell::Text(bytes::Bytes::from_static(text.as_bytes()))];
         let columns = [Column { name: "a".into(), type_name: "text".into(), key: false }];
         let [x_key, y_key] = ["x", "y"].map(|text| Key::of_content("a", &columns, &cells(text)));
-        let keys = [x_key.with_origin(7, 0), x_key.with_origin(8, 0), y_key.with_origin(9, 0)].map(|key| key.0);
+        let keys = [x_key.with_origin(7, 0), x_key.with_origin(8, 0), y_key.with_origin(9, 0)]
+            .map(|key| key.0);
         let write = |key, op| StoredWrite { table: TABLE, key: Raw(key), op };
         let writes = vec![
             write(&keys[0], StoredOp::Put(Raw(&x))),
@@ -576,9 +666,19 @@ mod tests {
         ];
         let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
         let cache = table_cache();
-        let net = NetEffect::from_writes(&staged, &cache, (|_| false, &BTreeSet::new()), &mut KeyWriters::default()).unwrap();
+        let net = NetEffect::from_writes(
+            &staged,
+            &cache,
+            (|_| false, &BTreeSet::new()),
+            &mut KeyWriters::default(),
+        )
+        .unwrap();
         let table = &net.tables[&TABLE];
-        assert_eq!((table.keys.len(), table.removed.len()), (1, 1), "two of them cancel each other out");
+        assert_eq!(
+            (table.keys.len(), table.removed.len()),
+            (1, 1),
+            "two of them cancel each other out"
+        );
         assert!(table.keys.contains_key(&keys[2][..]));
         let changes = Changes::from_net_effect(&net, &cache, None).unwrap();
         assert_eq!((changes.row_count(), changes.tables[0].removes[0].count), (2, 1));

@@ -24,7 +24,9 @@ pub fn line<'a>(cells: impl Iterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>
         }
         match cell {
             Some(mut text) => {
-                while let Some((&special, rest)) = text.get(plain_prefix_len(text)..).and_then(<[u8]>::split_first) {
+                while let Some((&special, rest)) =
+                    text.get(plain_prefix_len(text)..).and_then(<[u8]>::split_first)
+                {
                     out.extend(&text[..text.len() - rest.len() - 1]);
                     let escaped = match special {
                         b'\n' => b'n',
@@ -43,10 +45,13 @@ pub fn line<'a>(cells: impl Iterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>
     out.push(b'\n');
 }
 
-/// Returns the number of leading bytes that need no escaping. Most values have no special bytes, so they are scanned in blocks.
+/// Returns the number of leading bytes that need no escaping. Most values have no special bytes, so
+/// they are scanned in blocks.
 fn plain_prefix_len(text: &[u8]) -> usize {
     let is_special = |byte: &u8| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t');
-    let blocks = text.chunks(64).take_while(|block| !block.iter().fold(false, |any, byte| any | is_special(byte)));
+    let blocks = text
+        .chunks(64)
+        .take_while(|block| !block.iter().fold(false, |any, byte| any | is_special(byte)));
     let skipped = blocks.map(<[u8]>::len).sum();
     text[skipped..].iter().position(is_special).map_or(text.len(), |at| skipped + at)
 }

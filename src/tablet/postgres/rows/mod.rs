@@ -1,6 +1,8 @@
-//! Pure code that turns a run of staged writes into statement parameters: [`coalesce`] finds the last write of each key, and [`changes`] arranges the result in columns.
+//! Pure code that turns a run of staged writes into statement parameters: [`coalesce`] finds the
+//! last write of each key, and [`changes`] arranges the result in columns.
 //!
-//! A column is an [`mod@array`] of values in text or [`binary`] format. [`copy_format`] has the formats of COPY.
+//! A column is an [`mod@array`] of values in text or [`binary`] format. [`copy_format`] has the
+//! formats of COPY.
 
 pub mod array;
 pub mod binary;

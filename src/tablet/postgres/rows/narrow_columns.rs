@@ -1,4 +1,5 @@
-//! Finds replica columns that are too narrow for the source's values. The server reports that a value is too long or out of range, but not in which column.
+//! Finds replica columns that are too narrow for the source's values. The server reports that a
+//! value is too long or out of range, but not in which column.
 
 use crate::postgres::Failure;
 use crate::tablet::postgres::rows::array::Array;
@@ -20,25 +21,49 @@ pub(crate) fn widening_sql(changes: &Changes) -> String {
 
 /// Returns the index and length limit of each of a table's `varchar(n)` columns.
 pub(crate) fn length_limits(info: &TableInfo) -> Vec<(usize, usize)> {
-    let limit = |exact: &str| exact.strip_prefix("character varying(")?.strip_suffix(')')?.parse().ok();
-    info.exact_types.iter().enumerate().filter_map(|(index, exact)| Some((index, limit(exact)?))).collect()
+    let limit =
+        |exact: &str| exact.strip_prefix("character varying(")?.strip_suffix(')')?.parse().ok();
+    info.exact_types
+        .iter()
+        .enumerate()
+        .filter_map(|(index, exact)| Some((index, limit(exact)?)))
+        .collect()
 }
 
-/// Refuses a value that is too long and ends with a space, because the server would truncate it silently.
-pub(crate) fn check_length(info: &TableInfo, index: usize, limit: usize, text: &[u8]) -> Result<(), Failure> {
-    if text.len() <= limit || !text.ends_with(b" ") || String::from_utf8_lossy(text).chars().count() <= limit {
+/// Refuses a value that is too long and ends with a space, because the server would truncate it
+/// silently.
+pub(crate) fn check_length(
+    info: &TableInfo,
+    index: usize,
+    limit: usize,
+    text: &[u8],
+) -> Result<(), Failure> {
+    if text.len() <= limit
+        || !text.ends_with(b" ")
+        || String::from_utf8_lossy(text).chars().count() <= limit
+    {
         return Ok(());
     }
     Err(Failure::new(
         "22001",
-        format!("value too long for column {} of type {}", info.columns[index].0, info.exact_types[index]),
+        format!(
+            "value too long for column {} of type {}",
+            info.columns[index].0, info.exact_types[index]
+        ),
     ))
 }
 
 pub(crate) fn check_lengths(rows: &ColumnarRows) -> Result<(), Failure> {
     for (index, limit) in length_limits(&rows.info) {
-        let Some((_, texts)) = rows.column_indexes().zip(&rows.texts).find(|(included, _)| *included == index) else { continue };
-        texts.cells().flatten().try_for_each(|text| check_length(&rows.info, index, limit, text))?;
+        let Some((_, texts)) =
+            rows.column_indexes().zip(&rows.texts).find(|(included, _)| *included == index)
+        else {
+            continue;
+        };
+        texts
+            .cells()
+            .flatten()
+            .try_for_each(|text| check_length(&rows.info, index, limit, text))?;
     }
     Ok(())
 }
@@ -46,18 +71,26 @@ pub(crate) fn check_lengths(rows: &ColumnarRows) -> Result<(), Failure> {
 fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
     let widen_column = |(index, texts): (usize, &Array)| {
         let (info, exact) = (&rows.info, rows.info.exact_types.get(index)?);
-        let wider = texts.cells().flatten().find_map(|text| wider_type(exact, std::str::from_utf8(text).ok()?))?;
-        Some(format!("ALTER TABLE {} ALTER COLUMN {} TYPE {wider};", info.quoted, info.columns[index].0))
+        let wider = texts
+            .cells()
+            .flatten()
+            .find_map(|text| wider_type(exact, std::str::from_utf8(text).ok()?))?;
+        Some(format!(
+            "ALTER TABLE {} ALTER COLUMN {} TYPE {wider};",
+            info.quoted, info.columns[index].0
+        ))
     };
     rows.column_indexes().zip(&rows.texts).filter_map(widen_column)
 }
 
 /// Returns a wider type if the type `exact` cannot store this value.
 fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
-    let (name, precision) = exact.strip_suffix(')').and_then(|exact| exact.split_once('(')).unwrap_or((exact, ""));
+    let (name, precision) =
+        exact.strip_suffix(')').and_then(|exact| exact.split_once('(')).unwrap_or((exact, ""));
     let mut numbers = precision.split(',').map(|number| number.parse::<i64>().ok());
     let (first, second) = (numbers.next().flatten(), numbers.next().flatten());
-    let is_beyond = |min: i64, max: i64| text.parse::<i128>().is_ok_and(|n| n < min.into() || n > max.into());
+    let is_beyond =
+        |min: i64, max: i64| text.parse::<i128>().is_ok_and(|n| n < min.into() || n > max.into());
     match name {
         "character varying" if text.chars().count() as i64 > first? => Some("varchar"),
         // Trailing blanks do not count.

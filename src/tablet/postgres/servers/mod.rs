@@ -12,7 +12,8 @@ use sharding::Sharding;
 pub enum ServerTables {
     /// All tables that are not listed elsewhere.
     Rest,
-    /// Names of the form `schema.table` or `schema.*`. If the list is empty, the server has only its shards of sharded tables.
+    /// Names of the form `schema.table` or `schema.*`. If the list is empty, the server has only
+    /// its shards of sharded tables.
     Named(Vec<String>),
 }
 
@@ -22,7 +23,8 @@ pub struct Sharded {
     /// `schema.table`, or `schema.*`.
     pub tables: Vec<String>,
     pub servers: Vec<usize>,
-    /// For each server but the first, the lowest value of the first key column. Empty means sharding by hash.
+    /// For each server but the first, the lowest value of the first key column. Empty means
+    /// sharding by hash.
     pub from_keys: Vec<String>,
 }
 
@@ -49,7 +51,8 @@ pub struct PlacementError {
 }
 
 impl Placement {
-    /// Returns where a table's rows belong: on the servers that list the table, otherwise on those that list its schema, otherwise on the server for all remaining tables.
+    /// Returns where a table's rows belong: on the servers that list the table, otherwise on those
+    /// that list its schema, otherwise on the server for all remaining tables.
     pub fn sharding_of(&self, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         let table = &schema.name;
         let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
@@ -58,7 +61,9 @@ impl Placement {
             if let Some(server) = self.servers.iter().position(lists_table) {
                 return Ok(Sharding::unsharded(server));
             }
-            if let Some(index) = self.sharded.iter().position(|sharded| sharded.tables.contains(name)) {
+            if let Some(index) =
+                self.sharded.iter().position(|sharded| sharded.tables.contains(name))
+            {
                 return self.sharded(index, schema);
             }
         }
@@ -66,18 +71,25 @@ impl Placement {
         rest.map(Sharding::unsharded).ok_or_else(|| PlacementError {
             key: self.key.clone(),
             what: format!("table {table} is placed on no server"),
-            remedy: "name it in tables of one server, or leave that key out of one, which then has every other table"
-                .into(),
+            remedy:
+                "name it in tables of one server, or leave that key out of one, which then has \
+                 every other table"
+                    .into(),
         })
     }
 
     fn sharded(&self, index: usize, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         let Sharded { servers, from_keys, .. } = &self.sharded[index];
-        let name = |server: usize| self.servers.get(server).map(|(name, _)| (server, name.as_str()));
-        let servers: Vec<(usize, &str)> = servers.iter().filter_map(|server| name(*server)).collect();
+        let name =
+            |server: usize| self.servers.get(server).map(|(name, _)| (server, name.as_str()));
+        let servers: Vec<(usize, &str)> =
+            servers.iter().filter_map(|server| name(*server)).collect();
         Sharding::sharded(schema, &servers, from_keys).map_err(|(what, remedy)| {
             let keyless = schema.columns.iter().all(|column| !column.key);
-            let key = format!("replica.sharded[{index}].{}", if keyless { "tables" } else { "from_keys" });
+            let key = format!(
+                "replica.sharded[{index}].{}",
+                if keyless { "tables" } else { "from_keys" }
+            );
             PlacementError { key, what, remedy: remedy.into() }
         })
     }
@@ -113,7 +125,9 @@ impl Servers {
     /// # Errors
     /// The table cannot be placed.
     pub fn sharding(&self, schema: &TableSchema) -> Result<Sharding, TabletError> {
-        self.placement.sharding_of(schema).map_err(|error| TabletError::Refused(error.to_string().into()))
+        self.placement
+            .sharding_of(schema)
+            .map_err(|error| TabletError::Refused(error.to_string().into()))
     }
 }
 
@@ -129,14 +143,21 @@ mod tests {
 
     #[test]
     fn placement_prefers_table_name_then_schema_then_the_rest() {
-        let named = |tables: &[&str]| ServerTables::Named(tables.iter().map(|&table| table.to_owned()).collect());
+        let named = |tables: &[&str]| {
+            ServerTables::Named(tables.iter().map(|&table| table.to_owned()).collect())
+        };
         let sharded = |tables: &[&str], from_keys: &[&str]| Sharded {
             tables: tables.iter().map(|&table| table.to_owned()).collect(),
             servers: vec![1, 2],
             from_keys: from_keys.iter().map(|&from| from.to_owned()).collect(),
         };
-        let servers = [("a", named(&["public.a"])), ("b", named(&["public.*", "sales.b"])), ("c", ServerTables::Rest)];
-        let servers: Vec<(String, ServerTables)> = servers.map(|(name, tables)| (name.to_owned(), tables)).into();
+        let servers = [
+            ("a", named(&["public.a"])),
+            ("b", named(&["public.*", "sales.b"])),
+            ("c", ServerTables::Rest),
+        ];
+        let servers: Vec<(String, ServerTables)> =
+            servers.map(|(name, tables)| (name.to_owned(), tables)).into();
         let mut placement = Placement {
             key: "replica.servers".into(),
             servers,
@@ -145,7 +166,10 @@ mod tests {
         let sharding = ["public.a", "public.b", "public.s", "sales.b", "sales.c", "other.c"]
             .map(|table| placement.sharding_of(&schema(table)).unwrap().servers().to_vec());
         assert_eq!(sharding, [vec![0], vec![1], vec![1, 2], vec![1], vec![1, 2], vec![2]]);
-        assert_eq!(placement.sharding_of(&schema("x.y")).unwrap_err().key, "replica.sharded[1].from_keys");
+        assert_eq!(
+            placement.sharding_of(&schema("x.y")).unwrap_err().key,
+            "replica.sharded[1].from_keys"
+        );
         placement.servers.pop();
         assert_eq!(placement.sharding_of(&schema("other.c")).unwrap_err().key, "replica.servers");
     }

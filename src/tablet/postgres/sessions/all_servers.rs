@@ -26,7 +26,8 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Opens all sessions (see [`ReplicaSession::open`]) and returns the servers' progress, which must be the same on all.
+    /// Opens all sessions (see [`ReplicaSession::open`]) and returns the servers' progress, which
+    /// must be the same on all.
     ///
     /// # Errors
     /// A session cannot be opened, or the servers' positions differ.
@@ -36,7 +37,8 @@ impl Sessions {
         durable: bool,
         commit_log: Option<Arc<dyn JointCommitLog>>,
     ) -> Result<(Self, ProgressRow), TabletError> {
-        // The previous owner's epoch is already fenced in the log, so it cannot decide another joint commit before its sessions are terminated.
+        // The previous owner's epoch is already fenced in the log, so it cannot decide another
+        // joint commit before its sessions are terminated.
         let leftovers = match &commit_log {
             Some(commit_log) => Some(Leftovers { last: commit_log.last(owner.tablet).await? }),
             None => None,
@@ -44,7 +46,8 @@ impl Sessions {
         let mut opened = Vec::new();
         for target in servers.targets() {
             let session = ReplicaSession::open(target, owner, durable, leftovers).await;
-            // An unreachable server must not prevent the others from committing what the log has decided.
+            // An unreachable server must not prevent the others from committing what the log has
+            // decided.
             let should_continue = matches!(session, Ok(_) | Err(TabletError::Indeterminate(_)));
             opened.push(session);
             if !should_continue {
@@ -57,8 +60,8 @@ impl Sessions {
                 return Err(TabletError::Refused(Problem::new(
                     Kind::ReplicaLost,
                     format!(
-                        "{}: it shows the log up to {}, and {} up to {}: one of them lost what it had committed, perhaps by being \
-                     restored",
+                        "{}: it shows the log up to {}, and {} up to {}: one of them lost what \
+                         it had committed, perhaps by being restored",
                         session.label(),
                         progress.position,
                         all[0].label(),
@@ -69,15 +72,21 @@ impl Sessions {
             common = Some(progress);
             all.push(session);
         }
-        let progress = common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
+        let progress =
+            common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
         // The number of a decided joint commit is never reused.
-        let decided = leftovers.and_then(|leftovers| leftovers.last).filter(|last| last.epoch == owner.epoch);
+        let decided =
+            leftovers.and_then(|leftovers| leftovers.last).filter(|last| last.epoch == owner.epoch);
         let joint_commit = decided.map(|last| (last, JointCommitState::finished()));
         Ok((Self { all, servers: servers.clone(), current: 0, commit_log, joint_commit }, progress))
     }
 
     /// Opens an early session on the only server; see [`ReplicaSession::open_early`].
-    pub async fn open_early(servers: &Servers, owner: &Owner, durable: bool) -> Result<Option<Self>, Failure> {
+    pub async fn open_early(
+        servers: &Servers,
+        owner: &Owner,
+        durable: bool,
+    ) -> Result<Option<Self>, Failure> {
         let Some(target) = servers.targets().next() else { return Ok(None) };
         let session = ReplicaSession::open_early(target, owner, durable).await?;
         Ok(session.map(|session| Self {
@@ -125,8 +134,12 @@ impl Sessions {
         self.all.iter_mut()
     }
 
-    /// Returns the first error among the results from all servers, and makes its server the current one. Callers await all servers first, so that none is left in the middle of a statement.
-    pub(crate) fn first_error(&mut self, results: Vec<Result<(), StatementError>>) -> Result<(), StatementError> {
+    /// Returns the first error among the results from all servers, and makes its server the current
+    /// one. Callers await all servers first, so that none is left in the middle of a statement.
+    pub(crate) fn first_error(
+        &mut self,
+        results: Vec<Result<(), StatementError>>,
+    ) -> Result<(), StatementError> {
         let failed = results.into_iter().enumerate().find(|(_, done)| done.is_err());
         failed.map_or(Ok(()), |(server, result)| {
             self.current = server;
@@ -188,11 +201,16 @@ impl Sessions {
         Ok(())
     }
 
-    /// Commits on all servers, which makes `to` visible. With several servers, none commits until all have prepared.
+    /// Commits on all servers, which makes `to` visible. With several servers, none commits until
+    /// all have prepared.
     ///
     /// # Errors
     /// If the outcome is unknown after an error, [`Sessions::roll_back`] fails too.
-    pub(crate) async fn commit(&mut self, owner: &Owner, to: LogPosition) -> Result<(), ReplicaError> {
+    pub(crate) async fn commit(
+        &mut self,
+        owner: &Owner,
+        to: LogPosition,
+    ) -> Result<(), ReplicaError> {
         let Some(commit_log) = self.commit_log.clone() else {
             return Ok(self.first().commit().await?);
         };
@@ -211,7 +229,8 @@ impl Sessions {
                 JointCommitStep::Commit(index) => {
                     self.current = index;
                     if let Err(failure) = self.all[index].commit_prepared(id).await {
-                        // The commit is decided, so finish it on the other servers. Reopening the sessions completes it wherever it failed.
+                        // The commit is decided, so finish it on the other servers. Reopening the
+                        // sessions completes it wherever it failed.
                         for session in &mut self.all[index + 1..] {
                             let _ = session.commit_prepared(id).await;
                         }
@@ -228,11 +247,15 @@ impl Sessions {
     /// Rolls back the open transactions, if any.
     ///
     /// # Errors
-    /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must then be reopened.
+    /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must
+    /// then be reopened.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
-        if let Some((id, state)) = self.joint_commit.filter(|(_, release)| release.next().is_some()) {
+        if let Some((id, state)) = self.joint_commit.filter(|(_, release)| release.next().is_some())
+        {
             let prepared = state.servers_to_roll_back();
-            let prepared = prepared.ok_or_else(|| Failure::connection("the log has to say what became of the release"))?;
+            let prepared = prepared.ok_or_else(|| {
+                Failure::connection("the log has to say what became of the release")
+            })?;
             for index in prepared {
                 self.all[index].roll_back_prepared(id).await?;
             }
@@ -278,10 +301,16 @@ impl ReplicaSession {
     }
 
     async fn commit_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
-        self.sql.text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gid_prefix, id)))).await.map(|_| ())
+        self.sql
+            .text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gid_prefix, id))))
+            .await
+            .map(|_| ())
     }
 
     async fn roll_back_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
-        self.sql.text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gid_prefix, id)))).await.map(|_| ())
+        self.sql
+            .text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gid_prefix, id))))
+            .await
+            .map(|_| ())
     }
 }

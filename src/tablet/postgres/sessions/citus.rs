@@ -1,15 +1,22 @@
 //! Support for a Citus coordinator as the replica server.
 //!
-//! Citus commits the coordinator's part, including `untorn.progress`, and then the workers' parts one by one. There is no snapshot across all nodes. Each commit therefore takes an advisory lock that readers can take in shared mode. Nothing is written while a worker has not committed its part, because a DELETE would miss the rows that are only prepared there.
+//! Citus commits the coordinator's part, including `untorn.progress`, and then the workers' parts
+//! one by one. There is no snapshot across all nodes. Each commit therefore takes an advisory lock
+//! that readers can take in shared mode. Nothing is written while a worker has not committed its
+//! part, because a DELETE would miss the rows that are only prepared there.
 
 use crate::postgres::{Failure, Sql, citus_version};
 
 /// Citus holds a transaction's locks until its workers have acknowledged the commit.
-const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
+const COMMIT: &str =
+    "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
 const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
 
-/// Citus needs a statement's array values to plan it. With several connections per worker, it refuses to write both tables of a foreign key. And unless the coordinator's commit is flushed before the workers commit, a crash could undo it alone.
-const SETTINGS: &str = "SET plan_cache_mode = force_custom_plan; SET citus.multi_shard_modify_mode = sequential;
+/// Citus needs a statement's array values to plan it. With several connections per worker, it
+/// refuses to write both tables of a foreign key. And unless the coordinator's commit is flushed
+/// before the workers commit, a crash could undo it alone.
+const SETTINGS: &str =
+    "SET plan_cache_mode = force_custom_plan; SET citus.multi_shard_modify_mode = sequential;
      SET citus.propagate_set_commands = local; SET synchronous_commit = on";
 
 const UNFINISHED: &str = "
@@ -24,7 +31,8 @@ const UNFINISHED: &str = "
 
 /// The state of a session on a Citus coordinator.
 pub struct CitusSession {
-    /// The session's warning count when it was last verified that no worker has a prepared part left. Citus only warns if a worker misses a commit.
+    /// The session's warning count when it was last verified that no worker has a prepared part
+    /// left. Citus only warns if a worker misses a commit.
     verified_warnings: Option<u64>,
 }
 
@@ -44,9 +52,11 @@ impl CitusSession {
             check_finished(sql).await?;
             self.verified_warnings = Some(sql.warnings());
         }
-        // Send this as a separate message, because Citus forwards the whole message text to the workers.
+        // Send this as a separate message, because Citus forwards the whole message text to the
+        // workers.
         let for_workers = format!(
-            "SET LOCAL session_replication_role = replica; SET LOCAL row_security = off; SET LOCAL lock_timeout = '{lock_timeout}'"
+            "SET LOCAL session_replication_role = replica; SET LOCAL row_security = off; SET \
+             LOCAL lock_timeout = '{lock_timeout}'"
         );
         sql.text(&for_workers).await.map(drop)
     }
@@ -70,6 +80,7 @@ async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
 
 /// Whether Citus manages the table with this quoted name.
 pub async fn is_distributed(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
-    let query = "SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = pg_catalog.to_regclass($1)";
+    let query =
+        "SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = pg_catalog.to_regclass($1)";
     Ok(!sql.query(query, &[&table]).await?.is_empty())
 }

@@ -1,10 +1,17 @@
-//! The pure logic of a joint commit on several servers: its steps, and the resolution of transactions that a crash left prepared.
+//! The pure logic of a joint commit on several servers: its steps, and the resolution of
+//! transactions that a crash left prepared.
 //!
-//! 1. Every server prepares its part (PREPARE TRANSACTION). If one refuses or is lost, all are rolled back.
-//! 2. The decision is appended to the transaction log. Once the append is requested, only the log determines the outcome.
-//! 3. Once the decision is durable, every server commits its part (COMMIT PREPARED). None can refuse at this point.
+//! 1. Every server prepares its part (PREPARE TRANSACTION). If one refuses or is lost, all are
+//!    rolled back.
+//! 2. The decision is appended to the transaction log. Once the append is requested, only the log
+//!    determines the outcome.
+//! 3. Once the decision is durable, every server commits its part (COMMIT PREPARED). None can
+//!    refuse at this point.
 //!
-//! After a crash, the new owner terminates the previous owner's sessions so that nothing more is prepared. It then commits the prepared parts of the last joint commit in the log, and rolls back all others ([`outcome`]). A joint commit starts only after the previous one has finished everywhere, so no older decided one can remain.
+//! After a crash, the new owner terminates the previous owner's sessions so that nothing more is
+//! prepared. It then commits the prepared parts of the last joint commit in the log, and rolls back
+//! all others ([`outcome`]). A joint commit starts only after the previous one has finished
+//! everywhere, so no older decided one can remain.
 
 use crate::coordinator::JointCommitId;
 use crate::record::Epoch;
@@ -24,7 +31,8 @@ pub enum JointCommitStep {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JointCommitState {
     servers: usize,
-    /// The number of completed steps: one prepare per server, the decision, then one commit per server.
+    /// The number of completed steps: one prepare per server, the decision, then one commit per
+    /// server.
     steps_done: usize,
     /// Whether the decision has been requested.
     decision_requested: bool,
@@ -49,7 +57,9 @@ impl JointCommitState {
         match self.steps_done {
             done if done < self.servers => Some(JointCommitStep::Prepare(done)),
             done if done == self.servers => Some(JointCommitStep::Decide),
-            done => Some(done - self.servers - 1).filter(|server| *server < self.servers).map(JointCommitStep::Commit),
+            done => Some(done - self.servers - 1)
+                .filter(|server| *server < self.servers)
+                .map(JointCommitStep::Commit),
         }
     }
 
@@ -63,7 +73,8 @@ impl JointCommitState {
         self.steps_done += 1;
     }
 
-    /// Returns the servers that have prepared and must roll back, or `None` if only the log can determine the outcome.
+    /// Returns the servers that have prepared and must roll back, or `None` if only the log can
+    /// determine the outcome.
     #[must_use]
     pub fn servers_to_roll_back(&self) -> Option<std::ops::Range<usize>> {
         (!self.decision_requested).then_some(0..self.steps_done)
@@ -77,13 +88,18 @@ pub enum PreparedOutcome {
     Committed,
     /// Its joint commit was not decided, and never will be.
     RolledBack,
-    /// A newer owner prepared it. This owner is fenced, and does not know the newer owner's decisions.
+    /// A newer owner prepared it. This owner is fenced, and does not know the newer owner's
+    /// decisions.
     Newer,
 }
 
 /// Determines the outcome of a prepared part that this owner finds.
 #[must_use]
-pub fn outcome(prepared: JointCommitId, last: Option<JointCommitId>, owner: Epoch) -> PreparedOutcome {
+pub fn outcome(
+    prepared: JointCommitId,
+    last: Option<JointCommitId>,
+    owner: Epoch,
+) -> PreparedOutcome {
     match last {
         _ if prepared.epoch > owner => PreparedOutcome::Newer,
         Some(last) if last == prepared => PreparedOutcome::Committed,
@@ -91,7 +107,8 @@ pub fn outcome(prepared: JointCommitId, last: Option<JointCommitId>, owner: Epoc
     }
 }
 
-/// Returns the gid prefix that distinguishes one log's prepared transactions on a server from all others.
+/// Returns the gid prefix that distinguishes one log's prepared transactions on a server from all
+/// others.
 #[must_use]
 pub fn gid_prefix(log_id: &str, server: &str) -> String {
     format!("untorn {log_id} {server} ")
@@ -131,7 +148,10 @@ mod tests {
 
     impl World {
         fn new(servers: usize) -> Self {
-            Self { parts: vec![ServerPart::Before; servers], last: Some(JointCommitId { epoch: Epoch(4), number: 1 }) }
+            Self {
+                parts: vec![ServerPart::Before; servers],
+                last: Some(JointCommitId { epoch: Epoch(4), number: 1 }),
+            }
         }
 
         fn take(&mut self, step: JointCommitStep) {
@@ -154,13 +174,16 @@ mod tests {
         /// Simulates a successor that resolves the first `servers` servers.
         fn resolve(&mut self, servers: usize) {
             let committed = outcome(THIS, self.last, Epoch(5)) == PreparedOutcome::Committed;
-            for part in self.parts.iter_mut().take(servers).filter(|part| **part == ServerPart::Prepared) {
+            for part in
+                self.parts.iter_mut().take(servers).filter(|part| **part == ServerPart::Prepared)
+            {
                 *part = if committed { ServerPart::After } else { ServerPart::Before };
             }
         }
 
         fn check(&self) {
-            let expected = if self.last == Some(THIS) { ServerPart::After } else { ServerPart::Before };
+            let expected =
+                if self.last == Some(THIS) { ServerPart::After } else { ServerPart::Before };
             assert!(self.parts.iter().all(|part| *part == expected), "torn: {self:?}");
         }
     }
@@ -172,7 +195,8 @@ mod tests {
                 // Whether the step at the crash took effect, or had only started.
                 for happened in [false, true] {
                     for resolved_first in 0..=servers {
-                        let (mut world, mut state) = (World::new(servers), JointCommitState::new(servers));
+                        let (mut world, mut state) =
+                            (World::new(servers), JointCommitState::new(servers));
                         for _ in 0..crash {
                             state.begin_step();
                             world.take(state.next().expect("a step"));
@@ -205,7 +229,9 @@ mod tests {
                 match state.servers_to_roll_back() {
                     Some(prepared) => {
                         assert!(at < servers, "rolled back although the decision was asked for");
-                        world.parts[prepared].iter_mut().for_each(|part| *part = ServerPart::Before);
+                        world.parts[prepared]
+                            .iter_mut()
+                            .for_each(|part| *part = ServerPart::Before);
                     }
                     None => world.resolve(servers),
                 }
@@ -214,7 +240,8 @@ mod tests {
         }
     }
 
-    /// The owner was paused after it had read the last decision, and another one took over in the meantime.
+    /// The owner was paused after it had read the last decision, and another one took over in the
+    /// meantime.
     #[test]
     fn a_fenced_owner_does_not_resolve_parts_of_a_newer_one() {
         let newer = JointCommitId { epoch: Epoch(5), number: 1 };
@@ -228,9 +255,13 @@ mod tests {
         let prefix = gid_prefix("log", "reports");
         assert_eq!(gid(&prefix, THIS), "untorn log reports 4.2");
         assert_eq!(parse_gid(&prefix, &gid(&prefix, THIS)), Some(THIS));
-        for foreign in
-            ["untorn log reports2 4.2", "untorn other reports 4.2", "transfer-1", "untorn log reports x.2", ""]
-        {
+        for foreign in [
+            "untorn log reports2 4.2",
+            "untorn other reports 4.2",
+            "transfer-1",
+            "untorn log reports x.2",
+            "",
+        ] {
             assert_eq!(parse_gid(&prefix, foreign), None, "{foreign}");
         }
     }

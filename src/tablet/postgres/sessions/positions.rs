@@ -1,4 +1,5 @@
-//! The sessions that write the positions which `untorn.wait_for` reads. Applying rows never waits for them.
+//! The sessions that write the positions which `untorn.wait_for` reads. Applying rows never waits
+//! for them.
 
 use super::take_over::{Owner, to_bigint};
 use crate::coordinator::SourcePositions;
@@ -16,29 +17,39 @@ const IS_AWAITED: &str = "SELECT NOT pg_catalog.pg_try_advisory_xact_lock(197017
 /// One session per server, with the server's label.
 pub(crate) struct PositionSessions {
     sessions: Vec<(crate::problem::Server, Sql)>,
-    /// A query that returns a row if the server belongs to this owner (rule "fencing") and has not lost applied commits.
+    /// A query that returns a row if the server belongs to this owner (rule "fencing") and has not
+    /// lost applied commits.
     ownership_query: String,
     visible: watch::Receiver<LogPosition>,
 }
 
 impl PositionSessions {
-    /// `applied` is awaited after the sessions are open, so a crash that loses commits either closes them or is detected by it.
+    /// `applied` is awaited after the sessions are open, so a crash that loses commits either
+    /// closes them or is detected by it.
     pub(crate) async fn open(
         targets: Vec<&Target>,
         applied: impl Future<Output = Option<(Owner, LogPosition)>>,
         visible: watch::Receiver<LogPosition>,
     ) -> Result<Self, String> {
-        let settings =
-            [("application_name", "untorn positions"), ("synchronous_commit", "off"), ("lock_timeout", "5s")];
+        let settings = [
+            ("application_name", "untorn positions"),
+            ("synchronous_commit", "off"),
+            ("lock_timeout", "5s"),
+        ];
         let mut sessions = Vec::new();
         for target in targets {
             let sql = target.sql_with(&settings).await;
-            sessions.push((target.label(), sql.map_err(|failure| format!("{}: {}", target.label(), failure.message))?));
+            sessions.push((
+                target.label(),
+                sql.map_err(|failure| format!("{}: {}", target.label(), failure.message))?,
+            ));
         }
         let (owner, applied) = applied.await.ok_or("the replica is being taken over")?;
-        let (log_id, epoch, applied) = (literal(&owner.log_id), to_bigint(owner.epoch.0), to_bigint(applied.0));
+        let (log_id, epoch, applied) =
+            (literal(&owner.log_id), to_bigint(owner.epoch.0), to_bigint(applied.0));
         let ownership_query = format!(
-            "SELECT true FROM untorn.progress WHERE log_id = {log_id} AND epoch = {epoch} AND position >= {applied}"
+            "SELECT true FROM untorn.progress WHERE log_id = {log_id} AND epoch = {epoch} AND \
+             position >= {applied}"
         );
         Ok(Self { sessions, ownership_query, visible })
     }
@@ -47,8 +58,10 @@ impl PositionSessions {
     async fn query_all(&mut self, query: &str) -> Result<Vec<bool>, String> {
         try_join_all(self.sessions.iter_mut().map(|(label, sql)| async move {
             let result = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(query)).await;
-            let result = result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
-            Ok(result.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref() == Some("t"))
+            let result =
+                result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+            Ok(result.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref()
+                == Some("t"))
         }))
         .await
     }
@@ -65,8 +78,9 @@ impl PositionTable for PositionSessions {
     }
 
     async fn write(&mut self, positions: &SourcePositions) -> Result<(), String> {
-        let servers =
-            positions.iter().map(|(name, at)| (name.clone(), format!("{:X}/{:X}", at >> 32, at & 0xFFFF_FFFF)));
+        let servers = positions
+            .iter()
+            .map(|(name, at)| (name.clone(), format!("{:X}/{:X}", at >> 32, at & 0xFFFF_FFFF)));
         let servers = literal(&serde_json::Value::from_iter(servers).to_string());
         let write = format!(
             "WITH owned AS ({}),
@@ -76,6 +90,10 @@ impl PositionTable for PositionSessions {
             self.ownership_query
         );
         let is_refused = self.query_all(&write).await?.contains(&false);
-        if is_refused { Err("the replica has another owner, or has lost commits".into()) } else { Ok(()) }
+        if is_refused {
+            Err("the replica has another owner, or has lost commits".into())
+        } else {
+            Ok(())
+        }
     }
 }

@@ -1,9 +1,12 @@
 //! The session that writes to the server.
 
 use super::citus::CitusSession;
-use super::method_trial::{Trial, WriteMethod};
 use super::joint_commit;
-use super::take_over::{EARLY_APPLICATION_NAME, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, to_bigint, settings, take_over, from_bigint};
+use super::method_trial::{Trial, WriteMethod};
+use super::take_over::{
+    EARLY_APPLICATION_NAME, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, from_bigint, settings,
+    take_over, to_bigint,
+};
 use crate::postgres::{Failure, Sql, Target, literal};
 use crate::problem::Server;
 use crate::record::{LogPosition, SourceTabletId, TableId, TableSchema};
@@ -16,7 +19,8 @@ use tokio_postgres::{Row, Statement};
 
 /// How often to check whether triggers or rules have changed.
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The lock timeout of an early session. It is below the one second after which the server checks for deadlocks, so that the owner's session is never the deadlock victim.
+/// The lock timeout of an early session. It is below the one second after which the server checks
+/// for deadlocks, so that the owner's session is never the deadlock victim.
 const EARLY_LOCK_TIMEOUT: &str = "500ms";
 pub struct ReplicaSession {
     pub(crate) sql: Sql,
@@ -31,7 +35,8 @@ pub struct ReplicaSession {
     writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
     /// Whether `untorn.key_overlaps` is unchanged since it was last read.
     pub(crate) are_overlaps_known: bool,
-    /// Whether the transaction is an early one, which writes rows before it updates the progress row.
+    /// Whether the transaction is an early one, which writes rows before it updates the progress
+    /// row.
     pub(crate) is_early: bool,
     /// The number of savepoints that the early transaction has used.
     pub(crate) savepoints: u32,
@@ -42,14 +47,18 @@ pub struct ReplicaSession {
     citus: Option<CitusSession>,
 }
 
-/// The maximum number of cached prepared statements. Patches need one per set of columns. When the cache is full, it is cleared.
+/// The maximum number of cached prepared statements. Patches need one per set of columns. When the
+/// cache is full, it is cleared.
 const STATEMENT_CACHE_MAX: usize = 256;
 
 impl ReplicaSession {
-    /// Opens a session as this owner: terminates the backends of previous owners and of this owner's lost sessions, takes over the progress row, and returns the server's progress. All earlier commits are durable afterward.
+    /// Opens a session as this owner: terminates the backends of previous owners and of this
+    /// owner's lost sessions, takes over the progress row, and returns the server's progress. All
+    /// earlier commits are durable afterward.
     ///
     /// # Errors
-    /// The server is unreachable, denies a privilege, belongs to another log, or has seen a higher epoch.
+    /// The server is unreachable, denies a privilege, belongs to another log, or has seen a higher
+    /// epoch.
     pub async fn open(
         target: &Target,
         owner: &Owner,
@@ -60,7 +69,8 @@ impl ReplicaSession {
         let gid_prefix = joint_commit::gid_prefix(&owner.log_id, target.name());
         let to_error = |failure: Failure| tablet_error(&failure, &label, target.user());
         let mut sql = target.sql().await.map_err(to_error)?;
-        let taken = take_over(&mut sql, owner, &label, leftovers.map(|left| (left, &gid_prefix[..]))).await;
+        let taken =
+            take_over(&mut sql, owner, &label, leftovers.map(|left| (left, &gid_prefix[..]))).await;
         let progress = taken.map_err(|error| match error {
             ReplicaError::Tablet(error) => error,
             ReplicaError::Server(refusal) => to_error(refusal.failure),
@@ -93,14 +103,18 @@ impl ReplicaSession {
         }
     }
 
-    /// Whether the active triggers or rules have changed since the last check. The server is queried only periodically.
+    /// Whether the active triggers or rules have changed since the last check. The server is
+    /// queried only periodically.
     pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
         let hash_query = "SELECT pg_catalog.hashtextextended(coalesce(pg_catalog.string_agg(acts, ',' ORDER BY acts), ''), 0)
                     FROM (SELECT tgrelid::text || tgenabled::text || tgtype::text FROM pg_catalog.pg_trigger
                           WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
                           UNION ALL SELECT ev_class::text || ev_enabled::text || ev_type::text FROM pg_catalog.pg_rewrite
                           WHERE ev_type <> '1') AS t (acts)";
-        if self.triggers_checked.is_some_and(|(checked_at, _)| checked_at.elapsed() < TRIGGER_POLL_INTERVAL) {
+        if self
+            .triggers_checked
+            .is_some_and(|(checked_at, _)| checked_at.elapsed() < TRIGGER_POLL_INTERVAL)
+        {
             return Ok(false);
         }
         let hash = self.query(hash_query, &[]).await?.first().map_or(0, |row| row.get(0));
@@ -108,8 +122,13 @@ impl ReplicaSession {
         Ok(before.is_none_or(|(_, before)| before != hash))
     }
 
-    /// Opens an early session alongside the owner's, and starts its transaction. Returns `None` if another owner has taken the server over.
-    pub async fn open_early(target: &Target, owner: &Owner, durable: bool) -> Result<Option<Self>, Failure> {
+    /// Opens an early session alongside the owner's, and starts its transaction. Returns `None` if
+    /// another owner has taken the server over.
+    pub async fn open_early(
+        target: &Target,
+        owner: &Owner,
+        durable: bool,
+    ) -> Result<Option<Self>, Failure> {
         let mut sql = target.sql().await?;
         let settings = settings(EARLY_LOCK_TIMEOUT, durable);
         sql.text(&format!("SET application_name = '{EARLY_APPLICATION_NAME}'; {settings}")).await?;
@@ -140,7 +159,9 @@ impl ReplicaSession {
         &self.role
     }
 
-    /// Starts a transaction and advances the progress row from `from` to `to`. Returns `false` if the row has another position or owner, in which case nothing may be written. `source_progress` has the new positions of the source servers that advance.
+    /// Starts a transaction and advances the progress row from `from` to `to`. Returns `false` if
+    /// the row has another position or owner, in which case nothing may be written.
+    /// `source_progress` has the new positions of the source servers that advance.
     pub async fn begin(
         &mut self,
         owner: &Owner,
@@ -154,7 +175,8 @@ impl ReplicaSession {
         } else {
             "BEGIN; ".to_owned()
         };
-        // Use a single round trip: on a busy machine, another one costs more than planning this statement again.
+        // Use a single round trip: on a busy machine, another one costs more than planning this
+        // statement again.
         let advance = format!(
             "{begin}UPDATE untorn.progress SET position = {}, started = true, streams = streams || {}
              WHERE log_id = {} AND epoch = {} AND position = {} AND started = {} RETURNING true",
@@ -176,7 +198,8 @@ impl ReplicaSession {
         citus.on_begin(&mut self.sql, LOCK_TIMEOUT).await
     }
 
-    /// Checks deferred constraints and then commits. A violation is thus a definite failure, because the server never reaches the COMMIT.
+    /// Checks deferred constraints and then commits. A violation is thus a definite failure,
+    /// because the server never reaches the COMMIT.
     ///
     /// # Errors
     /// If there is no response to COMMIT, the outcome is unknown.
@@ -189,17 +212,20 @@ impl ReplicaSession {
 
     /// Makes all earlier commits durable. Needed when commits are asynchronous.
     pub async fn sync(&mut self) -> Result<(), Failure> {
-        let statement =
-            "BEGIN; SET LOCAL synchronous_commit = on; UPDATE untorn.progress SET position = position; COMMIT";
+        let statement = "BEGIN; SET LOCAL synchronous_commit = on; UPDATE untorn.progress SET position = \
+             position; COMMIT";
         self.sql.text(statement).await.map(|_| ())
     }
 
-    /// Returns the server's WAL flush and insert positions. Everything committed so far is durable once the WAL is flushed up to that insert position.
+    /// Returns the server's WAL flush and insert positions. Everything committed so far is durable
+    /// once the WAL is flushed up to that insert position.
     pub async fn wal_positions(&mut self) -> Result<(u64, u64), Failure> {
         let query = "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8,
                             (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8";
         let rows = self.query(query, &[]).await?;
-        Ok(rows.first().map_or((0, u64::MAX), |row| (from_bigint(row.get(0)), from_bigint(row.get(1)))))
+        Ok(rows
+            .first()
+            .map_or((0, u64::MAX), |row| (from_bigint(row.get(0)), from_bigint(row.get(1)))))
     }
 
     /// Rolls back the open transaction, if any.
@@ -211,7 +237,8 @@ impl ReplicaSession {
         self.sql.text("ROLLBACK").await.map(|_| ())
     }
 
-    /// Clears the cached contents of untorn's own tables, because a rollback or another session may have changed them.
+    /// Clears the cached contents of untorn's own tables, because a rollback or another session may
+    /// have changed them.
     pub fn clear_caches(&mut self) {
         self.writers = None;
         self.are_overlaps_known = false;
@@ -219,36 +246,53 @@ impl ReplicaSession {
     }
 
     /// Whether a stream is known to write to a table.
-    pub async fn is_writer(&mut self, table: TableId, stream: SourceTabletId) -> Result<bool, Failure> {
+    pub async fn is_writer(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+    ) -> Result<bool, Failure> {
         if let Some(writers) = &self.writers {
             return Ok(writers.contains(&(table, stream)));
         }
         let rows = self.query("SELECT table_id, stream FROM untorn.writers", &[]).await?;
         let known = rows.iter().filter_map(|row| {
-            let (table, stream) = (u32::try_from(row.get::<_, i64>(0)), u32::try_from(row.get::<_, i64>(1)));
+            let (table, stream) =
+                (u32::try_from(row.get::<_, i64>(0)), u32::try_from(row.get::<_, i64>(1)));
             Some((TableId(table.ok()?), SourceTabletId(stream.ok()?)))
         });
         Ok(self.writers.insert(known.collect()).contains(&(table, stream)))
     }
 
     /// Records that a stream writes to a table, in the open transaction.
-    pub async fn add_writer(&mut self, table: TableId, stream: SourceTabletId) -> Result<(), Failure> {
-        let insert = "INSERT INTO untorn.writers (table_id, stream) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+    pub async fn add_writer(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+    ) -> Result<(), Failure> {
+        let insert =
+            "INSERT INTO untorn.writers (table_id, stream) VALUES ($1, $2) ON CONFLICT DO NOTHING";
         self.execute(insert, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
         self.writers.get_or_insert_default().insert((table, stream));
         Ok(())
     }
 
     /// Records a table's sharding rule, in the open transaction.
-    pub async fn store_shard_rule(&mut self, schema: &TableSchema, rule: &str) -> Result<(), Failure> {
+    pub async fn store_shard_rule(
+        &mut self,
+        schema: &TableSchema,
+        rule: &str,
+    ) -> Result<(), Failure> {
         let upsert = "INSERT INTO untorn.sharded (table_id, name, rule) VALUES ($1, $2, $3)
                     ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, rule = excluded.rule";
         self.execute(upsert, &[&i64::from(schema.table.0), &schema.name, &rule]).await.map(|_| ())
     }
 
-    /// Returns the recorded sharding rule of a table that has rows on this server, or `None` if it is not sharded.
+    /// Returns the recorded sharding rule of a table that has rows on this server, or `None` if it
+    /// is not sharded.
     pub async fn shard_rule(&mut self, table: TableId) -> Result<Option<String>, Failure> {
-        let rows = self.query("SELECT rule FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)]).await?;
+        let rows = self
+            .query("SELECT rule FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
         Ok(rows.first().map(|row| row.get(0)))
     }
 
@@ -262,17 +306,29 @@ impl ReplicaSession {
     pub async fn all_writers_of(&mut self, table: TableId) -> Result<Vec<SourceTabletId>, Failure> {
         self.is_writer(table, SourceTabletId(u32::MAX)).await?;
         let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
-        Ok(self.writers.iter().flat_map(|writers| writers.range(all.clone())).map(|(_, stream)| *stream).collect())
+        Ok(self
+            .writers
+            .iter()
+            .flat_map(|writers| writers.range(all.clone()))
+            .map(|(_, stream)| *stream)
+            .collect())
     }
 
-    /// Deletes the bookkeeping for a table whose rows have all been removed, in the open transaction.
+    /// Deletes the bookkeeping for a table whose rows have all been removed, in the open
+    /// transaction.
     pub async fn clear_writers_of(&mut self, table: TableId) -> Result<(), Failure> {
-        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)]).await?;
-        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)]).await?;
-        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)]).await?;
-        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)]).await?;
+        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
         self.are_overlaps_known = false;
-        self.writers.iter_mut().for_each(|writers| writers.retain(|(written, _)| *written != table));
+        self.writers
+            .iter_mut()
+            .for_each(|writers| writers.retain(|(written, _)| *written != table));
         Ok(())
     }
 
@@ -310,13 +366,21 @@ impl ReplicaSession {
     }
 
     /// Executes a statement, which is prepared on first use.
-    pub async fn execute(&mut self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<u64, Failure> {
+    pub async fn execute(
+        &mut self,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<u64, Failure> {
         let statement = self.prepared(sql).await?;
         self.sql.execute(&statement, parameters).await
     }
 
     /// Runs a query, which is prepared on first use, and returns its rows.
-    pub async fn query(&mut self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, Failure> {
+    pub async fn query(
+        &mut self,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, Failure> {
         let statement = self.prepared(sql).await?;
         self.sql.query(&statement, parameters).await
     }

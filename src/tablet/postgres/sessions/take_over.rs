@@ -1,6 +1,9 @@
 //! Taking over a server, and the progress row that records its position.
 //!
-//! `untorn.progress` is the authoritative state of the server. A single UPDATE compares and sets it, in the same transaction as the rows. A source transaction is therefore applied at most once, whichever process crashes, and a replaced owner finds another epoch there and changes nothing (rule "fencing").
+//! `untorn.progress` is the authoritative state of the server. A single UPDATE compares and sets
+//! it, in the same transaction as the rows. A source transaction is therefore applied at most once,
+//! whichever process crashes, and a replaced owner finds another epoch there and changes nothing
+//! (rule "fencing").
 
 use super::joint_commit;
 use super::joint_commit::PreparedOutcome;
@@ -103,7 +106,8 @@ pub struct Leftovers {
 /// Takes the server over from its previous owner, and returns its progress.
 ///
 /// # Errors
-/// A server error, or the reason why this owner cannot have the server. [`ReplicaError::ProgressMoved`] if another owner took it over first.
+/// A server error, or the reason why this owner cannot have the server.
+/// [`ReplicaError::ProgressMoved`] if another owner took it over first.
 pub(crate) async fn take_over(
     sql: &mut Sql,
     owner: &Owner,
@@ -120,7 +124,9 @@ pub(crate) async fn take_over(
     if let (Some(backend), Some(started)) = (row.get::<_, Option<i32>>(4), row.get(5))
         && !terminate_backend(sql, backend, started).await?
     {
-        let text = format!("{label}: the session of the owner before this one, process {backend}, does not end");
+        let text = format!(
+            "{label}: the session of the owner before this one, process {backend}, does not end"
+        );
         return Err(TabletError::Indeterminate(text.into()).into());
     }
     sql.query(TERMINATE_EARLY, &[&EARLY_APPLICATION_NAME]).await?;
@@ -171,14 +177,18 @@ async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
 
 /// Reads the progress row, inserting it first if there is none.
 async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failure> {
-    let select = "SELECT log_id, tablet, epoch, format, backend, backend_start FROM untorn.progress";
+    let select =
+        "SELECT log_id, tablet, epoch, format, backend, backend_start FROM untorn.progress";
     if let Some(row) = sql.query(select, &[]).await?.into_iter().next() {
-        // Write nothing yet, so that a temporarily read-only server can still finish what was decided earlier.
+        // Write nothing yet, so that a temporarily read-only server can still finish what was
+        // decided earlier.
         return Ok(Some(row));
     }
-    let (log_id, tablet, epoch) = (&owner.log_id, i64::from(owner.tablet.0), to_bigint(owner.epoch.0));
+    let (log_id, tablet, epoch) =
+        (&owner.log_id, i64::from(owner.tablet.0), to_bigint(owner.epoch.0));
     sql.query(
-        // Another owner may insert it concurrently. If its row exists, ON CONFLICT alone would wait for any transaction that is updating it.
+        // Another owner may insert it concurrently. If its row exists, ON CONFLICT alone would wait
+        // for any transaction that is updating it.
         "INSERT INTO untorn.progress (format, log_id, tablet, epoch, started, position)
          SELECT $1::int, $2::text, $3::bigint, $4::bigint, false, 0 WHERE NOT EXISTS (SELECT FROM untorn.progress) ON CONFLICT DO NOTHING",
         &[&FORMAT, log_id, &tablet, &epoch],
@@ -188,22 +198,33 @@ async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failu
 }
 
 /// Refuses a server that belongs to another log or to a newer owner.
-async fn check_owner(sql: &mut Sql, owner: &Owner, label: &Server, row: &Row) -> Result<(), ReplicaError> {
-    let (log_id, tablet, epoch, format): (String, i64, i64, i32) = (row.get(0), row.get(1), row.get(2), row.get(3));
+async fn check_owner(
+    sql: &mut Sql,
+    owner: &Owner,
+    label: &Server,
+    row: &Row,
+) -> Result<(), ReplicaError> {
+    let (log_id, tablet, epoch, format): (String, i64, i64, i32) =
+        (row.get(0), row.get(1), row.get(2), row.get(3));
     if format > FORMAT {
-        let newer =
-            format!("{label}: untorn.progress has format {format}, this untorn reads {FORMAT}; run the newer one");
+        let newer = format!(
+            "{label}: untorn.progress has format {format}, this untorn reads {FORMAT}; run the \
+             newer one"
+        );
         return Err(TabletError::Refused(newer.into()).into());
     }
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
         let rollback_sql = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
         let message = format!(
-            "the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, this one's log is {} and its \
-             tablet {}",
+            "the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, \
+             this one's log is {} and its tablet {}",
             owner.log_id, owner.tablet
         );
         let other = (label.problem(Kind::ReplicaForeign, message))
-            .with_remedy("start that one with its data folder; or stop it, and begin again with a new copy, which empties the replicated tables")
+            .with_remedy(
+                "start that one with its data folder; or stop it, and begin again with a new \
+                 copy, which empties the replicated tables",
+            )
             .with_sql(format!("{rollback_sql}{RESET}"));
         return Err(TabletError::Refused(other).into());
     }
@@ -215,12 +236,17 @@ async fn check_owner(sql: &mut Sql, owner: &Owner, label: &Server, row: &Row) ->
 
 /// Returns the problem for a server that cannot prepare transactions.
 pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
-    (server.problem(Kind::Other, "the replica has several servers, and max_prepared_transactions is 0 at this one"))
-        .with_remedy("change it, and restart the server")
-        .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
+    (server.problem(
+        Kind::Other,
+        "the replica has several servers, and max_prepared_transactions is 0 at this one",
+    ))
+    .with_remedy("change it, and restart the server")
+    .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
 }
 
-/// Empties the replicated tables and unbinds the database from its log. The schema remains, with its owner and privileges. It uses `DELETE`, because `TRUNCATE` is refused if another table has a foreign key to one of them.
+/// Empties the replicated tables and unbinds the database from its log. The schema remains, with
+/// its owner and privileges. It uses `DELETE`, because `TRUNCATE` is refused if another table has a
+/// foreign key to one of them.
 pub(crate) const RESET: &str = "BEGIN;
 SET LOCAL session_replication_role = replica;
 DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
@@ -229,13 +255,23 @@ DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.rela
 DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
 COMMIT;";
 
-/// A query for the SQL that rolls back the transactions that any untorn left prepared in this database. Until then they keep their locks, and the tables cannot be emptied.
-const LEFT_PREPARED: &str = "SELECT pg_catalog.string_agg(pg_catalog.format(E'ROLLBACK PREPARED %L;\n', gid), '')
+/// A query for the SQL that rolls back the transactions that any untorn left prepared in this
+/// database. Until then they keep their locks, and the tables cannot be emptied.
+const LEFT_PREPARED: &str =
+    "SELECT pg_catalog.string_agg(pg_catalog.format(E'ROLLBACK PREPARED %L;\n', gid), '')
      FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() AND gid LIKE 'untorn %'";
 
-/// Resolves the transactions that previous owners left prepared, as the log decided. Such a transaction locks the progress row, so this runs before the row is taken over. If a newer owner has prepared one, nothing is changed.
-async fn resolve_prepared(sql: &mut Sql, leftovers: Leftovers, gid_prefix: &str, owner: Epoch) -> Result<(), ReplicaError> {
-    let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER BY prepared";
+/// Resolves the transactions that previous owners left prepared, as the log decided. Such a
+/// transaction locks the progress row, so this runs before the row is taken over. If a newer owner
+/// has prepared one, nothing is changed.
+async fn resolve_prepared(
+    sql: &mut Sql,
+    leftovers: Leftovers,
+    gid_prefix: &str,
+    owner: Epoch,
+) -> Result<(), ReplicaError> {
+    let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER \
+         BY prepared";
     let mut statements = Vec::new();
     for row in sql.query(prepared, &[]).await? {
         let gid: String = row.get(0);
@@ -253,12 +289,18 @@ async fn resolve_prepared(sql: &mut Sql, leftovers: Leftovers, gid_prefix: &str,
 }
 
 /// Terminates leftover early sessions. Their writes are applied again from the staged data.
-const TERMINATE_EARLY: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+const TERMINATE_EARLY: &str =
+    "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
      WHERE application_name = $1 AND datname = current_database() AND usename = current_user
        AND pid <> pg_catalog.pg_backend_pid()";
 
-/// Terminates a previous owner's backend, so that none of its work is still in flight. Returns whether it has exited.
-async fn terminate_backend(sql: &mut Sql, backend: i32, started: SystemTime) -> Result<bool, Failure> {
+/// Terminates a previous owner's backend, so that none of its work is still in flight. Returns
+/// whether it has exited.
+async fn terminate_backend(
+    sql: &mut Sql,
+    backend: i32,
+    started: SystemTime,
+) -> Result<bool, Failure> {
     let terminate = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
                  WHERE pid = $1 AND backend_start = $2 AND pid <> pg_catalog.pg_backend_pid()";
     let deadline = tokio::time::Instant::now() + TERMINATE_TIMEOUT;
@@ -271,17 +313,21 @@ async fn terminate_backend(sql: &mut Sql, backend: i32, started: SystemTime) -> 
     Ok(true)
 }
 
-/// The settings of every writing session. With `row_security` off, the server refuses a statement from which a policy would silently hide rows. Plans are cached, possibly while a table is small, and must still use an index, so sequential scans are disabled. That inflates the cost estimates and would trigger JIT compilation for every statement, so `jit` is off.
+/// The settings of every writing session. With `row_security` off, the server refuses a statement
+/// from which a policy would silently hide rows. Plans are cached, possibly while a table is small,
+/// and must still use an index, so sequential scans are disabled. That inflates the cost estimates
+/// and would trigger JIT compilation for every statement, so `jit` is off.
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(
-        "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = '{lock_timeout}'; \
-         SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET jit = off; \
-         SET synchronous_commit = {synchronous}"
+        "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = \
+         '{lock_timeout}'; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
+         SET jit = off; SET synchronous_commit = {synchronous}"
     )
 }
 
-/// Converts to `bigint`. PostgreSQL has no unsigned integers, but untorn's values stay far below its maximum.
+/// Converts to `bigint`. PostgreSQL has no unsigned integers, but untorn's values stay far below
+/// its maximum.
 pub(crate) fn to_bigint(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,5 @@
-//! Tracks the decisions that the server has applied, which stay staged until they are durable there.
+//! Tracks the decisions that the server has applied, which stay staged until they are durable
+//! there.
 
 use super::group_size::group_end;
 use crate::coordinator::Decided;
@@ -27,7 +28,8 @@ pub(crate) struct DurableProgress {
 }
 
 impl AppliedDecisions {
-    /// Adds decisions that the server has applied, perhaps not durably. Duplicates, which are resent after a call fails, are ignored.
+    /// Adds decisions that the server has applied, perhaps not durably. Duplicates, which are
+    /// resent after a call fails, are ignored.
     pub(crate) fn push(&mut self, applied: &[Decided]) {
         let last_position = self.applied.last().map_or(LogPosition(0), |last| last.position);
         let new = applied.partition_point(|decided| decided.position <= last_position);
@@ -35,7 +37,11 @@ impl AppliedDecisions {
     }
 
     /// Returns a stream's branches among these decisions that opened at or before `upto`.
-    pub(crate) fn branches_through(&self, stream: SourceTabletId, upto: OpId) -> BTreeSet<BranchId> {
+    pub(crate) fn branches_through(
+        &self,
+        stream: SourceTabletId,
+        upto: OpId,
+    ) -> BTreeSet<BranchId> {
         let branches = self.applied.iter().flat_map(|decided| decided.work.branches()).copied();
         branches.filter(|branch| branch.stream == stream && branch.opened <= upto).collect()
     }
@@ -71,9 +77,11 @@ impl AppliedDecisions {
         self.unflushed.clear();
     }
 
-    /// Takes about `limit` of the oldest durable decisions, without splitting a position. Also returns the progress that their cleanup reaches.
+    /// Takes about `limit` of the oldest durable decisions, without splitting a position. Also
+    /// returns the progress that their cleanup reaches.
     pub(crate) fn next_to_clean_up(&mut self, limit: usize) -> (Vec<Decided>, DurableProgress) {
-        let durable = self.applied.partition_point(|decided| decided.position <= self.durable.through);
+        let durable =
+            self.applied.partition_point(|decided| decided.position <= self.durable.through);
         let end = group_end(&self.applied[..durable], 0, limit);
         let taken: Vec<Decided> = self.applied.drain(..end).collect();
         let through = match taken.last() {
@@ -116,7 +124,10 @@ mod tests {
     #[test]
     fn asynchronous_commits_are_durable_once_the_wal_is_flushed() {
         let mut applied = AppliedDecisions::default();
-        let at = |position| DurableProgress { through: LogPosition(position), progress: LogPosition(position) };
+        let at = |position| DurableProgress {
+            through: LogPosition(position),
+            progress: LogPosition(position),
+        };
         applied.push(&[decided(1), decided(2)]);
         applied.durable_at(100, at(1));
         applied.durable_at(200, at(2));

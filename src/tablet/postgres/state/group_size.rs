@@ -3,12 +3,14 @@
 use crate::coordinator::Decided;
 use crate::limits::{REPLICA_GROUP_DECISIONS, REPLICA_GROUP_ROWS};
 
-/// Returns the end of a group of about `limit` decisions that starts at `from`. Decisions with the same position stay together, because they form one cut.
+/// Returns the end of a group of about `limit` decisions that starts at `from`. Decisions with the
+/// same position stay together, because they form one cut.
 pub(crate) fn group_end(work: &[Decided], from: usize, limit: usize) -> usize {
     match work.get(from + limit) {
         None => work.len(),
         Some(first_excluded) => {
-            let boundary = work.partition_point(|decided| decided.position < first_excluded.position);
+            let boundary =
+                work.partition_point(|decided| decided.position < first_excluded.position);
             if boundary > from {
                 boundary
             } else {
@@ -18,7 +20,10 @@ pub(crate) fn group_end(work: &[Decided], from: usize, limit: usize) -> usize {
     }
 }
 
-/// Estimates from past groups how many rows a decision changes. In a large group many decisions share one commit, and a row that several of them write is written once. But the server cannot prune dead rows until the transaction ends: if it changes much of a table, pages fill up, rows move to other pages, and every index must be updated too.
+/// Estimates from past groups how many rows a decision changes. In a large group many decisions
+/// share one commit, and a row that several of them write is written once. But the server cannot
+/// prune dead rows until the transaction ends: if it changes much of a table, pages fill up, rows
+/// move to other pages, and every index must be updated too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupSize {
     rows_per_decision: f64,
@@ -40,7 +45,9 @@ impl GroupSize {
         if decisions > 0 {
             let average = rows as f64 / decisions as f64;
             // A few large decisions weigh as much as many small ones.
-            let weight = (decisions as f64 / FULL_WEIGHT_DECISIONS).max(rows as f64 / REPLICA_GROUP_ROWS as f64).min(1.0);
+            let weight = (decisions as f64 / FULL_WEIGHT_DECISIONS)
+                .max(rows as f64 / REPLICA_GROUP_ROWS as f64)
+                .min(1.0);
             self.rows_per_decision += weight * (average - self.rows_per_decision);
         }
     }
@@ -63,7 +70,10 @@ mod tests {
 
     #[test]
     fn a_group_has_as_many_decisions_as_change_a_bounded_number_of_rows() {
-        let decided = |at| Decided { position: LogPosition(at), work: Work::Discard { branches: Vec::new() } };
+        let decided = |at| Decided {
+            position: LogPosition(at),
+            work: Work::Discard { branches: Vec::new() },
+        };
         let work: Vec<Decided> = (0..100_000).map(decided).collect();
         let end = |size: GroupSize, from| size.end(&work, from);
         let mut size = GroupSize::default();

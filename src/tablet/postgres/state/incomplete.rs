@@ -1,4 +1,5 @@
-//! Tracks the tables whose contents on the servers are incomplete compared with the source. A copy repairs each of them.
+//! Tracks the tables whose contents on the servers are incomplete compared with the source. A copy
+//! repairs each of them.
 
 use super::table_parts::{PartSwitch, TableParts, visible_tables};
 use crate::postgres::Failure;
@@ -47,8 +48,13 @@ impl IncompleteTables {
         is_emptied || self.lacking_rows.lock().contains(&table)
     }
 
-    /// Adds tables that lack rows. If any is new, `on_change` runs before the new value can be read.
-    pub(crate) fn add_lacking_rows(&self, tables: impl Iterator<Item = TableId>, on_change: impl FnOnce()) {
+    /// Adds tables that lack rows. If any is new, `on_change` runs before the new value can be
+    /// read.
+    pub(crate) fn add_lacking_rows(
+        &self,
+        tables: impl Iterator<Item = TableId>,
+        on_change: impl FnOnce(),
+    ) {
         let mut lacking_rows = self.lacking_rows.lock();
         let known = lacking_rows.len();
         lacking_rows.extend(tables);
@@ -57,7 +63,8 @@ impl IncompleteTables {
         }
     }
 
-    /// Records that these copies are now visible. Returns whether any of their tables was waiting for rows.
+    /// Records that these copies are now visible. Returns whether any of their tables was waiting
+    /// for rows.
     pub(crate) fn note_visible_copies(&self, switches: &[PartSwitch]) -> bool {
         let mut lacking_rows = self.lacking_rows.lock();
         let known = lacking_rows.len();
@@ -69,7 +76,8 @@ impl IncompleteTables {
         Arc::clone(&self.overlaps.lock())
     }
 
-    /// Reloads the key overlaps. Must run before a group counts as applied, so that the status never reports a group without its overlaps.
+    /// Reloads the key overlaps. Must run before a group counts as applied, so that the status
+    /// never reports a group without its overlaps.
     pub(crate) async fn refresh_overlaps(&self, session: &mut Sessions) -> Result<(), Failure> {
         if let Some(overlaps) = session.changed_overlaps().await? {
             *self.overlaps.lock() = Arc::new(overlaps);
@@ -89,7 +97,12 @@ impl IncompleteTables {
         session: &mut Sessions,
     ) -> Result<Result<(), Failure>, TabletError> {
         let (visible, mut newest) = (visible_tables(staging), BTreeMap::new());
-        for schema in staging.known_schemas().await?.into_iter().filter(|schema| visible.contains(&schema.table)) {
+        for schema in staging
+            .known_schemas()
+            .await?
+            .into_iter()
+            .filter(|schema| visible.contains(&schema.table))
+        {
             newest.insert(schema.table, schema);
         }
         let tables: Vec<TableSchema> = newest.into_values().collect();

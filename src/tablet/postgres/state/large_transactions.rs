@@ -14,7 +14,8 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use tracing::debug;
 
-/// The large transactions, from their first chunk until they are applied or early writing is abandoned.
+/// The large transactions, from their first chunk until they are applied or early writing is
+/// abandoned.
 #[derive(Default)]
 pub(crate) struct LargeTransactions {
     pub(crate) pending: Mutex<BTreeMap<StreamedTransaction, LargeTransaction>>,
@@ -42,7 +43,8 @@ pub(crate) struct LargeTransaction {
 }
 
 impl LargeTransaction {
-    /// Whether it writes more than an ordinary group. Writing a smaller one takes less time than opening a session.
+    /// Whether it writes more than an ordinary group. Writing a smaller one takes less time than
+    /// opening a session.
     pub(crate) fn is_large(&self) -> bool {
         self.writes > REPLICA_GROUP_ROWS
     }
@@ -76,11 +78,15 @@ pub(crate) struct WrittenPrefix {
 }
 
 impl WrittenPrefix {
-    /// Fails if other streams write to these tables too. Their earlier transactions were written after this one, so they must not touch the same rows.
+    /// Fails if other streams write to these tables too. Their earlier transactions were written
+    /// after this one, so they must not touch the same rows.
     pub(crate) async fn refuse_shared(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
         for table in &self.tables {
             if session.first().all_writers_of(*table).await?.len() > 1 {
-                return Err(Failure::connection("other streams write to a table that was written early").into());
+                return Err(Failure::connection(
+                    "other streams write to a table that was written early",
+                )
+                .into());
             }
         }
         Ok(())
@@ -103,20 +109,39 @@ impl<E: Into<ReplicaError>> From<E> for AbandonReason {
 }
 
 impl LargeTransactions {
-    pub(crate) fn pending(&self) -> MutexGuard<'_, BTreeMap<StreamedTransaction, LargeTransaction>> {
+    pub(crate) fn pending(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<StreamedTransaction, LargeTransaction>> {
         self.pending.lock()
     }
 
-    /// Records a staged chunk. A later chunk is tracked only if the transaction's earlier chunks were.
-    pub(crate) fn on_chunk_staged(&self, streamed: StreamedTransaction, number: u64, writes: usize, follows: Option<OpId>) {
+    /// Records a staged chunk. A later chunk is tracked only if the transaction's earlier chunks
+    /// were.
+    pub(crate) fn on_chunk_staged(
+        &self,
+        streamed: StreamedTransaction,
+        number: u64,
+        writes: usize,
+        follows: Option<OpId>,
+    ) {
         let Some(follows) = follows else { return };
         let mut pending = self.pending();
         if number == 1 {
-            // Chunks from the stream's other connections that no branch adopted have been discarded.
-            pending.retain(|other, large| other.0 != streamed.0 || other.1 == streamed.1 || large.branch.is_some());
+            // Chunks from the stream's other connections that no branch adopted have been
+            // discarded.
+            pending.retain(|other, large| {
+                other.0 != streamed.0 || other.1 == streamed.1 || large.branch.is_some()
+            });
             pending.insert(
                 streamed,
-                LargeTransaction { newest: 1, writes, follows, branch: None, has_started: false, is_due: false },
+                LargeTransaction {
+                    newest: 1,
+                    writes,
+                    follows,
+                    branch: None,
+                    has_started: false,
+                    is_due: false,
+                },
             );
         } else if let Some(known) = pending.get_mut(&streamed) {
             (known.newest, known.follows) = (number, follows);
@@ -131,7 +156,9 @@ impl LargeTransactions {
     pub(crate) fn on_chunks_dropped(&self, DropChunks { stream, dropped, .. }: &DropChunks) {
         let streamed = (*stream, dropped.connection, dropped.xid);
         let mut pending = self.pending();
-        if dropped.sub_xid.is_none() || pending.get(&streamed).is_some_and(|large| large.has_started) {
+        if dropped.sub_xid.is_none()
+            || pending.get(&streamed).is_some_and(|large| large.has_started)
+        {
             pending.remove(&streamed);
         }
     }
@@ -150,7 +177,8 @@ impl LargeTransactions {
         self.pending().retain(|streamed, large| streamed.0 != stream || large.branch.is_some());
     }
 
-    /// Abandons all early writes, because their basis has changed: the owner has a new session, or other table parts are visible.
+    /// Abandons all early writes, because their basis has changed: the owner has a new session, or
+    /// other table parts are visible.
     pub(crate) fn clear(&self) {
         self.pending().clear();
     }
@@ -174,7 +202,9 @@ impl LargeTransactions {
             // Only one at a time: the early session already contains this one's writes.
             return (!state.is_due && state.newest > written.through).then_some((streamed, *state));
         }
-        let is_candidate = |(_, state): &(&StreamedTransaction, &LargeTransaction)| !state.is_due && state.is_large();
+        let is_candidate = |(_, state): &(&StreamedTransaction, &LargeTransaction)| {
+            !state.is_due && state.is_large()
+        };
         pending.iter().find(is_candidate).map(|(streamed, state)| (*streamed, *state))
     }
 
@@ -190,21 +220,35 @@ impl LargeTransactions {
         large.map(|is| is.has_started = true).is_some()
     }
 
-    /// Finds the transaction that is being written early among these decisions. Returns its index, its ID and its branch.
-    pub(crate) fn find_early(&self, work: &[Decided]) -> Option<(usize, StreamedTransaction, BranchId)> {
+    /// Finds the transaction that is being written early among these decisions. Returns its index,
+    /// its ID and its branch.
+    pub(crate) fn find_early(
+        &self,
+        work: &[Decided],
+    ) -> Option<(usize, StreamedTransaction, BranchId)> {
         let pending = self.pending();
-        let started = pending.iter().filter(|(_, large)| large.has_started).find_map(|(streamed, is)| Some((*streamed, is.branch?)));
+        let started = pending
+            .iter()
+            .filter(|(_, large)| large.has_started)
+            .find_map(|(streamed, is)| Some((*streamed, is.branch?)));
         let (streamed, branch) = started?;
         let index = work.iter().position(|decided| decided.work.branches().contains(&branch))?;
         Some((index, streamed, branch))
     }
 
-    /// Adjusts the end of a group so that a transaction that is written early starts a group of its own: earlier writes of other streams must be committed first.
+    /// Adjusts the end of a group so that a transaction that is written early starts a group of its
+    /// own: earlier writes of other streams must be committed first.
     pub(crate) fn group_end(&self, work: &[Decided], from: usize, end: usize) -> usize {
-        let Some((index, ..)) = self.find_early(work.get(from..end).unwrap_or_default()) else { return end };
+        let Some((index, ..)) = self.find_early(work.get(from..end).unwrap_or_default()) else {
+            return end;
+        };
         let position = work[from + index].position;
         let start = work.partition_point(|decided| decided.position < position);
-        if start > from { start } else { work.partition_point(|decided| decided.position <= position).min(end) }
+        if start > from {
+            start
+        } else {
+            work.partition_point(|decided| decided.position <= position).min(end)
+        }
     }
 
     /// Stops tracking the transactions that these decisions have applied.
@@ -220,6 +264,7 @@ impl LargeTransactions {
 
 /// Returns the streamed transactions whose chunks a batch's branches adopt.
 pub(crate) fn adoptions(batch: &ProvisionalBatch) -> Vec<(StreamedTransaction, BranchId)> {
-    let adopted = batch.branches.iter().filter_map(|writes| Some((writes.adopt.as_ref()?, writes.branch)));
+    let adopted =
+        batch.branches.iter().filter_map(|writes| Some((writes.adopt.as_ref()?, writes.branch)));
     adopted.map(|(adopt, branch)| ((batch.stream, adopt.connection, adopt.xid), branch)).collect()
 }

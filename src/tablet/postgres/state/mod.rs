@@ -31,7 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The number of decisions whose staged records are deleted during one call. It is more than one call delivers, so that a backlog shrinks.
+/// The number of decisions whose staged records are deleted during one call. It is more than one
+/// call delivers, so that a backlog shrinks.
 pub(crate) const CLEANUP_BATCH_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
 
 /// A pending deletion of staged records that are durable on the server.
@@ -69,9 +70,11 @@ pub struct PostgresTablet<S: Store> {
     pub(super) incomplete: IncompleteTables,
     pub(super) server: tokio::sync::Mutex<ServerState>,
     pub(super) large_transactions: LargeTransactions,
-    /// The position up to which copies are recorded as durable on the server, so that their staged rows can be deleted.
+    /// The position up to which copies are recorded as durable on the server, so that their staged
+    /// rows can be deleted.
     pub(super) durable_copies: watch::Sender<LogPosition>,
-    /// A lower bound of the position that readers of the server see. Updated after every call that advances it.
+    /// A lower bound of the position that readers of the server see. Updated after every call that
+    /// advances it.
     pub(super) visible: watch::Sender<LogPosition>,
 }
 
@@ -83,7 +86,8 @@ pub struct ServerState {
     pub(crate) session: Option<Sessions>,
     pub(crate) progress: ProgressRow,
     pub(crate) group_size: GroupSize,
-    /// The log position up to which decisions have been received and applied: on the server or, before the first cut, in the staging store.
+    /// The log position up to which decisions have been received and applied: on the server or,
+    /// before the first cut, in the staging store.
     pub(crate) received: LogPosition,
     /// The decisions that the server has applied. They stay staged until they are durable there.
     pub(crate) awaiting_cleanup: AppliedDecisions,
@@ -91,11 +95,13 @@ pub struct ServerState {
     pub(crate) cleaned_up: LogPosition,
     /// The cleanup in progress. It does not delay the visibility of the next decisions.
     pub(crate) cleanup: Option<Cleanup>,
-    /// Whether an asynchronous commit has happened since the last sync. This may be a first cut with copied rows and no decisions.
+    /// Whether an asynchronous commit has happened since the last sync. This may be a first cut
+    /// with copied rows and no decisions.
     pub(crate) needs_sync: bool,
     /// Whether a copy is in progress.
     pub(crate) is_copying: bool,
-    /// The position at which the server received, perhaps not durably, copies whose rows may still be staged.
+    /// The position at which the server received, perhaps not durably, copies whose rows may still
+    /// be staged.
     pub(crate) copies_applied_at: Option<LogPosition>,
     /// The transaction that the server refuses.
     pub(crate) refused: Option<RefusedTransaction>,
@@ -113,18 +119,24 @@ pub(crate) struct RefusedTransaction {
 
 impl ServerState {
     pub(crate) fn owner(&self) -> Result<Owner, TabletError> {
-        let unknown = || TabletError::Indeterminate("its owner has not announced itself yet".into());
+        let unknown =
+            || TabletError::Indeterminate("its owner has not announced itself yet".into());
         self.owner.clone().ok_or_else(unknown)
     }
 
     /// Records that everything applied so far is durable on the server.
     pub(crate) fn note_durable(&mut self) {
-        self.awaiting_cleanup.note_durable(DurableProgress { through: self.received, progress: self.progress.position });
+        self.awaiting_cleanup.note_durable(DurableProgress {
+            through: self.received,
+            progress: self.progress.position,
+        });
     }
 
     /// Removes the skips up to `recorded`, which are now recorded on the server.
     pub(crate) fn remove_recorded_skips(&mut self, recorded: LogPosition) {
-        for (_, transaction, _) in self.skipped.extract_if(.., |(position, ..)| *position <= recorded) {
+        for (_, transaction, _) in
+            self.skipped.extract_if(.., |(position, ..)| *position <= recorded)
+        {
             self.to_skip.remove(&transaction);
         }
     }
@@ -133,7 +145,9 @@ impl ServerState {
         let held = self.owner()?.epoch;
         match owner {
             owner if owner < held => Err(TabletError::Fenced { epoch: held }),
-            owner if owner > held => Err(TabletError::Indeterminate("its owner has not announced itself yet".into())),
+            owner if owner > held => {
+                Err(TabletError::Indeterminate("its owner has not announced itself yet".into()))
+            }
             _ => Ok(()),
         }
     }
@@ -177,24 +191,36 @@ impl<S: Store> PostgresTablet<S> {
             return Ok(None);
         }
         let commit_log = self.commit_log.lock().clone();
-        let not_set = || TabletError::Indeterminate("its owner has not said where releases are decided".into());
+        let not_set = || {
+            TabletError::Indeterminate("its owner has not said where releases are decided".into())
+        };
         commit_log.map(Some).ok_or_else(not_set)
     }
 
-    /// Takes the sessions out of `server`, opening them if necessary. That way a canceled caller cannot leave a busy session behind.
-    pub(crate) async fn take_sessions(&self, server: &mut ServerState) -> Result<Sessions, TabletError> {
+    /// Takes the sessions out of `server`, opening them if necessary. That way a canceled caller
+    /// cannot leave a busy session behind.
+    pub(crate) async fn take_sessions(
+        &self,
+        server: &mut ServerState,
+    ) -> Result<Sessions, TabletError> {
         if let Some(session) = server.session.take() {
             return Ok(session);
         }
-        let (mut session, progress) =
-            Sessions::open(&self.servers, &server.owner()?, self.options.synchronous_commit, self.commit_log()?).await?;
+        let (mut session, progress) = Sessions::open(
+            &self.servers,
+            &server.owner()?,
+            self.options.synchronous_commit,
+            self.commit_log()?,
+        )
+        .await?;
         // Opening the sessions has terminated any early session.
         self.large_transactions.clear();
         // The server may have lost commits that created tables.
         self.clear_table_cache();
         if progress.position < server.progress.position {
             let lost = format!(
-                "it has applied the log up to {} only, but had up to {}: it lost what it had committed",
+                "it has applied the log up to {} only, but had up to {}: it lost what it had \
+                 committed",
                 progress.position, server.progress.position
             );
             if self.options.synchronous_commit {
@@ -202,7 +228,9 @@ impl<S: Store> PostgresTablet<S> {
             }
             // Until the next announcement nothing counts as received, so that all of it is resent.
             *server = ServerState::default();
-            return Err(TabletError::Indeterminate(session.label().problem(Kind::ReplicaUnavailable, lost)));
+            return Err(TabletError::Indeterminate(
+                session.label().problem(Kind::ReplicaUnavailable, lost),
+            ));
         }
         server.progress = progress;
         if progress.started {
@@ -214,14 +242,20 @@ impl<S: Store> PostgresTablet<S> {
         Ok(session)
     }
 
-    /// Returns a future that deletes some staged records of decisions that are durable on the server.
+    /// Returns a future that deletes some staged records of decisions that are durable on the
+    /// server.
     pub(crate) fn start_cleanup(&self, server: &mut ServerState) -> Result<Cleanup, TabletError> {
-        let (work, DurableProgress { through, progress }) = server.awaiting_cleanup.next_to_clean_up(CLEANUP_BATCH_DECISIONS);
-        let durable_copies = server.copies_applied_at.take_if(|since| *since <= progress).map(|_| self.durable_copies.clone());
+        let (work, DurableProgress { through, progress }) =
+            server.awaiting_cleanup.next_to_clean_up(CLEANUP_BATCH_DECISIONS);
+        let durable_copies = server
+            .copies_applied_at
+            .take_if(|since| *since <= progress)
+            .map(|_| self.durable_copies.clone());
         let (staging, owner) = (self.staging.clone(), server.owner()?.epoch);
         Ok(Box::pin(async move {
             let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;
-            // Only after the server's position is recorded: from then on, a server that loses these rows is refused.
+            // Only after the server's position is recorded: from then on, a server that loses these
+            // rows is refused.
             if let Some(durable_copies) = durable_copies {
                 durable_copies.send_replace(progress);
             }

@@ -27,7 +27,8 @@ impl<S: Store> PostgresTablet<S> {
         *self.table_cache.lock() = TableCache::default();
     }
 
-    /// Looks up tables on the servers and caches them. Version 0 stands for the newest known version, or just its key, which is enough for deletes.
+    /// Looks up tables on the servers and caches them. Version 0 stands for the newest known
+    /// version, or just its key, which is enough for deletes.
     pub(crate) async fn look_up_tables(
         &self,
         session: &mut Sessions,
@@ -37,17 +38,31 @@ impl<S: Store> PostgresTablet<S> {
         let schemas = self.staging.known_schemas().await?;
         let create_types = self.create_types.lock().clone();
         for &(table, version) in tables {
-            let is_requested = |schema: &&TableSchema| schema.table == table && (version == 0 || schema.version == version);
-            let Some(schema) = schemas.iter().filter(is_requested).max_by_key(|schema| schema.version) else {
-                let message = format!("a staged row is of table {table} version {version}, whose shape is not known");
+            let is_requested = |schema: &&TableSchema| {
+                schema.table == table && (version == 0 || schema.version == version)
+            };
+            let Some(schema) =
+                schemas.iter().filter(is_requested).max_by_key(|schema| schema.version)
+            else {
+                let message = format!(
+                    "a staged row is of table {table} version {version}, whose shape is not known"
+                );
                 return Err(TabletError::Poisoned(message).into());
             };
             let versions = schemas.iter().filter(|other| other.table == table);
-            let mut found =
-                session.look_up_table(schema, version, missing, &Lineage::new(schema, &schemas, &create_types)).await?;
+            let mut found = session
+                .look_up_table(
+                    schema,
+                    version,
+                    missing,
+                    &Lineage::new(schema, &schemas, &create_types),
+                )
+                .await?;
             let visible = visible_tables(&self.staging);
             let others = schemas.iter().filter(|other| visible.contains(&other.table));
-            found.check_not_partition_of(others).map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
+            found
+                .check_not_partition_of(others)
+                .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
             self.cache_table(found);
@@ -68,7 +83,9 @@ impl<S: Store> PostgresTablet<S> {
         }
         let cache = self.table_cache();
         let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));
-        let not_found = || TabletError::Poisoned(format!("the shape of table {table} version {version} is gone"));
+        let not_found = || {
+            TabletError::Poisoned(format!("the shape of table {table} version {version} is gone"))
+        };
         Ok(Arc::clone(found.ok_or_else(not_found)?))
     }
 }

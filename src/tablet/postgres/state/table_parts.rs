@@ -44,7 +44,10 @@ pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
 
 /// Returns the tables that are or will be visible, but not those that only used to be.
 pub(crate) fn visible_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
-    let last: BTreeMap<_, _> =
-        staging.switches().into_iter().map(|(table, stream, switch)| ((table, stream), switch.base)).collect();
+    let last: BTreeMap<_, _> = staging
+        .switches()
+        .into_iter()
+        .map(|(table, stream, switch)| ((table, stream), switch.base))
+        .collect();
     last.into_iter().filter(|(_, base)| base.is_some()).map(|((table, _), _)| table).collect()
 }

@@ -19,27 +19,40 @@ use tokio_postgres::types::ToSql;
 pub enum PutMode {
     /// With COPY, UPDATE or an upsert, whichever is suitable.
     Merge,
-    /// Deletes every key of the run first, then inserts all rows. This is needed if the values of another unique index move between rows, because it never lets two rows have the same value.
+    /// Deletes every key of the run first, then inserts all rows. This is needed if the values of
+    /// another unique index move between rows, because it never lets two rows have the same value.
     Replace,
 }
 
 impl Sessions {
     /// Applies a run to all servers concurrently, in their open transactions.
-    pub(crate) async fn apply_changes(&mut self, mut changes: Changes, put_mode: PutMode) -> Result<(), StatementError> {
+    pub(crate) async fn apply_changes(
+        &mut self,
+        mut changes: Changes,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
         self.complete_moved_rows(&mut changes.tables).await?;
         let tables = self.by_server(changes.tables);
-        let work = self.iter_mut().zip(tables).map(|(session, tables)| session.change_tables(tables, put_mode));
+        let work = self
+            .iter_mut()
+            .zip(tables)
+            .map(|(session, tables)| session.change_tables(tables, put_mode));
         let results = join_all(work).await;
         self.first_error(results)?;
         self.change_in_order(changes.row_by_row, put_mode).await
     }
 
-    /// Reads the unchanged cells of moved rows from their old location, which may be on another server. Must run before anything is deleted there.
-    pub(crate) async fn complete_moved_rows(&mut self, tables: &mut [TableChanges]) -> Result<(), StatementError> {
+    /// Reads the unchanged cells of moved rows from their old location, which may be on another
+    /// server. Must run before anything is deleted there.
+    pub(crate) async fn complete_moved_rows(
+        &mut self,
+        tables: &mut [TableChanges],
+    ) -> Result<(), StatementError> {
         for table in tables.iter_mut().filter(|table| !table.moved.is_empty()) {
             for mut row in std::mem::take(&mut table.moved) {
                 let sharding = &row.info.sharding;
-                let from = sharding.servers()[sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
+                let from = sharding.servers()
+                    [sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
                 if self.at(from).complete_moved_row(&mut row).await? {
                     table.moved.push(row);
                 }
@@ -71,7 +84,11 @@ impl ReplicaSession {
     }
 
     /// Applies the changes to one table. Its moved rows must already be complete.
-    async fn change_table(&mut self, table: TableChanges, put_mode: PutMode) -> Result<(), StatementError> {
+    async fn change_table(
+        &mut self,
+        table: TableChanges,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
         let TableChanges {
             info: shape,
             streams,
@@ -85,25 +102,34 @@ impl ReplicaSession {
             ..
         } = table;
         let table = shape.schema.table;
-        // Without another unique constraint nothing can conflict, and merging preserves the values of replica-only columns.
+        // Without another unique constraint nothing can conflict, and merging preserves the values
+        // of replica-only columns.
         let put_mode = if shape.has_other_unique { put_mode } else { PutMode::Merge };
         let is_shared = if self.is_early {
-            // Writers are recorded only at the end, because another session may need to insert the same row.
+            // Writers are recorded only at the end, because another session may need to insert the
+            // same row.
             let loaded = self.has_writers(table).await;
-            loaded.map_err(|failure| StatementError { failure, statement: "untorn.writers".to_owned() })?;
+            loaded.map_err(|failure| StatementError {
+                failure,
+                statement: "untorn.writers".to_owned(),
+            })?;
             self.writer_count(table) > 1
         } else {
             self.note_writers(&shape, &streams, truncated).await?;
             false
         };
         // Process one schema version at a time, because versions have different columns.
-        for moved in moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version) {
-            rows.extend(moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)));
+        for moved in moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version)
+        {
+            rows.extend(
+                moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)),
+            );
         }
         let checked = rows.iter().chain(&patches).try_for_each(check_lengths);
         checked.map_err(|failure| StatementError { failure, statement: "INSERT".into() })?;
         if truncated {
-            // TRUNCATE would also empty the table for readers with an older snapshot, and the server refuses it for a table that a foreign key references.
+            // TRUNCATE would also empty the table for readers with an older snapshot, and the
+            // server refuses it for a table that a foreign key references.
             self.run(&format!("DELETE FROM {}", shape.relation_expr), &[]).await?;
         }
         if let Some(key) = &overlap {
@@ -123,7 +149,8 @@ impl ReplicaSession {
         if let Some(deletes) = &deletes {
             self.check_inserted_keys(deletes).await?;
             let statement = delete(deletes);
-            let found = self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
+            let found =
+                self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
             if is_shared && found < deletes.count {
                 return Err(not_locked(statement));
             }
@@ -133,7 +160,8 @@ impl ReplicaSession {
         }
         for rows in &rows {
             let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
-            // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to their own shards with COPY.
+            // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
+            // their own shards with COPY.
             if put_mode == PutMode::Merge && !shape.has_citus {
                 // A successful COPY proves that none of the keys existed.
                 if self.try_copy(rows).await? {
@@ -160,7 +188,9 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Records which streams write to a table, and refuses a TRUNCATE if there are several: it applies only to its own source server's rows, and the replica's rows do not record their origin.
+    /// Records which streams write to a table, and refuses a TRUNCATE if there are several: it
+    /// applies only to its own source server's rows, and the replica's rows do not record their
+    /// origin.
     pub(crate) async fn note_writers(
         &mut self,
         info: &TableInfo,
@@ -184,8 +214,8 @@ impl ReplicaSession {
         }
         if truncated && self.writer_count(table) > 1 {
             let message = format!(
-                "several source servers write to table {}, and one of them emptied it. The replica cannot tell which rows came \
-                 from that server",
+                "several source servers write to table {}, and one of them emptied it. The \
+                 replica cannot tell which rows came from that server",
                 info.quoted
             );
             let mut failure = Failure::new(SHARED_TRUNCATE, message);
@@ -204,17 +234,25 @@ impl ReplicaSession {
         result.map_err(|failure| StatementError { failure, statement: statement.to_owned() })
     }
 
-    /// Fills a moved row's unchanged cells from its current row on the server. Returns `false` if that row is missing and is allowed to be.
-    pub(crate) async fn complete_moved_row(&mut self, row: &mut MovedRow) -> Result<bool, StatementError> {
+    /// Fills a moved row's unchanged cells from its current row on the server. Returns `false` if
+    /// that row is missing and is allowed to be.
+    pub(crate) async fn complete_moved_row(
+        &mut self,
+        row: &mut MovedRow,
+    ) -> Result<bool, StatementError> {
         let statement = select(&row.info);
         let texts: Vec<RawText> = row.from.iter().cloned().map(RawText).collect();
         let found = self.query(&statement, &as_parameters(&texts)).await;
-        let found = found.map_err(|failure| StatementError { failure, statement: statement.clone() })?;
+        let found =
+            found.map_err(|failure| StatementError { failure, statement: statement.clone() })?;
         let Some(found) = found.first() else {
             if row.info.may_lack_rows() {
                 return Ok(false);
             }
-            return Err(StatementError { failure: no_row(&row.info, &format_key(&texts)), statement });
+            return Err(StatementError {
+                failure: no_row(&row.info, &format_key(&texts)),
+                statement,
+            });
         };
         for (index, cell) in row.cells.iter_mut().enumerate() {
             if cell.is_none() {
@@ -240,18 +278,28 @@ impl ReplicaSession {
                 rows.push(row);
             }
         }
-        ColumnarRows::from_moved(&patch.info, &rows)
-            .ok_or_else(|| StatementError { failure: Failure::connection("a row is too long"), statement: String::new() })
+        ColumnarRows::from_moved(&patch.info, &rows).ok_or_else(|| StatementError {
+            failure: Failure::connection("a row is too long"),
+            statement: String::new(),
+        })
     }
 
     /// Finds the row of a patch that is missing on the server, and returns the error for it.
-    pub(crate) async fn missing_row_error(&mut self, patch: &ColumnarRows, statement: String) -> StatementError {
+    pub(crate) async fn missing_row_error(
+        &mut self,
+        patch: &ColumnarRows,
+        statement: String,
+    ) -> StatementError {
         let select = select(&patch.info);
         for key in patch.keys() {
-            let texts: Vec<RawText> = key.columns().unwrap_or_default().into_iter().map(RawText).collect();
+            let texts: Vec<RawText> =
+                key.columns().unwrap_or_default().into_iter().map(RawText).collect();
             match self.query(&select, &as_parameters(&texts)).await {
                 Ok(found) if found.is_empty() => {
-                    return StatementError { failure: no_row(&patch.info, &format_key(&texts)), statement };
+                    return StatementError {
+                        failure: no_row(&patch.info, &format_key(&texts)),
+                        statement,
+                    };
                 }
                 Ok(_) => {}
                 Err(failure) => return StatementError { failure, statement },
@@ -261,17 +309,22 @@ impl ReplicaSession {
     }
 }
 
-/// The error for an early transaction that cannot lock a key. It must lock every key that it writes if other streams also write to the table.
+/// The error for an early transaction that cannot lock a key. It must lock every key that it writes
+/// if other streams also write to the table.
 pub(super) fn not_locked(statement: String) -> StatementError {
     let message = "a key that is written early cannot be locked";
     StatementError { failure: Failure::new(NO_ROW, message), statement }
 }
 
-/// The error for an update with unchanged cells whose row does not exist. It has PostgreSQL's SQLSTATE for "no data".
+/// The error for an update with unchanged cells whose row does not exist. It has PostgreSQL's
+/// SQLSTATE for "no data".
 fn no_row(info: &TableInfo, key: &str) -> Failure {
     Failure::new(
         NO_ROW,
-        format!("the row ({key}) of {} is not there, and its unchanged cells were not sent", info.quoted),
+        format!(
+            "the row ({key}) of {} is not there, and its unchanged cells were not sent",
+            info.quoted
+        ),
     )
 }
 

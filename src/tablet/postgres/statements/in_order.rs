@@ -1,7 +1,10 @@
-//! Writes to tables whose triggers or rules fire on the replica: each source update is executed as an update and each insert as an insert, once and in order. Which rows exist is queried in advance, for as many changes as do not affect the result. Those changes are then pipelined to the server.
+//! Writes to tables whose triggers or rules fire on the replica: each source update is executed as
+//! an update and each insert as an insert, once and in order. Which rows exist is queried in
+//! advance, for as many changes as do not affect the result. Those changes are then pipelined to
+//! the server.
 
 use super::change::PutMode;
-use super::sql::{delete, insert, parameters, existing_keys, same_key, update};
+use super::sql::{delete, existing_keys, insert, parameters, same_key, update};
 use crate::postgres::Failure;
 use crate::postgres::raw::{RawText, as_parameters};
 use crate::record::{Key, TableId};
@@ -46,7 +49,9 @@ impl<'a> RowStatement<'a> {
     fn parameters(&self) -> Vec<&'a (dyn ToSql + Sync)> {
         match self.action {
             RowAction::Delete => parameters(self.rows, self.rows.info.key.iter().copied()),
-            RowAction::Insert | RowAction::Update => parameters(self.rows, self.rows.column_indexes()),
+            RowAction::Insert | RowAction::Update => {
+                parameters(self.rows, self.rows.column_indexes())
+            }
         }
     }
 
@@ -64,18 +69,24 @@ impl Sessions {
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
         if put_mode == PutMode::Replace && !changes.is_empty() {
-            // Values that move between rows conflict temporarily, so constraints are checked just before the commit.
+            // Values that move between rows conflict temporarily, so constraints are checked just
+            // before the commit.
             let statement = "SET CONSTRAINTS ALL DEFERRED";
             let deferred = self.run_on_all(statement).await;
-            deferred.map_err(|failure| StatementError { failure, statement: statement.to_owned() })?;
+            deferred
+                .map_err(|failure| StatementError { failure, statement: statement.to_owned() })?;
         }
         let mut rest = VecDeque::from(changes);
         while !rest.is_empty() {
-            let count = if put_mode == PutMode::Replace { 1 } else { independent_prefix_len(rest.iter()) };
+            let count =
+                if put_mode == PutMode::Replace { 1 } else { independent_prefix_len(rest.iter()) };
             let mut batch: Vec<TableChanges> = rest.drain(..count).collect();
             self.complete_moved_rows(&mut batch).await?;
             let batch = self.by_server(batch);
-            let results = join_all(self.iter_mut().zip(batch).map(|(session, now)| session.change_each(now, put_mode))).await;
+            let results = join_all(
+                self.iter_mut().zip(batch).map(|(session, now)| session.change_each(now, put_mode)),
+            )
+            .await;
             self.first_error(results)?;
         }
         Ok(())
@@ -83,7 +94,11 @@ impl Sessions {
 }
 
 impl ReplicaSession {
-    async fn change_each(&mut self, mut changes: Vec<TableChanges>, put_mode: PutMode) -> Result<(), StatementError> {
+    async fn change_each(
+        &mut self,
+        mut changes: Vec<TableChanges>,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
         for change in &mut changes {
             if change.truncated {
                 self.note_writers(&change.info, &BTreeSet::new(), true).await?;
@@ -93,13 +108,20 @@ impl ReplicaSession {
                 self.remove(rows).await?;
             }
             let moved = std::mem::take(&mut change.moved);
-            change.puts.extend(moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, &moved)));
+            change.puts.extend(
+                moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, &moved)),
+            );
             self.skip_delete_of_equal_key(change).await?;
         }
-        let keyed = changes.iter().flat_map(|change| &change.puts).filter(|rows| !rows.info.key.is_empty());
+        let keyed =
+            changes.iter().flat_map(|change| &change.puts).filter(|rows| !rows.info.key.is_empty());
         let keyed: Vec<_> = keyed.collect();
         let exists = self.rows_exist(&keyed).await?;
-        for (rows, _) in keyed.iter().zip(&exists).filter(|(rows, is_there)| **is_there && rows.inserted == [true]) {
+        for (rows, _) in keyed
+            .iter()
+            .zip(&exists)
+            .filter(|(rows, is_there)| **is_there && rows.inserted == [true])
+        {
             self.check_inserted_keys(rows).await?;
         }
         let mut exists = exists.into_iter();
@@ -111,8 +133,12 @@ impl ReplicaSession {
                 let is_update = !rows.info.key.is_empty() && exists.next().unwrap_or_default();
                 statement_for(if is_update { RowAction::Update } else { RowAction::Insert }, rows)
             });
-            let patched = patches.iter().map(|rows| RowStatement { is_patch: true, ..statement_for(RowAction::Update, rows) });
-            // A row with a new key may conflict with its old row on a unique value, so the retry deletes the old row first.
+            let patched = patches.iter().map(|rows| RowStatement {
+                is_patch: true,
+                ..statement_for(RowAction::Update, rows)
+            });
+            // A row with a new key may conflict with its old row on a unique value, so the retry
+            // deletes the old row first.
             if put_mode == PutMode::Replace {
                 all.extend(deleted.chain(put).chain(patched));
             } else {
@@ -120,22 +146,31 @@ impl ReplicaSession {
             }
         }
         let found = self.run_pipelined(&all).await?;
-        let is_missing =
-            |statement: &RowStatement<'_>, found: u64| statement.is_patch && found == 0 && !statement.rows.info.may_lack_rows();
-        let missing = all.iter().zip(found).find(|(statement, found)| is_missing(statement, *found));
+        let is_missing = |statement: &RowStatement<'_>, found: u64| {
+            statement.is_patch && found == 0 && !statement.rows.info.may_lack_rows()
+        };
+        let missing =
+            all.iter().zip(found).find(|(statement, found)| is_missing(statement, *found));
         match missing {
-            Some((statement, _)) => Err(self.missing_row_error(statement.rows, statement.sql()).await),
+            Some((statement, _)) => {
+                Err(self.missing_row_error(statement.rows, statement.sql()).await)
+            }
             None => Ok(()),
         }
     }
 
-    /// Drops the delete of the old key if the new key is equal to it despite a different text, because both are the same row.
-    async fn skip_delete_of_equal_key(&mut self, change: &mut TableChanges) -> Result<(), StatementError> {
+    /// Drops the delete of the old key if the new key is equal to it despite a different text,
+    /// because both are the same row.
+    async fn skip_delete_of_equal_key(
+        &mut self,
+        change: &mut TableChanges,
+    ) -> Result<(), StatementError> {
         let (Some(old), Some(new)) = (&change.deletes, change.puts.first()) else { return Ok(()) };
         if change.info.ambiguous_keys.is_empty() {
             return Ok(());
         }
-        let keys = [old, new].into_iter().filter_map(|rows| rows.keys().next()?.columns()).flatten();
+        let keys =
+            [old, new].into_iter().filter_map(|rows| rows.keys().next()?.columns()).flatten();
         let texts: Vec<RawText> = keys.map(RawText).collect();
         let statement = same_key(&change.info);
         let found = self.query(&statement, &as_parameters(&texts)).await;
@@ -145,7 +180,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Returns for each row whether it exists, with one query per sequence of rows that have the same layout.
+    /// Returns for each row whether it exists, with one query per sequence of rows that have the
+    /// same layout.
     async fn rows_exist(&mut self, all: &[&ColumnarRows]) -> Result<Vec<bool>, StatementError> {
         let mut exists = Vec::with_capacity(all.len());
         for same_layout in all.chunk_by(|one, next| one.has_same_layout(next)) {
@@ -158,7 +194,9 @@ impl ReplicaSession {
             let rows = self.query(&statement, &parameters(&keys, keys.column_indexes())).await;
             for row in rows.map_err(|failure| StatementError { failure, statement })? {
                 let number: i64 = row.get(0);
-                if let Some(found) = usize::try_from(number - 1).ok().and_then(|number| found.get_mut(number)) {
+                if let Some(found) =
+                    usize::try_from(number - 1).ok().and_then(|number| found.get_mut(number))
+                {
                     *found = true;
                 }
             }
@@ -168,8 +206,14 @@ impl ReplicaSession {
     }
 
     /// Runs statements in a pipeline, and returns the number of rows that each affected.
-    async fn run_pipelined(&mut self, all: &[RowStatement<'_>]) -> Result<Vec<u64>, StatementError> {
-        let refused = |failure: Failure, row: &RowStatement<'_>| StatementError { failure, statement: row.sql() };
+    async fn run_pipelined(
+        &mut self,
+        all: &[RowStatement<'_>],
+    ) -> Result<Vec<u64>, StatementError> {
+        let refused = |failure: Failure, row: &RowStatement<'_>| StatementError {
+            failure,
+            statement: row.sql(),
+        };
         let mut prepared: Vec<(Statement, _)> = Vec::with_capacity(all.len());
         for (index, row) in all.iter().enumerate() {
             let before = index.checked_sub(1).filter(|&before| all[before].has_same_sql(row));
@@ -181,18 +225,27 @@ impl ReplicaSession {
             prepared.push((statement, row.parameters()));
         }
         let results = self.sql.execute_pipelined(&prepared).await;
-        let results = results.map_err(|failure| StatementError { failure, statement: String::new() })?;
-        results.into_iter().zip(all).map(|(result, row)| result.map_err(|failure| refused(failure, row))).collect()
+        let results =
+            results.map_err(|failure| StatementError { failure, statement: String::new() })?;
+        results
+            .into_iter()
+            .zip(all)
+            .map(|(result, row)| result.map_err(|failure| refused(failure, row)))
+            .collect()
     }
 }
 
-/// Returns how many leading changes can be batched: none of them may depend on a row that an earlier one touches.
+/// Returns how many leading changes can be batched: none of them may depend on a row that an
+/// earlier one touches.
 fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -> usize {
     let mut touched: FxHashSet<(TableId, Key)> = FxHashSet::default();
-    // Tables with a delete whose key has several equal text forms: it is not known here which keys the delete affects.
+    // Tables with a delete whose key has several equal text forms: it is not known here which keys
+    // the delete affects.
     let mut ambiguous_deletes: FxHashSet<TableId> = FxHashSet::default();
     let mut count = 0;
-    for TableChanges { info: shape, truncated, moved, deletes, removes, puts, patches, .. } in changes.take(PIPELINE_MAX) {
+    for TableChanges { info: shape, truncated, moved, deletes, removes, puts, patches, .. } in
+        changes.take(PIPELINE_MAX)
+    {
         if *truncated || !removes.is_empty() {
             return count.max(1);
         }
@@ -200,7 +253,8 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
             count += 1;
             continue;
         }
-        if ambiguous_deletes.contains(&shape.schema.table) && !(puts.is_empty() && moved.is_empty()) {
+        if ambiguous_deletes.contains(&shape.schema.table) && !(puts.is_empty() && moved.is_empty())
+        {
             return count;
         }
         if deletes.is_some() && !shape.ambiguous_keys.is_empty() {
@@ -209,10 +263,19 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
         let with_table = |key: Key| (shape.schema.table, key);
         let from = moved.iter().map(|row| Key::from_columns(row.from.iter().map(Vec::as_slice)));
         let to = moved.iter().map(|row| {
-            let cells = row.info.key.iter().map(|&index| row.cells.get(index).cloned().flatten().flatten());
-            Key::from_columns(cells.map(Option::unwrap_or_default).collect::<Vec<_>>().iter().map(Vec::as_slice))
+            let cells =
+                row.info.key.iter().map(|&index| row.cells.get(index).cloned().flatten().flatten());
+            Key::from_columns(
+                cells.map(Option::unwrap_or_default).collect::<Vec<_>>().iter().map(Vec::as_slice),
+            )
         });
-        let looked_up: Vec<_> = puts.iter().flat_map(ColumnarRows::keys).chain(from).chain(to).map(with_table).collect();
+        let looked_up: Vec<_> = puts
+            .iter()
+            .flat_map(ColumnarRows::keys)
+            .chain(from)
+            .chain(to)
+            .map(with_table)
+            .collect();
         if looked_up.iter().any(|key| touched.contains(key)) {
             return count;
         }

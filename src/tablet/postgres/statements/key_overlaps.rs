@@ -1,9 +1,12 @@
 //! Detects that two source servers had the same key.
 //!
-//! The replica stores one row per key, without its source server. So the last write wins, and a delete from either server removes the row. The evidence is an INSERT whose key already exists: it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a copy replaces the table.
+//! The replica stores one row per key, without its source server. So the last write wins, and a
+//! delete from either server removes the row. The evidence is an INSERT whose key already exists:
+//! it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a copy
+//! replaces the table.
 
 use super::change::not_locked;
-use super::sql::{delete, parameters, existing_keys};
+use super::sql::{delete, existing_keys, parameters};
 use crate::postgres::Failure;
 use crate::problem::{Kind, Problem};
 use crate::record::Key;
@@ -16,11 +19,18 @@ use crate::tablet::schema::TableProblems;
 use std::sync::Arc;
 
 impl ReplicaSession {
-    /// Checks whether any key that a source inserted already exists. Call it before these rows are written.
-    pub(crate) async fn check_inserted_keys(&mut self, rows: &ColumnarRows) -> Result<(), StatementError> {
+    /// Checks whether any key that a source inserted already exists. Call it before these rows are
+    /// written.
+    pub(crate) async fn check_inserted_keys(
+        &mut self,
+        rows: &ColumnarRows,
+    ) -> Result<(), StatementError> {
         let info = &rows.info;
         // Citus would send every key to every shard.
-        if !rows.inserted.contains(&true) || self.writer_count(info.schema.table) < 2 || info.has_citus {
+        if !rows.inserted.contains(&true)
+            || self.writer_count(info.schema.table) < 2
+            || info.has_citus
+        {
             return Ok(());
         }
         let inserted_rows = rows.inserted.contains(&false).then(|| rows.subset(&rows.inserted));
@@ -35,32 +45,43 @@ impl ReplicaSession {
         }
     }
 
-    /// Deletes the rows that another source server's copy has written under these keys, and records the overlap if there were any.
+    /// Deletes the rows that another source server's copy has written under these keys, and records
+    /// the overlap if there were any.
     pub(crate) async fn free_keys<'a>(
         &mut self,
         info: &Arc<TableInfo>,
         keys: impl Iterator<Item = &'a Key>,
     ) -> Result<(), StatementError> {
-        let Some(keys) = ColumnarRows::from_inserted_keys(info, keys).filter(|_| !info.has_citus) else { return Ok(()) };
+        let Some(keys) = ColumnarRows::from_inserted_keys(info, keys).filter(|_| !info.has_citus)
+        else {
+            return Ok(());
+        };
         self.check_inserted_keys(&keys).await?;
         self.run(&delete(&keys), &parameters(&keys, keys.column_indexes())).await.map(drop)
     }
 
     /// Records that a source inserted a key that the table already had.
-    pub(crate) async fn note_overlap(&mut self, info: &TableInfo, key: &Key) -> Result<(), StatementError> {
+    pub(crate) async fn note_overlap(
+        &mut self,
+        info: &TableInfo,
+        key: &Key,
+    ) -> Result<(), StatementError> {
         if self.writer_count(info.schema.table) < 2 {
             return Ok(());
         }
-        let statement =
-            "INSERT INTO untorn.key_overlaps VALUES ($1, $2, pg_catalog.left($3, 200)) ON CONFLICT DO NOTHING";
+        let statement = "INSERT INTO untorn.key_overlaps VALUES ($1, $2, pg_catalog.left($3, 200)) ON \
+             CONFLICT DO NOTHING";
         if self.is_early {
             // An earlier transaction that is not applied yet may still delete the row.
             return Err(not_locked(statement.to_owned()));
         }
         self.are_overlaps_known = false;
         // Use only ASCII, which every server encoding supports.
-        let key: String = format!("{key:?}").chars().map(|c| if c.is_ascii() { c } else { '?' }).collect();
-        self.run(statement, &[&i64::from(info.schema.table.0), &info.schema.name, &key]).await.map(drop)
+        let key: String =
+            format!("{key:?}").chars().map(|c| if c.is_ascii() { c } else { '?' }).collect();
+        self.run(statement, &[&i64::from(info.schema.table.0), &info.schema.name, &key])
+            .await
+            .map(drop)
     }
 }
 
@@ -83,11 +104,13 @@ impl Sessions {
 
 fn problem(table: &str, key: &str) -> Problem {
     let message = format!(
-        "a source server inserted key {key} into table {table} while another had it, so rows may be overwritten or missing"
+        "a source server inserted key {key} into table {table} while another had it, so rows may \
+         be overwritten or missing"
     );
     Problem::new(Kind::KeyOverlap, message)
         .with_remedy(
-            "first see that each key is on one server only, or exclude the table on all servers but one; then copy it again",
+            "first see that each key is on one server only, or exclude the table on all servers \
+             but one; then copy it again",
         )
         .with_recopy(table)
 }

@@ -1,6 +1,9 @@
-//! The statements that apply a run to the servers: [`change`] chooses them, and [`sql`] builds their text.
+//! The statements that apply a run to the servers: [`change`] chooses them, and [`sql`] builds
+//! their text.
 //!
-//! [`write_method`] tries methods that are faster than an upsert, [`remove_rows`] deletes rows from tables without a key, and [`in_order`] executes changes one by one. [`key_overlaps`] detects keys that two source servers both had.
+//! [`write_method`] tries methods that are faster than an upsert, [`remove_rows`] deletes rows from
+//! tables without a key, and [`in_order`] executes changes one by one. [`key_overlaps`] detects
+//! keys that two source servers both had.
 
 pub mod change;
 pub mod in_order;

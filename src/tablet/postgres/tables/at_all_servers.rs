@@ -11,7 +11,9 @@ use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::tables::names::alter_type;
 
 impl Sessions {
-    /// Looks up a table, which must have the same column types on all its servers, and creates what is missing if `missing` allows it. Version 0 accepts any version that provides the name and key.
+    /// Looks up a table, which must have the same column types on all its servers, and creates what
+    /// is missing if `missing` allows it. Version 0 accepts any version that provides the name and
+    /// key.
     pub(crate) async fn look_up_table(
         &mut self,
         schema: &TableSchema,
@@ -27,21 +29,32 @@ impl Sessions {
             }
             let rule = replica.shard_rule(schema.table).await?;
             if sharding.servers().contains(&server) && rule.as_deref() == sharding.rule() {
-                (missing.has_rows, missing.replaces_rows) = (!missing.is_full_copy, missing.is_full_copy);
+                (missing.has_rows, missing.replaces_rows) =
+                    (!missing.is_full_copy, missing.is_full_copy);
                 continue;
             }
             let remedy = match rule {
                 None => "place it there again".to_owned(),
                 Some(rule) => format!("it is sharded {rule}: write that in replica.sharded again"),
             };
-            let message =
-                format!("table {} is kept there already, and the configuration places it elsewhere now", schema.name);
-            let problem = replica.label().problem(Kind::TableDefinition, message).with_remedy(remedy);
+            let message = format!(
+                "table {} is kept there already, and the configuration places it elsewhere now",
+                schema.name
+            );
+            let problem =
+                replica.label().problem(Kind::TableDefinition, message).with_remedy(remedy);
             return Err(TabletError::Refused(problem.with_table(&schema.name)).into());
         }
         // A copy needs the columns of the newest version, but a delete needs only the key columns.
         let add_columns = missing.add_columns && (version > 0 || missing.is_full_copy);
-        let mut found = self.look_up_on_servers(&sharding, schema, MissingPolicy { add_columns, ..missing }, lineage).await;
+        let mut found = self
+            .look_up_on_servers(
+                &sharding,
+                schema,
+                MissingPolicy { add_columns, ..missing },
+                lineage,
+            )
+            .await;
         if version == 0 && matches!(found, Err(TableLookupError::Mismatch(_))) {
             // The source may since have dropped the columns that the server lacks.
             let columns = schema.columns.iter().filter(|column| column.key).cloned().collect();
@@ -52,12 +65,15 @@ impl Sessions {
         }
         let info = found.map_err(|error| match error {
             TableLookupError::Server(failure) => ReplicaError::from(failure),
-            TableLookupError::Mismatch(mismatch) => ReplicaError::Tablet(TabletError::Refused(mismatch.with_table(&schema.name))),
+            TableLookupError::Mismatch(mismatch) => {
+                ReplicaError::Tablet(TabletError::Refused(mismatch.with_table(&schema.name)))
+            }
         })?;
         Ok(TableInfo { sharding, ..info })
     }
 
-    /// Looks up the table on each of these servers, checks that the column types match, and merges the results.
+    /// Looks up the table on each of these servers, checks that the column types match, and merges
+    /// the results.
     async fn look_up_on_servers(
         &mut self,
         sharding: &Sharding,
@@ -69,23 +85,30 @@ impl Sessions {
         for &server in sharding.servers() {
             let replica = self.at(server);
             let label = replica.label().clone();
-            let found = find(&mut replica.sql, schema, missing, lineage).await.map_err(|error| match error {
-                TableLookupError::Mismatch(problem) => TableLookupError::Mismatch(problem.at(&label)),
-                server => server,
-            })?;
+            let found = find(&mut replica.sql, schema, missing, lineage).await.map_err(
+                |error| match error {
+                    TableLookupError::Mismatch(problem) => {
+                        TableLookupError::Mismatch(problem.at(&label))
+                    }
+                    server => server,
+                },
+            )?;
             let Some((info, other)) = &mut first else {
                 first = Some((found, label));
                 continue;
             };
-            let differs = info.columns.iter().zip(&found.columns).find(|(there, here)| there != here);
+            let differs =
+                info.columns.iter().zip(&found.columns).find(|(there, here)| there != here);
             if let Some(((name, there), (_, here))) = differs {
                 let table = &info.quoted;
                 let message = format!(
-                    "column {name} of table {table} is of type {here}, and of type {there} at {other}: a sharded table has the \
-                     same types at each server"
+                    "column {name} of table {table} is of type {here}, and of type {there} at \
+                     {other}: a sharded table has the same types at each server"
                 );
                 let sql = alter_type(table, (name, here), there);
-                return Err(TableLookupError::Mismatch(label.problem(Kind::ColumnType, message).with_sql(sql)));
+                return Err(TableLookupError::Mismatch(
+                    label.problem(Kind::ColumnType, message).with_sql(sql),
+                ));
             }
             info.has_other_unique |= found.has_other_unique;
             info.is_order_sensitive |= found.is_order_sensitive;
@@ -98,7 +121,11 @@ impl Sessions {
                 info.relation_expr.clone_from(&info.quoted);
             }
         }
-        let not_placed = || TableLookupError::Mismatch(format!("table {} is placed on no server", schema.name).into());
+        let not_placed = || {
+            TableLookupError::Mismatch(
+                format!("table {} is placed on no server", schema.name).into(),
+            )
+        };
         first.map(|(info, _)| info).ok_or_else(not_placed)
     }
 }

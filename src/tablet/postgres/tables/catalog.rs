@@ -29,7 +29,8 @@ pub(crate) struct CatalogColumn {
 
 pub(crate) struct CatalogTable {
     pub(crate) columns: HashMap<String, CatalogColumn>,
-    /// The unique indexes that an upsert can use as its arbiter: their columns, each with its equality operator.
+    /// The unique indexes that an upsert can use as its arbiter: their columns, each with its
+    /// equality operator.
     pub(crate) arbiters: Vec<BTreeMap<i16, String>>,
     /// The columns of every unique index and exclusion constraint.
     pub(crate) uniques: Vec<BTreeSet<i16>>,
@@ -93,7 +94,9 @@ const COLUMNS: &str = "
     JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
     WHERE a.attrelid = pg_catalog.to_regclass($1) AND a.attnum > 0 AND NOT a.attisdropped";
 
-/// A table's properties, especially the side effects of writing to it. Even rules that do not fire count, because the server refuses an upsert on a table that has them. A partition may have triggers of its own.
+/// A table's properties, especially the side effects of writing to it. Even rules that do not fire
+/// count, because the server refuses an upsert on a table that has them. A partition may have
+/// triggers of its own.
 const PROPERTIES: &str = "
     SELECT c.relkind::text,
            EXISTS (SELECT FROM pg_catalog.pg_class u WHERE u.relpersistence = 'u' AND u.relkind = 'r' AND (u.oid = c.oid
@@ -146,11 +149,15 @@ const ANCESTORS: &str = "
     WHERE a.relid <> pg_catalog.to_regclass($1) ORDER BY a.above";
 
 /// Reads a table's catalog entry by its quoted name. Returns `None` if no relation has that name.
-pub(crate) async fn read_table(sql: &mut Sql, quoted: &str) -> Result<Option<CatalogTable>, Failure> {
+pub(crate) async fn read_table(
+    sql: &mut Sql,
+    quoted: &str,
+) -> Result<Option<CatalogTable>, Failure> {
     let property_rows = sql.query(PROPERTIES, &[&quoted]).await?;
     let Some(properties) = property_rows.first() else { return Ok(None) };
     let kind: String = properties.get(0);
-    let (unlogged, is_order_sensitive, may_suppress_rows) = (properties.get(1), properties.get(2), properties.get(3));
+    let (unlogged, is_order_sensitive, may_suppress_rows) =
+        (properties.get(1), properties.get(2), properties.get(3));
     let (partition_key, foreign_key_fix) = (properties.get(4), properties.get(5));
     let non_table_kind = match &*kind {
         "r" | "p" => None,
@@ -170,7 +177,12 @@ pub(crate) async fn read_table(sql: &mut Sql, quoted: &str) -> Result<Option<Cat
         is_primary: row.get(10),
         comparison_cast: row.get::<_, Option<String>>(9).unwrap_or_default(),
     };
-    let columns = sql.query(COLUMNS, &[&quoted]).await?.iter().map(|row| (row.get(0), to_column(row))).collect();
+    let columns = sql
+        .query(COLUMNS, &[&quoted])
+        .await?
+        .iter()
+        .map(|row| (row.get(0), to_column(row)))
+        .collect();
     let (mut arbiters, mut uniques) = (Vec::new(), Vec::new());
     for row in sql.query(INDEXES, &[&quoted]).await? {
         let numbers: Vec<i16> = row.get(0);
@@ -197,7 +209,8 @@ pub(crate) async fn read_table(sql: &mut Sql, quoted: &str) -> Result<Option<Cat
         ancestors,
         has_citus: properties.get(6),
         has_check_functions: properties.get(7),
-        created_by_untorn: properties.get::<_, Option<&str>>(8) == Some(super::create::CREATED_COMMENT),
+        created_by_untorn: properties.get::<_, Option<&str>>(8)
+            == Some(super::create::CREATED_COMMENT),
         is_owned: properties.get(9),
         primary_key: properties.get(10),
         not_valid: properties.get(11),
@@ -206,6 +219,7 @@ pub(crate) async fn read_table(sql: &mut Sql, quoted: &str) -> Result<Option<Cat
 
 /// Returns a quoted table as DML statements name it, without reading the rest of its catalog entry.
 pub(crate) async fn read_relation_expr(sql: &mut Sql, quoted: &str) -> Result<String, Failure> {
-    let partitioned = "SELECT FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) AND relkind = 'p'";
+    let partitioned =
+        "SELECT FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) AND relkind = 'p'";
     Ok(relation_expr(quoted, !sql.query(partitioned, &[&quoted]).await?.is_empty()))
 }

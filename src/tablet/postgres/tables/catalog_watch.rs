@@ -44,7 +44,8 @@ pub(crate) struct CatalogWatch {
     version: Option<String>,
     /// The tables, keyed by their names in the transaction log.
     pub(crate) tables: BTreeMap<String, WatchedTable>,
-    /// The layouts that the replicated tables had when they were last compared, from `untorn.layouts`.
+    /// The layouts that the replicated tables had when they were last compared, from
+    /// `untorn.layouts`.
     pub(crate) stored_layouts: BTreeMap<String, Layout>,
     /// The layouts that differ from the stored ones and must be saved.
     pub(crate) changed_layouts: BTreeMap<String, Layout>,
@@ -53,14 +54,23 @@ pub(crate) struct CatalogWatch {
 impl CatalogWatch {
     pub(crate) fn new(target: Target) -> Self {
         let (tables, stored_layouts, changed_layouts) = Default::default();
-        Self { target, sql: None, wal: None, version: None, tables, stored_layouts, changed_layouts }
+        Self {
+            target,
+            sql: None,
+            wal: None,
+            version: None,
+            tables,
+            stored_layouts,
+            changed_layouts,
+        }
     }
 
     pub(crate) fn problem(&self, failure: &Failure) -> Problem {
         problem(failure, &self.target.label(), self.target.user())
     }
 
-    /// Takes the session, opening one if necessary. The caller puts it back unless an error occurred.
+    /// Takes the session, opening one if necessary. The caller puts it back unless an error
+    /// occurred.
     pub(crate) async fn take_session(&mut self) -> Result<Sql, Failure> {
         match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => Ok(sql),
@@ -73,7 +83,8 @@ impl CatalogWatch {
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;
         let wal = sql.text(WAL).await?;
-        let version = if wal == self.wal { self.version.clone() } else { sql.text(CATALOG).await? };
+        let version =
+            if wal == self.wal { self.version.clone() } else { sql.text(CATALOG).await? };
         let has_changed = version != self.version;
         if has_changed {
             self.read(&mut sql).await?;
@@ -87,22 +98,27 @@ impl CatalogWatch {
         let oids: Vec<u32> = tables.iter().map(|row| row.get(0)).collect();
         let mut types = column_types::read_column_types(sql, &oids).await?;
         let watched = tables.iter().map(|row| {
-            let (names, numbers, xmins): (Vec<String>, Vec<i16>, Vec<i64>) = (row.get(7), row.get(8), row.get(9));
-            let attributes = numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
-            let parent =
-                row.get::<_, Option<Vec<&str>>>(4).and_then(|name| Some(table_name(name.first()?, name.get(1)?)));
+            let (names, numbers, xmins): (Vec<String>, Vec<i16>, Vec<i64>) =
+                (row.get(7), row.get(8), row.get(9));
+            let attributes =
+                numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
+            let parent = row
+                .get::<_, Option<Vec<&str>>>(4)
+                .and_then(|name| Some(table_name(name.first()?, name.get(1)?)));
             let layout = Layout {
                 oid: row.get(0),
                 file: row.get(6),
                 types: types.remove(&row.get(0)).unwrap_or_default(),
                 columns: names.into_iter().zip(attributes).collect(),
             };
-            let table = WatchedTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
+            let table =
+                WatchedTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
             (table_name(row.get(1), row.get(2)), table)
         });
         self.tables = watched.collect();
         let stored = sql.query("SELECT name, layout FROM untorn.layouts", &[]).await?;
-        let parse = |row: &tokio_postgres::Row| Some((row.get(0), serde_json::from_str(row.get(1)).ok()?));
+        let parse =
+            |row: &tokio_postgres::Row| Some((row.get(0), serde_json::from_str(row.get(1)).ok()?));
         self.stored_layouts = stored.iter().filter_map(parse).collect();
         self.changed_layouts.clear();
         Ok(())
@@ -113,7 +129,8 @@ impl CatalogWatch {
             return Ok(());
         }
         let names: Vec<String> = self.changed_layouts.keys().cloned().collect();
-        let layouts = self.changed_layouts.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
+        let layouts =
+            self.changed_layouts.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
         let store = "INSERT INTO untorn.layouts SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
                      ON CONFLICT (name) DO UPDATE SET layout = excluded.layout";
         let mut sql = self.take_session().await?;

@@ -2,17 +2,18 @@
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
 use super::create;
+use super::info::TableInfo;
 use super::names::{alter_type, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use super::renamed::current_name;
-use super::info::TableInfo;
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Kind, Problem};
 use crate::record::{Column, TableSchema};
 use crate::tablet::postgres::servers::sharding::Sharding;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Types whose equal values always have the same text. Omitting such a type only costs an extra query.
+/// Types whose equal values always have the same text. Omitting such a type only costs an extra
+/// query.
 const CANONICAL_TEXT_TYPES: [&str; 16] = [
     "int2",
     "int4",
@@ -40,7 +41,8 @@ const INTEGERS: [&str; 3] = ["int2", "int4", "int8"];
 pub struct MissingPolicy {
     pub create_tables: bool,
     pub add_columns: bool,
-    /// Whether the table has replicated rows that will not be sent again. If it was dropped, they are lost, so it is not recreated automatically.
+    /// Whether the table has replicated rows that will not be sent again. If it was dropped, they
+    /// are lost, so it is not recreated automatically.
     pub has_rows: bool,
     /// Whether all of the table's rows are about to be written.
     pub is_full_copy: bool,
@@ -80,12 +82,18 @@ pub struct Lineage<'a> {
 
 impl<'a> Lineage<'a> {
     #[must_use]
-    pub fn new(schema: &'a TableSchema, schemas: &'a [TableSchema], create_types: &'a BTreeMap<String, String>) -> Self {
+    pub fn new(
+        schema: &'a TableSchema,
+        schemas: &'a [TableSchema],
+        create_types: &'a BTreeMap<String, String>,
+    ) -> Self {
         let versions = schemas.iter().filter(|other| other.table == schema.table);
         let names = |version: &'a TableSchema| version.columns.iter().map(|column| &*column.name);
         let has = |version: &'a TableSchema, name: &str| names(version).any(|known| known == name);
         Self {
-            in_all_versions: names(schema).filter(|name| versions.clone().all(|version| has(version, name))).collect(),
+            in_all_versions: names(schema)
+                .filter(|name| versions.clone().all(|version| has(version, name)))
+                .collect(),
             retired: versions.flat_map(names).filter(|name| !has(schema, name)).collect(),
             create_types: Some(create_types),
         }
@@ -105,7 +113,9 @@ pub async fn find(
             Kind::TableDefinition,
             format!("table {quoted} has no columns at the source, so there is nothing to write"),
         );
-        return Err(TableLookupError::Mismatch(problem.with_remedy(format!("leave it out: exclude = [\"{}\"]", schema.name))));
+        return Err(TableLookupError::Mismatch(
+            problem.with_remedy(format!("leave it out: exclude = [\"{}\"]", schema.name)),
+        ));
     }
     let mut found = read_table(sql, &quoted).await?;
     if found.is_none()
@@ -127,7 +137,9 @@ pub async fn find(
             Kind::TableDefinition,
             format!("{quoted} is {other} here, and rows are written to tables only"),
         );
-        return Err(TableLookupError::Mismatch(problem.with_remedy("give it another name, and create the table")));
+        return Err(TableLookupError::Mismatch(
+            problem.with_remedy("give it another name, and create the table"),
+        ));
     }
     if create::alter(sql, schema, &quoted, &table, missing, lineage).await? {
         table = read_table(sql, &quoted).await?.unwrap_or(table);
@@ -135,8 +147,12 @@ pub async fn find(
     table_info(schema, quoted, &table)
 }
 
-/// Returns the non-key columns whose type on the server may alter or refuse the source's values: the quoted name, the replica's type and the source's type.
-pub(crate) fn mismatched_types(schema: &TableSchema, table: &CatalogTable) -> Vec<(String, String, String)> {
+/// Returns the non-key columns whose type on the server may alter or refuse the source's values:
+/// the quoted name, the replica's type and the source's type.
+pub(crate) fn mismatched_types(
+    schema: &TableSchema,
+    table: &CatalogTable,
+) -> Vec<(String, String, String)> {
     let mismatched = |column: &Column| {
         let replica_type = &table.columns.get(&column.name)?.base_type;
         let differs = !column.key && !stays_distinct(&column.type_name, replica_type);
@@ -145,19 +161,26 @@ pub(crate) fn mismatched_types(schema: &TableSchema, table: &CatalogTable) -> Ve
     schema.columns.iter().filter_map(mismatched).collect()
 }
 
-fn table_info(schema: &TableSchema, quoted: String, table: &CatalogTable) -> Result<TableInfo, TableLookupError> {
+fn table_info(
+    schema: &TableSchema,
+    quoted: String,
+    table: &CatalogTable,
+) -> Result<TableInfo, TableLookupError> {
     let written = written_columns(schema, &quoted, table)?;
-    let typed = |(column, stored): (&Column, &&CatalogColumn)| (quote(&column.name), stored.type_name.clone());
+    let typed = |(column, stored): (&Column, &&CatalogColumn)| {
+        (quote(&column.name), stored.type_name.clone())
+    };
     let columns = schema.columns.iter().zip(&written).map(typed).collect();
     let exact_types = written.iter().map(|held| held.exact_type.clone()).collect();
     if let Some(fix) = &table.foreign_key_fix {
         let message = format!(
-            "foreign keys of table {quoted} act on what is replicated, too, and could delete what the source keeps; it has \
-             checked them"
+            "foreign keys of table {quoted} act on what is replicated, too, and could delete \
+             what the source keeps; it has checked them"
         );
         return Err(mismatch(Kind::TableDefinition, message, fix));
     }
-    let key: Vec<usize> = (0..schema.columns.len()).filter(|&index| schema.columns[index].key).collect();
+    let key: Vec<usize> =
+        (0..schema.columns.len()).filter(|&index| schema.columns[index].key).collect();
     let numbers: BTreeSet<i16> = key
         .iter()
         .filter_map(|&index| table.columns.get(&schema.columns[index].name))
@@ -167,7 +190,9 @@ fn table_info(schema: &TableSchema, quoted: String, table: &CatalogTable) -> Res
     let arbiter = arbiter(schema, &quoted, table, (&key, &numbers))?;
     let equal = |index: &usize| {
         let found = table.columns.get(&schema.columns[*index].name);
-        let operator = found.and_then(|found| arbiter?.get(&found.number).cloned()).unwrap_or_else(|| "=".into());
+        let operator = found
+            .and_then(|found| arbiter?.get(&found.number).cloned())
+            .unwrap_or_else(|| "=".into());
         (found.map_or_else(String::new, |found| found.comparison_cast.clone()), operator)
     };
     let key_operators = key.iter().map(equal).collect();
@@ -176,11 +201,16 @@ fn table_info(schema: &TableSchema, quoted: String, table: &CatalogTable) -> Res
         found.is_none_or(|found| !CANONICAL_TEXT_TYPES.contains(&&*found.base_type))
     };
     let ambiguous_keys = key.iter().copied().filter(is_ambiguous).collect();
-    let integer_key = key.first().is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
-    let has_other_unique = table.partitioned || table.uniques.iter().any(|unique| *unique != numbers);
+    let integer_key = key
+        .first()
+        .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
+    let has_other_unique =
+        table.partitioned || table.uniques.iter().any(|unique| *unique != numbers);
     let (added, retyped, sharding) = (Vec::new(), Vec::new(), Sharding::default());
-    let (schema, ancestors, relation) = (schema.clone(), table.ancestors.clone(), relation_expr(&quoted, table.partitioned));
-    let (is_order_sensitive, may_suppress_rows, unlogged) = (table.is_order_sensitive, table.may_suppress_rows, table.unlogged);
+    let (schema, ancestors, relation) =
+        (schema.clone(), table.ancestors.clone(), relation_expr(&quoted, table.partitioned));
+    let (is_order_sensitive, may_suppress_rows, unlogged) =
+        (table.is_order_sensitive, table.may_suppress_rows, table.unlogged);
     Ok(TableInfo {
         schema,
         quoted,
@@ -216,15 +246,17 @@ fn written_columns<'a>(
     let written = |column: &Column| {
         let name = quote(&column.name);
         let found = table.columns.get(&column.name);
-        let found =
-            found.ok_or_else(|| mismatch(Kind::ColumnMissing, format!("table {quoted} lacks column {name}"), ""))?;
+        let found = found.ok_or_else(|| {
+            mismatch(Kind::ColumnMissing, format!("table {quoted} lacks column {name}"), "")
+        })?;
         let is_updated = !column.key && has_key;
         match found.make_writable.as_ref().filter(|_| is_updated || !found.is_identity) {
             None => Ok(found),
             Some(fix) => Err(mismatch(
                 Kind::TableDefinition,
                 format!(
-                    "table {quoted} takes no values of the source for column {name}, because it is GENERATED ALWAYS"
+                    "table {quoted} takes no values of the source for column {name}, because it \
+                     is GENERATED ALWAYS"
                 ),
                 format!("ALTER TABLE {quoted} {fix};"),
             )),
@@ -234,21 +266,29 @@ fn written_columns<'a>(
 }
 
 /// Refuses a key column that may treat different source values as equal.
-fn check_key_column(column: &Column, quoted: &str, table: &CatalogTable) -> Result<(), TableLookupError> {
+fn check_key_column(
+    column: &Column,
+    quoted: &str,
+    table: &CatalogTable,
+) -> Result<(), TableLookupError> {
     let replica_type = table.columns.get(&column.name).map_or("", |found| found.base_type.as_str());
     if table.columns.get(&column.name).is_some_and(|found| found.is_nondeterministic) {
         let name = quote(&column.name);
         let message = format!(
-            "table {quoted} has a collation at its key column {name} that takes different texts for equal, so rows of the \
-             source could become one"
+            "table {quoted} has a collation at its key column {name} that takes different texts \
+             for equal, so rows of the source could become one"
         );
-        let sql = format!("ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {} COLLATE \"C\";", type_in_sql(replica_type));
+        let sql = format!(
+            "ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {} COLLATE \"C\";",
+            type_in_sql(replica_type)
+        );
         return Err(mismatch(Kind::TableDefinition, message, sql));
     }
     if !stays_distinct(&column.type_name, replica_type) {
         let (name, source_type) = (quote(&column.name), type_in_sql(&column.type_name));
         let message = format!(
-            "table {quoted} has {replica_type} in its key column {name} and the source has {}, whose values it may not keep apart",
+            "table {quoted} has {replica_type} in its key column {name} and the source has {}, \
+             whose values it may not keep apart",
             column.type_name
         );
         let sql = alter_type(quoted, (&name, replica_type), &source_type);
@@ -257,7 +297,8 @@ fn check_key_column(column: &Column, quoted: &str, table: &CatalogTable) -> Resu
     Ok(())
 }
 
-/// Returns the unique index on the key, from [`CatalogTable::arbiters`], or `None` if the table has no key.
+/// Returns the unique index on the key, from [`CatalogTable::arbiters`], or `None` if the table has
+/// no key.
 fn arbiter<'a>(
     schema: &TableSchema,
     quoted: &str,
@@ -267,12 +308,19 @@ fn arbiter<'a>(
     let arbiter = table.arbiters.iter().find(|arbiter| arbiter.keys().eq(numbers));
     let is_key = |name: &String| key.iter().any(|&index| schema.columns[index].name == *name);
     if let Some(column) = table.partition_key.iter().find(|name| !key.is_empty() && !is_key(name)) {
-        return Err(TableLookupError::Mismatch(partitions::partition_key_problem(schema, quoted, column)));
+        return Err(TableLookupError::Mismatch(partitions::partition_key_problem(
+            schema, quoted, column,
+        )));
     }
     if !key.is_empty() && arbiter.is_none() {
-        let names: Vec<String> = key.iter().map(|&index| quote(&schema.columns[index].name)).collect();
+        let names: Vec<String> =
+            key.iter().map(|&index| quote(&schema.columns[index].name)).collect();
         let sql = format!("CREATE UNIQUE INDEX ON {quoted} ({});", names.join(", "));
-        return Err(mismatch(Kind::KeyMissing, format!("table {quoted} has no unique index over its key"), sql));
+        return Err(mismatch(
+            Kind::KeyMissing,
+            format!("table {quoted} has no unique index over its key"),
+            sql,
+        ));
     }
     Ok(arbiter)
 }
@@ -293,7 +341,15 @@ mod tests {
 
     #[test]
     fn key_types_keep_source_values_distinct() {
-        assert!(stays_distinct("int4", "int8") && stays_distinct("uuid", "uuid") && stays_distinct("bpchar", "text"));
-        assert!(!stays_distinct("int8", "int4") && !stays_distinct("text", "int4") && !stays_distinct("text", "citext"));
+        assert!(
+            stays_distinct("int4", "int8")
+                && stays_distinct("uuid", "uuid")
+                && stays_distinct("bpchar", "text")
+        );
+        assert!(
+            !stays_distinct("int8", "int4")
+                && !stays_distinct("text", "int4")
+                && !stays_distinct("text", "citext")
+        );
     }
 }

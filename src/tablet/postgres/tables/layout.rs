@@ -1,4 +1,6 @@
-//! The physical identity and columns of a replica table when it was last compared. If a migration is run on the replica after untorn has replicated its effects, it corrupts correct rows: names are swapped back, or a `USING` expression is applied twice.
+//! The physical identity and columns of a replica table when it was last compared. If a migration
+//! is run on the replica after untorn has replicated its effects, it corrupts correct rows: names
+//! are swapped back, or a `USING` expression is applied twice.
 
 use crate::postgres::column_types::ColumnTypes;
 use serde::{Deserialize, Serialize};
@@ -21,10 +23,15 @@ pub(crate) struct Attribute {
 }
 
 impl Layout {
-    /// Whether this column may contain values other than those that untorn wrote under the layout `before`.
+    /// Whether this column may contain values other than those that untorn wrote under the layout
+    /// `before`.
     pub(crate) fn is_column_replaced(&self, before: &Self, column: &str) -> bool {
-        let (Some(now), Some(then)) = (self.columns.get(column), before.columns.get(column)) else { return false };
+        let (Some(now), Some(then)) = (self.columns.get(column), before.columns.get(column)) else {
+            return false;
+        };
         // VACUUM FULL changes only the file, and SET NOT NULL only the attribute.
-        self.oid != before.oid || now.number != then.number || self.file != before.file && now.xmin != then.xmin
+        self.oid != before.oid
+            || now.number != then.number
+            || self.file != before.file && now.xmin != then.xmin
     }
 }

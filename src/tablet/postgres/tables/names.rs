@@ -16,7 +16,8 @@ pub fn quoted(name: &str) -> String {
     format!("{}.{}", quote(&schema), quote(table))
 }
 
-/// Returns a quoted table as DML statements name it: with `ONLY`, unless it is partitioned and so has no rows of its own.
+/// Returns a quoted table as DML statements name it: with `ONLY`, unless it is partitioned and so
+/// has no rows of its own.
 pub(crate) fn relation_expr(quoted: &str, partitioned: bool) -> String {
     if partitioned { quoted.to_owned() } else { format!("ONLY {quoted}") }
 }
@@ -26,9 +27,11 @@ pub(crate) fn type_in_sql(name: &str) -> String {
     quote(name)
 }
 
-/// Builds the statement that changes a column from type `from` to type `to`. All names except `from` must be quoted already.
+/// Builds the statement that changes a column from type `from` to type `to`. All names except
+/// `from` must be quoted already.
 pub(crate) fn alter_type(table: &str, (column, from): (&str, &str), to: &str) -> String {
-    // Every type can be cast through text, but the text of these may have an exponent or a currency sign.
+    // Every type can be cast through text, but the text of these may have an exponent or a currency
+    // sign.
     let is_decorated = ["real", "double precision", "float4", "float8", "money"].contains(&from);
     let exact = ["smallint", "integer", "bigint", "int2", "int4", "int8", "numeric"];
     let is_exact = to.trim_matches('"').split('(').next().is_some_and(|name| exact.contains(&name));

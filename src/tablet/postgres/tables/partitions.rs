@@ -5,8 +5,13 @@ use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Kind, Problem};
 use crate::record::TableSchema;
 
-/// Finds a partitioned table on the server with the same columns as a missing table. The stream does not identify partitions, and if one is created as a standalone table, its parent lacks its rows until a user attaches it.
-pub(crate) async fn find_possible_parent(sql: &mut Sql, schema: &TableSchema) -> Result<Option<String>, Failure> {
+/// Finds a partitioned table on the server with the same columns as a missing table. The stream
+/// does not identify partitions, and if one is created as a standalone table, its parent lacks its
+/// rows until a user attaches it.
+pub(crate) async fn find_possible_parent(
+    sql: &mut Sql,
+    schema: &TableSchema,
+) -> Result<Option<String>, Failure> {
     let query = "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
                  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
                  WHERE c.relkind = 'p' AND (SELECT pg_catalog.array_agg(a.attname::text ORDER BY a.attname::text COLLATE \"C\")
@@ -21,23 +26,28 @@ pub(crate) async fn find_possible_parent(sql: &mut Sql, schema: &TableSchema) ->
 /// Returns the hint for a missing table that may be a partition of `parent`.
 pub(crate) fn partition_hint(quoted: &str, parent: &str) -> String {
     format!(
-        "{parent}, which is partitioned here, has the same columns: where the table is a partition at the source, create it as one \
-         (CREATE TABLE {quoted} PARTITION OF {parent} FOR VALUES …), with the bounds that it has there"
+        "{parent}, which is partitioned here, has the same columns: where the table is a \
+         partition at the source, create it as one (CREATE TABLE {quoted} PARTITION OF {parent} \
+         FOR VALUES …), with the bounds that it has there"
     )
 }
 
-/// Returns the problem for a table that is partitioned by a column outside the source's key, so that no unique index on the key is possible.
+/// Returns the problem for a table that is partitioned by a column outside the source's key, so
+/// that no unique index on the key is possible.
 pub(crate) fn partition_key_problem(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
     let (by, key) = (quote(by), schema.columns.iter().filter(|column| column.key));
     let key: Vec<String> = key.map(|column| quote(&column.name)).chain([by.clone()]).collect();
     let (index, key) = (quote(&format!("{}_parted", parts(&schema.name).1)), key.join(", "));
     let message = format!(
-        "table {quoted} is partitioned by {by} here, which is not of the source's key, so nothing can tell its rows apart"
+        "table {quoted} is partitioned by {by} here, which is not of the source's key, so \
+         nothing can tell its rows apart"
     );
-    // The steps involve two servers and change the source's table, so they are not offered as ready-to-run SQL.
+    // The steps involve two servers and change the source's table, so they are not offered as
+    // ready-to-run SQL.
     Problem::new(Kind::TableDefinition, message).with_remedy(format!(
-        "partition it by its key, or give both tables a key with {by}; run here: CREATE UNIQUE INDEX ON {quoted} ({key}); and at \
-         the source: ALTER TABLE {quoted} ALTER COLUMN {by} SET NOT NULL; CREATE UNIQUE INDEX {index} ON {quoted} ({key}); \
-         ALTER TABLE {quoted} REPLICA IDENTITY USING INDEX {index};"
+        "partition it by its key, or give both tables a key with {by}; run here: CREATE UNIQUE \
+         INDEX ON {quoted} ({key}); and at the source: ALTER TABLE {quoted} ALTER COLUMN {by} \
+         SET NOT NULL; CREATE UNIQUE INDEX {index} ON {quoted} ({key}); ALTER TABLE {quoted} \
+         REPLICA IDENTITY USING INDEX {index};"
     ))
 }

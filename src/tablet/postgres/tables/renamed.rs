@@ -1,14 +1,19 @@
 //! Tables that are renamed on the replica to match the source. They are recognized by their OID.
 //!
-//! The source does not replicate a rename: the table is removed under its old name and added under the new one, with a copy of all its rows. Until then, writes may still arrive under the old name. Each table that is written to is therefore recorded in `untorn.relations`, and a copy may replace the rows of a table that has since been renamed, because only untorn wrote them.
+//! The source does not replicate a rename: the table is removed under its old name and added under
+//! the new one, with a copy of all its rows. Until then, writes may still arrive under the old
+//! name. Each table that is written to is therefore recorded in `untorn.relations`, and a copy may
+//! replace the rows of a table that has since been renamed, because only untorn wrote them.
 
 use super::info::TableInfo;
 use crate::postgres::{Failure, Sql};
 use crate::record::TableId;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
 
-/// Joins the attribute whose `xmin` is the transaction that created a table. That distinguishes it from a later table with the same OID.
-const JOIN_CREATION: &str = "JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'tableoid'";
+/// Joins the attribute whose `xmin` is the transaction that created a table. That distinguishes it
+/// from a later table with the same OID.
+const JOIN_CREATION: &str =
+    "JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'tableoid'";
 
 impl ReplicaSession {
     /// Records which server relation this table is, in the open transaction.

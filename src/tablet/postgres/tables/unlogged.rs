@@ -1,4 +1,5 @@
-//! `untorn.unlogged` has a row for each UNLOGGED table that was written to. A server crash empties it together with those tables.
+//! `untorn.unlogged` has a row for each UNLOGGED table that was written to. A server crash empties
+//! it together with those tables.
 
 use super::names::quoted;
 use crate::postgres::Failure;
@@ -17,7 +18,10 @@ impl ReplicaSession {
     }
 
     /// Returns those of `tables` that a crash has emptied.
-    pub(crate) async fn emptied_tables(&mut self, tables: &[TableSchema]) -> Result<EmptiedTables, Failure> {
+    pub(crate) async fn emptied_tables(
+        &mut self,
+        tables: &[TableSchema],
+    ) -> Result<EmptiedTables, Failure> {
         let ids: Vec<i64> = tables.iter().map(|table| i64::from(table.table.0)).collect();
         let names: Vec<String> = tables.iter().map(|table| quoted(&table.name)).collect();
         let emptied = "SELECT t.id FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, name)
@@ -26,7 +30,8 @@ impl ReplicaSession {
                          AND EXISTS (SELECT FROM pg_catalog.pg_class c WHERE c.relpersistence = 'u' AND c.relkind = 'r'
                                      AND (c.oid = pg_catalog.to_regclass(t.name)
                                           OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree(pg_catalog.to_regclass(t.name)))))";
-        let found: Vec<i64> = self.query(emptied, &[&ids, &names]).await?.iter().map(|row| row.get(0)).collect();
+        let found: Vec<i64> =
+            self.query(emptied, &[&ids, &names]).await?.iter().map(|row| row.get(0)).collect();
         let lost = tables.iter().filter(|table| found.contains(&i64::from(table.table.0)));
         Ok(lost.map(|table| (table.table, table.name.clone())).collect())
     }

@@ -4,7 +4,7 @@ use super::wire::{AuthenticateRequest, AuthenticateResponse};
 use crate::limits::GRPC_WINDOW_BYTES;
 use crate::proto::transport::{describe, with_causes};
 use crate::txn_log::shared::https::connector;
-use crate::txn_log::shared::store::{CHECK_ADDRESS, connection_remedy, with_timeout, unavailable};
+use crate::txn_log::shared::store::{CHECK_ADDRESS, connection_remedy, unavailable, with_timeout};
 use crate::txn_log::{EtcdConfig, LogError};
 use prost::Message;
 use std::error::Error;
@@ -35,7 +35,8 @@ impl EtcdSession {
     ) -> Result<A, LogError> {
         let request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
         self.grpc.ready().await.map_err(|error| connection_error(&error))?;
-        let response = self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
+        let response =
+            self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
         Ok(with_timeout(response).await?.map_err(|status| to_log_error(&status))?.into_inner())
     }
 }
@@ -70,21 +71,29 @@ impl EtcdClient {
 
     async fn connect_to_next(&mut self) -> Result<EtcdSession, LogError> {
         let EtcdConfig { members, tls, credentials, .. } = &self.config;
-        let member = members.get(self.connections % members.len().max(1)).ok_or_else(|| unavailable(CHECK_ADDRESS))?;
+        let member = members
+            .get(self.connections % members.len().max(1))
+            .ok_or_else(|| unavailable(CHECK_ADDRESS))?;
         self.connections += 1;
         let url = format!("{}://{member}", if tls.is_some() { "https" } else { "http" });
-        let endpoint = Endpoint::from_shared(url).map_err(unavailable)?.initial_stream_window_size(GRPC_WINDOW_BYTES);
-        let channel = with_timeout(endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?)).await?;
-        let grpc = Grpc::new(channel.map_err(|error| connection_error(&error))?).max_decoding_message_size(usize::MAX);
+        let endpoint = Endpoint::from_shared(url)
+            .map_err(unavailable)?
+            .initial_stream_window_size(GRPC_WINDOW_BYTES);
+        let channel =
+            with_timeout(endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?)).await?;
+        let grpc = Grpc::new(channel.map_err(|error| connection_error(&error))?)
+            .max_decoding_message_size(usize::MAX);
         let mut session = EtcdSession { grpc, metadata: MetadataMap::new() };
-        // With this header, a member that is partitioned from its cluster rejects requests immediately.
+        // With this header, a member that is partitioned from its cluster rejects requests
+        // immediately.
         session.metadata.insert("hasleader", "true".parse().map_err(unavailable)?);
         if let Some(credentials) = credentials {
             let login = AuthenticateRequest {
                 name: credentials.user.clone(),
                 password: credentials.password().map_err(unavailable)?,
             };
-            let AuthenticateResponse { token } = session.call("/etcdserverpb.Auth/Authenticate", login).await?;
+            let AuthenticateResponse { token } =
+                session.call("/etcdserverpb.Auth/Authenticate", login).await?;
             session.metadata.insert("token", token.parse().map_err(unavailable)?);
         }
         Ok(session)
@@ -100,12 +109,16 @@ fn to_log_error(status: &Status) -> LogError {
     let mentions = |text| status.message().contains(text);
     let remedy = match status.code() {
         _ if mentions("space exceeded") => {
-            "etcd has raised NOSPACE: run etcdctl compact, defrag and alarm disarm, or raise --quota-backend-bytes"
+            "etcd has raised NOSPACE: run etcdctl compact, defrag and alarm disarm, or raise \
+             --quota-backend-bytes"
         }
-        _ if mentions("too large") || mentions("larger than max") => "raise etcd's --max-request-bytes to 1 MiB or more",
+        _ if mentions("too large") || mentions("larger than max") => {
+            "raise etcd's --max-request-bytes to 1 MiB or more"
+        }
         _ if mentions("auth") || mentions("user name") => "check log.user and log.password_file",
         Code::PermissionDenied => {
-            "let the user read and write the prefix: etcdctl role grant-permission ROLE --prefix readwrite PREFIX/"
+            "let the user read and write the prefix: etcdctl role grant-permission ROLE --prefix \
+             readwrite PREFIX/"
         }
         _ => connection_remedy(&describe(status)),
     };

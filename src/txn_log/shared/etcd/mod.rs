@@ -1,6 +1,9 @@
 //! The etcd engine: keys under one prefix.
 //!
-//! An append is one transaction that compares the manifest, and checks that its position is free and the previous one is occupied. Heartbeats have a lease, so those of dead daemons expire; nothing else depends on a lease. etcd retains every old value until compaction, which runs after each trim.
+//! An append is one transaction that compares the manifest, and checks that its position is free
+//! and the previous one is occupied. Heartbeats have a lease, so those of dead daemons expire;
+//! nothing else depends on a lease. etcd retains every old value until compaction, which runs after
+//! each trim.
 
 mod client;
 mod wire;
@@ -16,10 +19,14 @@ use client::EtcdClient;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tokio::time::Instant;
-use wire::{CompactionRequest, Compare, LeaseGrantRequest, LeaseGrantResponse, RequestOp, TxnRequest, TxnResponse};
+use wire::{
+    CompactionRequest, Compare, LeaseGrantRequest, LeaseGrantResponse, RequestOp, TxnRequest,
+    TxnResponse,
+};
 
 const MANIFEST: &str = "manifest";
-/// The key that stores the last entry's position. etcd can find a range's last key only by reading all of them.
+/// The key that stores the last entry's position. etcd can find a range's last key only by reading
+/// all of them.
 const LAST: &str = "last";
 
 pub(super) struct EtcdStore {
@@ -36,7 +43,14 @@ pub(super) struct EtcdStore {
 impl EtcdStore {
     pub(super) fn new(config: &EtcdConfig) -> Self {
         let (client, prefix) = (EtcdClient::new(config), config.prefix.clone());
-        Self { client, prefix, compacts: config.compact, revision: 0, lease: None, heartbeats_sent: 0 }
+        Self {
+            client,
+            prefix,
+            compacts: config.compact,
+            revision: 0,
+            lease: None,
+            heartbeats_sent: 0,
+        }
     }
 
     fn key(&self, name: &str) -> String {
@@ -57,18 +71,35 @@ impl EtcdStore {
 
     fn is_current(&self, manifest: &Manifest) -> Result<Compare, LogError> {
         let key = self.key(MANIFEST);
-        Ok(if manifest.is_empty() { Compare::is_absent(key) } else { Compare::has_value(key, encode(manifest)?) })
+        Ok(if manifest.is_empty() {
+            Compare::is_absent(key)
+        } else {
+            Compare::has_value(key, encode(manifest)?)
+        })
     }
 
-    async fn transaction(&mut self, compare: Vec<Compare>, success: Vec<RequestOp>) -> Result<TxnResponse, LogError> {
-        let response: TxnResponse = self.client.call("/etcdserverpb.KV/Txn", TxnRequest { compare, success }).await?;
+    async fn transaction(
+        &mut self,
+        compare: Vec<Compare>,
+        success: Vec<RequestOp>,
+    ) -> Result<TxnResponse, LogError> {
+        let response: TxnResponse =
+            self.client.call("/etcdserverpb.KV/Txn", TxnRequest { compare, success }).await?;
         self.revision = response.header.as_ref().map_or(0, |header| header.revision);
         Ok(response)
     }
 
     /// Runs all operations atomically, and returns the values read.
-    async fn run(&mut self, operations: Vec<RequestOp>) -> Result<BTreeMap<String, Bytes>, LogError> {
-        let ranges = self.transaction(Vec::new(), operations).await?.responses.into_iter().filter_map(|op| op.range);
+    async fn run(
+        &mut self,
+        operations: Vec<RequestOp>,
+    ) -> Result<BTreeMap<String, Bytes>, LogError> {
+        let ranges = self
+            .transaction(Vec::new(), operations)
+            .await?
+            .responses
+            .into_iter()
+            .filter_map(|op| op.range);
         Ok(ranges.flat_map(|range| range.kvs).map(|pair| (pair.key, pair.value)).collect())
     }
 
@@ -76,7 +107,11 @@ impl EtcdStore {
         if !self.compacts {
             return Ok(());
         }
-        match self.client.call("/etcdserverpb.KV/Compact", CompactionRequest { revision: self.revision }).await {
+        match self
+            .client
+            .call("/etcdserverpb.KV/Compact", CompactionRequest { revision: self.revision })
+            .await
+        {
             Err(error) if error.to_string().contains("has been compacted") => Ok(()),
             response => response,
         }
@@ -86,9 +121,14 @@ impl EtcdStore {
 #[async_trait]
 impl LogStore for EtcdStore {
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError> {
-        let found = self.run(vec![RequestOp::get(self.key(MANIFEST)), RequestOp::get(self.key(LAST))]).await?;
+        let found = self
+            .run(vec![RequestOp::get(self.key(MANIFEST)), RequestOp::get(self.key(LAST))])
+            .await?;
         let value = |name| found.get(&self.key(name)).map(|value| &value[..]);
-        Ok((value(MANIFEST).map(decode).transpose()?, value(LAST).map(decode).transpose()?.unwrap_or_default()))
+        Ok((
+            value(MANIFEST).map(decode).transpose()?,
+            value(LAST).map(decode).transpose()?.unwrap_or_default(),
+        ))
     }
 
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError> {
@@ -96,8 +136,14 @@ impl LogStore for EtcdStore {
         Ok(self.transaction(vec![self.is_current(old)?], vec![put]).await?.succeeded)
     }
 
-    async fn append(&mut self, manifest: &Manifest, position: LogPosition, value: Bytes) -> Result<bool, LogError> {
-        let mut compare = vec![self.is_current(manifest)?, Compare::is_absent(self.entry_key(position.0))];
+    async fn append(
+        &mut self,
+        manifest: &Manifest,
+        position: LogPosition,
+        value: Bytes,
+    ) -> Result<bool, LogError> {
+        let mut compare =
+            vec![self.is_current(manifest)?, Compare::is_absent(self.entry_key(position.0))];
         if position > manifest.trimmed.next() {
             compare.push(Compare::exists(self.entry_key(position.0 - 1)));
         }
@@ -122,7 +168,9 @@ impl LogStore for EtcdStore {
     }
 
     async fn sweep(&mut self, manifest: &Manifest) -> Result<(), LogError> {
-        let parts = manifest.obsolete_parts().map(|names| self.part_key(&names.start)..self.part_key(&names.end));
+        let parts = manifest
+            .obsolete_parts()
+            .map(|names| self.part_key(&names.start)..self.part_key(&names.end));
         let entries = self.entry_key(0)..self.entry_key(manifest.trimmed.next().0);
         self.run(parts.into_iter().chain([entries]).map(RequestOp::delete).collect()).await?;
         self.compact().await
@@ -136,23 +184,35 @@ impl LogWatch for EtcdStore {
         let all = RequestOp::get(first.clone()..self.heartbeat_key(&char::MAX.to_string()));
         let mut found = self.run(vec![RequestOp::get(self.key(MANIFEST)), all]).await?;
         let manifest = found.remove(&self.key(MANIFEST)).map(|value| decode(&value)).transpose()?;
-        let heartbeats =
-            found.into_iter().filter_map(|(key, value)| Some((key.strip_prefix(&first)?.to_owned(), value)));
-        Ok(WatchState { owner: manifest.map(Manifest::into_owner), heartbeats: heartbeats.collect() })
+        let heartbeats = found
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.strip_prefix(&first)?.to_owned(), value)));
+        Ok(WatchState {
+            owner: manifest.map(Manifest::into_owner),
+            heartbeats: heartbeats.collect(),
+        })
     }
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
-        let lease = match self.lease.take().filter(|(_, granted)| granted.elapsed() < HEARTBEAT_EXPIRES_AFTER) {
+        let lease = match self
+            .lease
+            .take()
+            .filter(|(_, granted)| granted.elapsed() < HEARTBEAT_EXPIRES_AFTER)
+        {
             Some(lease) => lease,
             None => {
-                let request = LeaseGrantRequest { seconds: 3 * HEARTBEAT_EXPIRES_AFTER.as_secs().cast_signed() };
-                let LeaseGrantResponse { id } = self.client.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
+                let request = LeaseGrantRequest {
+                    seconds: 3 * HEARTBEAT_EXPIRES_AFTER.as_secs().cast_signed(),
+                };
+                let LeaseGrantResponse { id } =
+                    self.client.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
                 (id, Instant::now())
             }
         };
         self.run(vec![RequestOp::put(self.heartbeat_key(daemon), heartbeat, lease.0)]).await?;
         (self.lease, self.heartbeats_sent) = (Some(lease), self.heartbeats_sent + 1);
-        // An idle log is never trimmed, so compact here too. A failure is reported by the next trim.
+        // An idle log is never trimmed, so compact here too. A failure is reported by the next
+        // trim.
         if self.heartbeats_sent % LOG_HEARTBEATS_KEPT == 0 {
             self.compact().await.ok();
         }

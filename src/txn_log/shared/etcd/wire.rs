@@ -1,4 +1,5 @@
-//! The few fields of etcd's protocol that the log uses. They are defined here because etcd's client crates need `protoc` to build.
+//! The few fields of etcd's protocol that the log uses. They are defined here because etcd's client
+//! crates need `protoc` to build.
 
 use bytes::Bytes;
 use prost::Message;
@@ -70,7 +71,8 @@ impl RequestOp {
     }
 }
 
-/// Serves as both `RangeRequest` and `DeleteRangeRequest`. With an empty `range_end`, it selects a single key.
+/// Serves as both `RangeRequest` and `DeleteRangeRequest`. With an empty `range_end`, it selects a
+/// single key.
 #[derive(Message)]
 pub(super) struct KeySpan {
     #[prost(string, tag = "1")]

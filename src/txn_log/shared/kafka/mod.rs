@@ -1,6 +1,8 @@
 //! The Kafka engine: a single partition, which gives a total order but no compare-and-set.
 //!
-//! A writer appends a proposal, and learns whether it was accepted by replaying the topic up to its own record (`replay`). A duplicate record is accepted only once, so Kafka's transactions and idempotent producers are not needed. Heartbeats use a separate topic.
+//! A writer appends a proposal, and learns whether it was accepted by replaying the topic up to its
+//! own record (`replay`). A duplicate record is accepted only once, so Kafka's transactions and
+//! idempotent producers are not needed. Heartbeats use a separate topic.
 
 mod replay;
 mod topic;
@@ -27,7 +29,8 @@ pub(super) struct KafkaStore {
 
 impl KafkaStore {
     pub(super) fn new(config: &KafkaConfig) -> Self {
-        let [log, heartbeat_topic] = ["", "_heartbeats"].map(|suffix| Topic::new(config, format!("{}{suffix}", config.topic)));
+        let [log, heartbeat_topic] = ["", "_heartbeats"]
+            .map(|suffix| Topic::new(config, format!("{}{suffix}", config.topic)));
         Self { log, state: TopicState::default(), heartbeat_topic, heartbeats: BTreeMap::new() }
     }
 
@@ -37,19 +40,25 @@ impl KafkaStore {
         Ok(accepted)
     }
 
-    /// Replays the next batch of records, and calls `on_record` with each one's offset and whether it was accepted. Returns the topic's end offset.
+    /// Replays the next batch of records, and calls `on_record` with each one's offset and whether
+    /// it was accepted. Returns the topic's end offset.
     async fn replay_next(&mut self, mut on_record: impl FnMut(i64, bool)) -> Result<i64, LogError> {
         let fetched = self.log.fetch().await?;
         if fetched.from_start {
             self.state = TopicState::default();
         }
         for found in fetched.records {
-            on_record(found.offset, self.apply(found.offset, decode(&found.record.value.unwrap_or_default())?)?);
+            on_record(
+                found.offset,
+                self.apply(found.offset, decode(&found.record.value.unwrap_or_default())?)?,
+            );
         }
         Ok(fetched.end)
     }
 
-    /// Replays the topic up to its current end, while `should_continue` returns true. Records that arrive in the meantime are not waited for, or a slow reader might never finish while the owner is busy.
+    /// Replays the topic up to its current end, while `should_continue` returns true. Records that
+    /// arrive in the meantime are not waited for, or a slow reader might never finish while the
+    /// owner is busy.
     async fn catch_up(&mut self, should_continue: impl Fn() -> bool) -> Result<(), LogError> {
         let mut end = self.replay_next(|_, _| ()).await?;
         while self.log.is_before(end) && should_continue() {
@@ -69,7 +78,11 @@ impl KafkaStore {
         self.log.next.take_if(|next| *next > own_offset);
         let (mut outcome, mut at_end) = (None, false);
         while outcome.is_none() && !at_end {
-            let end = self.replay_next(|offset, accepted| outcome = outcome.or((offset == own_offset).then_some(accepted))).await?;
+            let end = self
+                .replay_next(|offset, accepted| {
+                    outcome = outcome.or((offset == own_offset).then_some(accepted))
+                })
+                .await?;
             at_end = !self.log.is_before(end);
         }
         outcome.ok_or_else(contended)
@@ -87,7 +100,12 @@ impl LogStore for KafkaStore {
         self.propose(Proposal::Manifest(new.clone())).await
     }
 
-    async fn append(&mut self, manifest: &Manifest, position: LogPosition, value: Bytes) -> Result<bool, LogError> {
+    async fn append(
+        &mut self,
+        manifest: &Manifest,
+        position: LogPosition,
+        value: Bytes,
+    ) -> Result<bool, LogError> {
         self.propose(Proposal::Entry { manifest: manifest.clone(), position, value }).await
     }
 
@@ -111,13 +129,15 @@ impl LogStore for KafkaStore {
 #[async_trait]
 impl LogWatch for KafkaStore {
     async fn poll(&mut self) -> Result<WatchState, LogError> {
-        // A large snapshot must not delay a heartbeat round. A stale owner is harmless, because a takeover based on it is rejected.
+        // A large snapshot must not delay a heartbeat round. A stale owner is harmless, because a
+        // takeover based on it is rejected.
         let started_at = Instant::now();
         self.catch_up(|| started_at.elapsed() < HEARTBEAT_EVERY).await?;
         loop {
             let fetched = self.heartbeat_topic.fetch().await?;
             for found in fetched.records {
-                let daemon = String::from_utf8_lossy(&found.record.key.unwrap_or_default()).into_owned();
+                let daemon =
+                    String::from_utf8_lossy(&found.record.key.unwrap_or_default()).into_owned();
                 match found.record.value {
                     Some(heartbeat) => self.heartbeats.insert(daemon, heartbeat.into()),
                     None => self.heartbeats.remove(&daemon),

@@ -1,4 +1,5 @@
-//! Replays the records of the log's topic into a state. Any process may write a record; every reader accepts or rejects it identically.
+//! Replays the records of the log's topic into a state. Any process may write a record; every
+//! reader accepts or rejects it identically.
 
 use crate::record::LogPosition;
 use crate::txn_log::LogError;
@@ -11,7 +12,8 @@ use std::collections::BTreeMap;
 pub(super) enum Proposal {
     /// Accepted if its version is the next one.
     Manifest(Manifest),
-    /// Accepted if its manifest (and thus its epoch) is current and its position is the next one. An accepted entry therefore determines the replay state, so a reader can start there.
+    /// Accepted if its manifest (and thus its epoch) is current and its position is the next one.
+    /// An accepted entry therefore determines the replay state, so a reader can start there.
     Entry {
         manifest: Manifest,
         position: LogPosition,
@@ -30,7 +32,8 @@ pub(super) struct TopicState {
     pub(super) last: LogPosition,
     pub(super) entries: BTreeMap<u64, (i64, Bytes)>,
     pub(super) parts: BTreeMap<String, (i64, Bytes)>,
-    /// The offset of an accepted entry that precedes everything retained here. Earlier records may be deleted.
+    /// The offset of an accepted entry that precedes everything retained here. Earlier records may
+    /// be deleted.
     pub(super) anchor: i64,
 }
 
@@ -39,7 +42,9 @@ impl TopicState {
     pub(super) fn apply(&mut self, offset: i64, proposal: Proposal) -> Result<bool, LogError> {
         let version = self.manifest.as_ref().map_or(0, |manifest| manifest.version);
         match proposal {
-            Proposal::Part { name, value } => drop(self.parts.entry(name).or_insert((offset, value))),
+            Proposal::Part { name, value } => {
+                drop(self.parts.entry(name).or_insert((offset, value)))
+            }
             Proposal::Manifest(new) if new.version <= version => return Ok(false),
             Proposal::Manifest(new) if new.version == version + 1 => self.replace(new),
             Proposal::Manifest(_) => return Err(records_lost(offset)),
@@ -63,7 +68,8 @@ impl TopicState {
         self.parts.retain(|name, _| !obsolete.iter().any(|names| names.contains(name)));
         let first_part = self.parts.values().map(|(offset, _)| *offset).min().unwrap_or(i64::MAX);
         let retained = self.entries.split_off(&manifest.trimmed.next().0);
-        let mut trimmed = std::mem::replace(&mut self.entries, retained).into_values().map(|(offset, _)| offset);
+        let mut trimmed =
+            std::mem::replace(&mut self.entries, retained).into_values().map(|(offset, _)| offset);
         self.anchor = trimmed.rfind(|offset| *offset < first_part).unwrap_or(self.anchor);
         self.last = self.last.max(manifest.trimmed);
         self.manifest = Some(manifest);
@@ -73,7 +79,8 @@ impl TopicState {
 /// The error for a record whose writer had read records that no longer exist.
 fn records_lost(offset: i64) -> LogError {
     LogError::Damaged(format!(
-        "the topic has lost records before offset {offset}; set retention.ms=-1 and unclean.leader.election.enable=false, and start over"
+        "the topic has lost records before offset {offset}; set retention.ms=-1 and \
+         unclean.leader.election.enable=false, and start over"
     ))
 }
 
@@ -86,7 +93,11 @@ mod tests {
     fn replaying_from_the_anchor_gives_the_same_state() {
         let first = Manifest::empty().successor();
         let blob = Blob { owner: BlobOwner::Snapshot(2), digest: 0, parts: 1 };
-        let second = Manifest { snapshot: Some((LogPosition(3), blob)), trimmed: LogPosition(3), ..first.successor() };
+        let second = Manifest {
+            snapshot: Some((LogPosition(3), blob)),
+            trimmed: LogPosition(3),
+            ..first.successor()
+        };
         let entry = |manifest: &Manifest, at| Proposal::Entry {
             manifest: manifest.clone(),
             position: LogPosition(at),
@@ -107,9 +118,19 @@ mod tests {
         let read = |from: usize| {
             let mut state = TopicState::default();
             for (offset, (proposal, accepted)) in (0..).zip(&topic).skip(from) {
-                assert_eq!(state.apply(offset, decode(&encode(proposal)?)?)?, *accepted, "{offset}");
+                assert_eq!(
+                    state.apply(offset, decode(&encode(proposal)?)?)?,
+                    *accepted,
+                    "{offset}"
+                );
             }
-            Ok::<_, LogError>((state.anchor, state.manifest, state.last, state.entries, state.parts))
+            Ok::<_, LogError>((
+                state.anchor,
+                state.manifest,
+                state.last,
+                state.entries,
+                state.parts,
+            ))
         };
         assert_eq!(read(0).unwrap().0, 2);
         assert_eq!(read(2).unwrap(), read(0).unwrap());

@@ -1,7 +1,7 @@
 //! A single-partition topic, and the read position in it.
 
 use crate::limits::{LOG_PART_BYTES, LOG_REQUEST_MS};
-use crate::txn_log::shared::store::{connection_remedy, with_timeout, unavailable};
+use crate::txn_log::shared::store::{connection_remedy, unavailable, with_timeout};
 use crate::txn_log::{KafkaConfig, LogError, SaslMechanism};
 use rskafka::BackoffConfig;
 use rskafka::client::error::{Error, ProtocolError};
@@ -33,7 +33,8 @@ pub(super) struct Topic {
 
 pub(super) struct Fetched {
     pub(super) records: Vec<RecordAndOffset>,
-    /// Whether the records begin at the start of the topic, instead of continuing the previous read.
+    /// Whether the records begin at the start of the topic, instead of continuing the previous
+    /// read.
     pub(super) from_start: bool,
     /// The offset that the topic's next record will get.
     pub(super) end: i64,
@@ -50,15 +51,20 @@ impl Topic {
     }
 
     /// Appends a record, and returns its offset once all in-sync replicas have it.
-    pub(super) async fn produce(&mut self, key: Option<&str>, value: Option<&[u8]>) -> Result<i64, LogError> {
+    pub(super) async fn produce(
+        &mut self,
+        key: Option<&str>,
+        value: Option<&[u8]>,
+    ) -> Result<i64, LogError> {
         let record = Record {
             key: key.map(Vec::from),
             value: value.map(Vec::from),
             headers: BTreeMap::new(),
             timestamp: SystemTime::now().into(),
         };
-        let offsets =
-            self.request(|client| async move { client.produce(vec![record], Compression::NoCompression).await });
+        let offsets = self.request(|client| async move {
+            client.produce(vec![record], Compression::NoCompression).await
+        });
         offsets.await?.pop().ok_or_else(|| unavailable("the broker names no offset"))
     }
 
@@ -76,7 +82,10 @@ impl Topic {
     }
 
     pub(super) async fn delete_before(&mut self, offset: i64) -> Result<(), LogError> {
-        self.request(|client| async move { client.delete_records(offset, LOG_REQUEST_MS as i32).await }).await
+        self.request(
+            |client| async move { client.delete_records(offset, LOG_REQUEST_MS as i32).await },
+        )
+        .await
     }
 
     async fn request<T, F: Future<Output = Result<T, Error>>>(
@@ -87,19 +96,23 @@ impl Topic {
             Some(client) => client,
             None => Arc::new(with_timeout(Box::pin(self.connect())).await??),
         };
-        let result = with_timeout(Box::pin(request(Arc::clone(&client)))).await?.map_err(to_log_error)?;
+        let result =
+            with_timeout(Box::pin(request(Arc::clone(&client)))).await?.map_err(to_log_error)?;
         self.client = Some(client);
         Ok(result)
     }
 
     async fn connect(&self) -> Result<PartitionClient, LogError> {
-        let (KafkaConfig { brokers, tls, credentials, sasl, .. }, name) = (&self.config, &self.name);
-        let mut builder = ClientBuilder::new(brokers.clone()).client_id("untorn").backoff_config(BACKOFF);
+        let (KafkaConfig { brokers, tls, credentials, sasl, .. }, name) =
+            (&self.config, &self.name);
+        let mut builder =
+            ClientBuilder::new(brokers.clone()).client_id("untorn").backoff_config(BACKOFF);
         if let Some(tls) = tls {
             builder = builder.tls_config(Arc::new(tls.load().map_err(unavailable)?));
         }
         if let Some(login) = credentials {
-            let login = Credentials::new(login.user.clone(), login.password().map_err(unavailable)?);
+            let login =
+                Credentials::new(login.user.clone(), login.password().map_err(unavailable)?);
             builder = builder.sasl_config(match sasl {
                 SaslMechanism::Plain => SaslConfig::Plain(login),
                 SaslMechanism::ScramSha256 => SaslConfig::ScramSha256(login),
@@ -107,20 +120,35 @@ impl Topic {
             });
         }
         let client = builder.build().await.map_err(to_log_error)?;
-        let create = format!("kafka-topics.sh --create --topic {name} --partitions 1 --config retention.ms=-1");
+        let create = format!(
+            "kafka-topics.sh --create --topic {name} --partitions 1 --config retention.ms=-1"
+        );
         let topics = client.list_topics().await.map_err(to_log_error)?;
-        match topics.iter().find(|topic| topic.name == *name).map_or(0, |topic| topic.partitions.len()) {
-            0 => Err(unavailable(format!("topic {name} is missing, or the user may not see it; create it: {create}"))),
-            1 => client.partition_client(name, 0, UnknownTopicHandling::Error).await.map_err(to_log_error),
+        match topics
+            .iter()
+            .find(|topic| topic.name == *name)
+            .map_or(0, |topic| topic.partitions.len())
+        {
+            0 => Err(unavailable(format!(
+                "topic {name} is missing, or the user may not see it; create it: {create}"
+            ))),
+            1 => client
+                .partition_client(name, 0, UnknownTopicHandling::Error)
+                .await
+                .map_err(to_log_error),
             count => Err(LogError::Unusable(format!(
-                "topic {name} has {count} partitions, and only one has a total order; create it anew: {create}"
+                "topic {name} has {count} partitions, and only one has a total order; create it \
+                 anew: {create}"
             ))),
         }
     }
 }
 
 /// Returns the offset at which the records start, the records, and the topic's end offset.
-async fn fetch(client: Arc<PartitionClient>, next: Option<i64>) -> Result<(i64, (Vec<RecordAndOffset>, i64)), Error> {
+async fn fetch(
+    client: Arc<PartitionClient>,
+    next: Option<i64>,
+) -> Result<(i64, (Vec<RecordAndOffset>, i64)), Error> {
     if let Some(next) = next {
         match client.fetch_records(next, 1..FETCH_BYTES, 0).await {
             Err(Error::ServerError { protocol_error: ProtocolError::OffsetOutOfRange, .. }) => {}
@@ -135,8 +163,12 @@ fn to_log_error(error: Error) -> LogError {
     let message = error.to_string();
     let remedy = match message.to_lowercase() {
         lower if lower.contains("sasl") => "check log.user, log.password_file and log.sasl",
-        lower if lower.contains("authorization") => "let the user describe, read, write and delete in both topics",
-        lower if lower.contains("toolarge") => "raise the topic's max.message.bytes to 1 MB or more",
+        lower if lower.contains("authorization") => {
+            "let the user describe, read, write and delete in both topics"
+        }
+        lower if lower.contains("toolarge") => {
+            "raise the topic's max.message.bytes to 1 MB or more"
+        }
         lower if lower.contains("notenoughreplicas") => "bring the topic's brokers back",
         _ => connection_remedy(&message),
     };

@@ -3,7 +3,7 @@
 use super::connect::connect;
 use crate::limits::LOG_OBJECTS_AT_ONCE;
 use crate::proto::transport::with_causes;
-use crate::txn_log::shared::store::{connection_remedy, with_timeout, unavailable};
+use crate::txn_log::shared::store::{connection_remedy, unavailable, with_timeout};
 use crate::txn_log::{LogError, ObjectStoreConfig};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -11,7 +11,8 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use std::sync::Arc;
 
-const NO_CONDITIONAL_PUT: &str = "the store has no conditional put (If-None-Match), so two daemons could both commit; use one that has, or another log.kind";
+const NO_CONDITIONAL_PUT: &str = "the store has no conditional put (If-None-Match), so two \
+     daemons could both commit; use one that has, or another log.kind";
 
 pub(super) struct Bucket {
     config: ObjectStoreConfig,
@@ -30,16 +31,20 @@ impl Bucket {
         request: impl FnOnce(Arc<dyn ObjectStore>) -> F,
     ) -> Result<T, LogError> {
         let client = self.client.take().map_or_else(|| connect(&self.config), Ok)?;
-        let result = with_timeout(request(Arc::clone(&client))).await?.map_err(|error| to_log_error(&error))?;
+        let result = with_timeout(request(Arc::clone(&client)))
+            .await?
+            .map_err(|error| to_log_error(&error))?;
         self.client = Some(client);
         Ok(result)
     }
 
     /// Lists the object names in a directory, sorted.
     pub(super) async fn list(&mut self, dir: &str) -> Result<Vec<String>, LogError> {
-        let listed = self.request(|client| client.list(Some(&dir.into())).try_collect::<Vec<_>>()).await?;
-        let mut names =
-            Vec::from_iter(listed.iter().filter_map(|object| object.location.filename()).map(str::to_owned));
+        let listed =
+            self.request(|client| client.list(Some(&dir.into())).try_collect::<Vec<_>>()).await?;
+        let mut names = Vec::from_iter(
+            listed.iter().filter_map(|object| object.location.filename()).map(str::to_owned),
+        );
         names.sort_unstable();
         Ok(names)
     }
@@ -48,9 +53,13 @@ impl Bucket {
         self.request(|client| get(client, name)).await
     }
 
-    pub(super) async fn get_all(&mut self, names: Vec<String>) -> Result<Vec<Option<Bytes>>, LogError> {
+    pub(super) async fn get_all(
+        &mut self,
+        names: Vec<String>,
+    ) -> Result<Vec<Option<Bytes>>, LogError> {
         self.request(|client| {
-            let requests = Vec::from_iter(names.into_iter().map(|name| get(Arc::clone(&client), name)));
+            let requests =
+                Vec::from_iter(names.into_iter().map(|name| get(Arc::clone(&client), name)));
             stream::iter(requests).buffered(LOG_OBJECTS_AT_ONCE).boxed().try_collect()
         })
         .await
@@ -63,10 +72,14 @@ impl Bucket {
     /// Fails if the store ignores put-if-absent.
     pub(super) async fn require_conditional_put(&mut self) -> Result<(), LogError> {
         for _ in 0..2 {
-            self.has_conditional_put =
-                self.has_conditional_put || !self.put_as(PutMode::Create, "probe".into(), "probe".into()).await?;
+            self.has_conditional_put = self.has_conditional_put
+                || !self.put_as(PutMode::Create, "probe".into(), "probe".into()).await?;
         }
-        if self.has_conditional_put { Ok(()) } else { Err(LogError::Unusable(NO_CONDITIONAL_PUT.into())) }
+        if self.has_conditional_put {
+            Ok(())
+        } else {
+            Err(LogError::Unusable(NO_CONDITIONAL_PUT.into()))
+        }
     }
 
     /// Put-if-absent. Returns whether the object was created.
@@ -75,7 +88,12 @@ impl Bucket {
         self.put_as(PutMode::Create, name, bytes).await
     }
 
-    async fn put_as(&mut self, mode: PutMode, name: String, bytes: Bytes) -> Result<bool, LogError> {
+    async fn put_as(
+        &mut self,
+        mode: PutMode,
+        name: String,
+        bytes: Bytes,
+    ) -> Result<bool, LogError> {
         let put = self.request(|client| async move {
             match client.put_opts(&name.into(), bytes.into(), mode.into()).await {
                 Err(Error::AlreadyExists { .. }) => Ok(false),
@@ -83,7 +101,8 @@ impl Bucket {
             }
         });
         let is_stored = put.await?;
-        // A server that rejects a put without reading the body resets the connection, which would fail the next request.
+        // A server that rejects a put without reading the body resets the connection, which would
+        // fail the next request.
         self.client.take_if(|_| !is_stored);
         Ok(is_stored)
     }
@@ -121,8 +140,12 @@ fn to_log_error(error: &Error) -> LogError {
         Error::NotImplemented { .. } => return LogError::Unusable(NO_CONDITIONAL_PUT.into()),
         _ if mentions(&["NotImplemented"]) => return LogError::Unusable(NO_CONDITIONAL_PUT.into()),
         _ if mentions(&["NoSuchBucket"]) => "create the bucket, or correct log.url",
-        _ if mentions(&["SignatureDoesNotMatch", "InvalidAccessKeyId"]) => "check log.user and log.password_file",
-        _ if mentions(&["Forbidden", "Permission denied"]) => "let untorn list, read, write and delete in that folder",
+        _ if mentions(&["SignatureDoesNotMatch", "InvalidAccessKeyId"]) => {
+            "check log.user and log.password_file"
+        }
+        _ if mentions(&["Forbidden", "Permission denied"]) => {
+            "let untorn list, read, write and delete in that folder"
+        }
         _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
         _ => connection_remedy(&full_text),
     };

@@ -1,4 +1,5 @@
-//! Creates the object store client. It uses a custom HTTP client, because the library's would add a second TLS provider.
+//! Creates the object store client. It uses a custom HTTP client, because the library's would add a
+//! second TLS provider.
 
 use crate::txn_log::shared::https::{WebConnector, connector};
 use crate::txn_log::shared::store::unavailable;
@@ -10,8 +11,8 @@ use hyper_util::rt::TokioExecutor;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpResponseBody,
-    HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
+    HttpResponse, HttpResponseBody, HttpService,
 };
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
@@ -33,10 +34,20 @@ impl HttpConnector for Hyper {
 impl HttpService for Hyper {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.0.request(request).await.map_err(|error| {
-            HttpError::new(if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted }, error)
+            HttpError::new(
+                if error.is_connect() {
+                    HttpErrorKind::Connect
+                } else {
+                    HttpErrorKind::Interrupted
+                },
+                error,
+            )
         })?;
-        Ok(response
-            .map(|body| HttpResponseBody::new(body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)))))
+        Ok(response.map(|body| {
+            HttpResponseBody::new(
+                body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)),
+            )
+        }))
     }
 }
 
@@ -44,8 +55,11 @@ impl HttpService for Hyper {
 pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>, LogError> {
     let (scheme, location) = config.url.split_once("://").unwrap_or_default();
     let (bucket, dir) = location.split_once('/').unwrap_or_default();
-    let dir = Path::parse(dir).map_err(|error| LogError::Unusable(format!("{error}; correct log.url")))?;
-    let http = Hyper(Client::builder(TokioExecutor::new()).build(connector(config.tls.as_ref(), "http/1.1")?));
+    let dir = Path::parse(dir)
+        .map_err(|error| LogError::Unusable(format!("{error}; correct log.url")))?;
+    let http = Hyper(
+        Client::builder(TokioExecutor::new()).build(connector(config.tls.as_ref(), "http/1.1")?),
+    );
     // Retry only once: the log's callers retry themselves and report the reason.
     let retry = RetryConfig { max_retries: 1, ..RetryConfig::default() };
     let store: Box<dyn ObjectStore> = match scheme {
@@ -59,11 +73,15 @@ pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>
         ),
         "gs" => {
             let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket);
-            Box::new(builder.with_http_connector(http).with_retry(retry).build().map_err(unavailable)?)
+            Box::new(
+                builder.with_http_connector(http).with_retry(retry).build().map_err(unavailable)?,
+            )
         }
         "az" => {
             let builder = MicrosoftAzureBuilder::from_env().with_container_name(bucket);
-            Box::new(builder.with_http_connector(http).with_retry(retry).build().map_err(unavailable)?)
+            Box::new(
+                builder.with_http_connector(http).with_retry(retry).build().map_err(unavailable)?,
+            )
         }
         _ => Box::new(LocalFileSystem::new().with_fsync(true)),
     };

@@ -1,9 +1,14 @@
 //! The object-store engine. The only conditional operation it needs is put-if-absent.
 //!
-//! The manifest is stored in numbered **roots**, of which the highest is current. An entry is an object named by epoch and position. Nothing prevents a fenced owner from creating either, even under a name that a trim has freed. Therefore:
+//! The manifest is stored in numbered **roots**, of which the highest is current. An entry is an
+//! object named by epoch and position. Nothing prevents a fenced owner from creating either, even
+//! under a name that a trim has freed. Therefore:
 //!
 //! - A write is valid only if its writer's root is still the highest afterward.
-//! - A takeover has two steps. A first root increments the epoch. Then the old epoch's entries are listed, and a second root records where the new epoch starts, so anything that arrives later under the old epoch is never read. Any process that finds only the first step done performs the second.
+//! - A takeover has two steps. A first root increments the epoch. Then the old epoch's entries are
+//!   listed, and a second root records where the new epoch starts, so anything that arrives later
+//!   under the old epoch is never read. Any process that finds only the first step done performs
+//!   the second.
 
 mod bucket;
 mod connect;
@@ -20,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// A listing is not atomic: it may miss a root that is being created, so it must not also miss all older ones because they were deleted.
+/// A listing is not atomic: it may miss a root that is being created, so it must not also miss all
+/// older ones because they were deleted.
 const ROOTS_KEPT: u64 = 4;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -37,7 +43,11 @@ impl Root {
     }
 
     fn successor(&self, manifest: &Manifest) -> Self {
-        let first = self.starts.range(..=manifest.trimmed.next().0).next_back().map_or(0, |(first, _)| *first);
+        let first = self
+            .starts
+            .range(..=manifest.trimmed.next().0)
+            .next_back()
+            .map_or(0, |(first, _)| *first);
         Self {
             number: self.number + 1,
             manifest: Some(manifest.clone()),
@@ -66,7 +76,12 @@ impl BucketStore {
     }
 
     async fn roots(&mut self) -> Result<Vec<u64>, LogError> {
-        self.bucket.list("root").await?.iter().map(|name| name.parse().map_err(|_| not_a_log())).collect()
+        self.bucket
+            .list("root")
+            .await?
+            .iter()
+            .map(|name| name.parse().map_err(|_| not_a_log()))
+            .collect()
     }
 
     async fn is_highest(&mut self, number: u64) -> Result<bool, LogError> {
@@ -76,14 +91,16 @@ impl BucketStore {
     async fn read_root(&mut self) -> Result<Option<Manifest>, LogError> {
         self.root = match self.roots().await?.pop() {
             None => Root::default(),
-            Some(number) => decode(&self.bucket.get(root_name(number)).await?.ok_or_else(contended)?)?,
+            Some(number) => {
+                decode(&self.bucket.get(root_name(number)).await?.ok_or_else(contended)?)?
+            }
         };
         Ok(self.root.manifest.clone())
     }
 
     async fn write_root(&mut self, root: Root) -> Result<bool, LogError> {
-        let is_current =
-            self.bucket.create(root_name(root.number), encode(&root)?).await? && self.is_highest(root.number).await?;
+        let is_current = self.bucket.create(root_name(root.number), encode(&root)?).await?
+            && self.is_highest(root.number).await?;
         if is_current {
             self.root = root;
         }
@@ -96,7 +113,12 @@ impl BucketStore {
             let (position, epoch) = name.split_once('-')?;
             Some((Epoch(epoch.parse().ok()?), position.parse().ok()?))
         };
-        self.bucket.list("entry").await?.iter().map(|name| parse(name).ok_or_else(not_a_log)).collect()
+        self.bucket
+            .list("entry")
+            .await?
+            .iter()
+            .map(|name| parse(name).ok_or_else(not_a_log))
+            .collect()
     }
 }
 
@@ -106,10 +128,15 @@ impl LogStore for BucketStore {
         for _ in 0..LOG_RACE_ATTEMPTS {
             let manifest = self.read_root().await?;
             let stored = self.stored_entries().await?;
-            let last = stored.iter().rfind(|(epoch, at)| manifest.is_none() || self.root.epoch_at(*at) == Some(*epoch));
-            let start = self.root.starts.keys().next_back().map_or(0, |first| first.saturating_sub(1));
+            let last = stored
+                .iter()
+                .rfind(|(epoch, at)| manifest.is_none() || self.root.epoch_at(*at) == Some(*epoch));
+            let start =
+                self.root.starts.keys().next_back().map_or(0, |first| first.saturating_sub(1));
             let last = LogPosition(last.map_or(0, |(_, position)| *position).max(start));
-            if let Some(raised) = manifest.as_ref().filter(|new| self.root.epoch_at(u64::MAX) != Some(new.epoch)) {
+            if let Some(raised) =
+                manifest.as_ref().filter(|new| self.root.epoch_at(u64::MAX) != Some(new.epoch))
+            {
                 let mut second = self.root.successor(raised);
                 second.starts.insert(last.max(raised.trimmed).next().0, raised.epoch);
                 if self.write_root(second).await? {
@@ -126,23 +153,35 @@ impl LogStore for BucketStore {
         self.write_root(self.root.successor(new)).await
     }
 
-    async fn append(&mut self, manifest: &Manifest, position: LogPosition, value: Bytes) -> Result<bool, LogError> {
-        let is_settled =
-            self.root.manifest.as_ref() == Some(manifest) && self.root.epoch_at(position.0) == Some(manifest.epoch);
-        if !is_settled || !self.bucket.create(entry_name(manifest.epoch, position.0), value).await? {
+    async fn append(
+        &mut self,
+        manifest: &Manifest,
+        position: LogPosition,
+        value: Bytes,
+    ) -> Result<bool, LogError> {
+        let is_settled = self.root.manifest.as_ref() == Some(manifest)
+            && self.root.epoch_at(position.0) == Some(manifest.epoch);
+        if !is_settled || !self.bucket.create(entry_name(manifest.epoch, position.0), value).await?
+        {
             return Ok(false);
         }
         if self.is_highest(self.root.number).await? {
             return Ok(true);
         }
         // A newer root exists, but the entry may have been stored before the fence.
-        let now = self.load().await?.0.filter(|now| now.log_id == manifest.log_id && now.version >= manifest.version);
-        Ok(now.is_some_and(|now| now.trimmed < position) && self.root.epoch_at(position.0) == Some(manifest.epoch))
+        let now = self
+            .load()
+            .await?
+            .0
+            .filter(|now| now.log_id == manifest.log_id && now.version >= manifest.version);
+        Ok(now.is_some_and(|now| now.trimmed < position)
+            && self.root.epoch_at(position.0) == Some(manifest.epoch))
     }
 
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError> {
-        let names =
-            positions.filter_map(|position| Some(entry_name(self.root.epoch_at(position)?, position))).collect();
+        let names = positions
+            .filter_map(|position| Some(entry_name(self.root.epoch_at(position)?, position)))
+            .collect();
         Ok(self.bucket.get_all(names).await?.into_iter().flatten().collect())
     }
 
@@ -158,10 +197,17 @@ impl LogStore for BucketStore {
         let (roots, entries, parts) =
             (self.roots().await?, self.stored_entries().await?, self.bucket.list("part").await?);
         let obsolete = manifest.obsolete_parts();
-        let mut names =
-            Vec::from_iter(roots.into_iter().filter(|number| number + ROOTS_KEPT <= self.root.number).map(root_name));
+        let mut names = Vec::from_iter(
+            roots
+                .into_iter()
+                .filter(|number| number + ROOTS_KEPT <= self.root.number)
+                .map(root_name),
+        );
         names.extend(
-            entries.into_iter().filter(|(_, at)| *at <= manifest.trimmed.0).map(|(epoch, at)| entry_name(epoch, at)),
+            entries
+                .into_iter()
+                .filter(|(_, at)| *at <= manifest.trimmed.0)
+                .map(|(epoch, at)| entry_name(epoch, at)),
         );
         names.extend(
             parts
@@ -186,13 +232,18 @@ impl LogWatch for BucketStore {
     async fn poll(&mut self) -> Result<WatchState, LogError> {
         let owner = self.read_root().await?.map(Manifest::into_owner);
         let daemons = self.bucket.list("heartbeat").await?;
-        let values = self.bucket.get_all(daemons.iter().map(|daemon| format!("heartbeat/{daemon}")).collect()).await?;
-        let heartbeats = daemons.into_iter().zip(values).filter_map(|(daemon, value)| Some((daemon, value?)));
+        let values = self
+            .bucket
+            .get_all(daemons.iter().map(|daemon| format!("heartbeat/{daemon}")).collect())
+            .await?;
+        let heartbeats =
+            daemons.into_iter().zip(values).filter_map(|(daemon, value)| Some((daemon, value?)));
         Ok(WatchState { owner, heartbeats: heartbeats.collect() })
     }
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
-        // This is the first write of a daemon or of `log copy`, so the check runs before either changes a log.
+        // This is the first write of a daemon or of `log copy`, so the check runs before either
+        // changes a log.
         self.bucket.require_conditional_put().await?;
         self.bucket.put(format!("heartbeat/{daemon}"), heartbeat).await
     }

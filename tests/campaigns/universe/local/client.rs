@@ -1,4 +1,5 @@
-//! A client that appends to lists, transfers money, deletes, reads and idles, and records what it observed.
+//! A client that appends to lists, transfers money, deletes, reads and idles, and records what it
+//! observed.
 
 use super::{Cluster, Node, TABLES, call_leader};
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ pub(super) enum Step {
     Read(RowRef, Option<String>),
     Scanned(usize, Vec<(i64, String)>),
     Wrote(RowRef, Option<String>),
-    /// A write was rejected as a conflict, with the winning transaction's ID if the error named one.
+    /// A write was rejected as a conflict, with the winning transaction's ID if the error named
+    /// one.
     Lost(RowRef, Option<String>),
 }
 
@@ -36,19 +38,25 @@ pub(super) struct Attempt {
     pub(super) steps: Vec<Step>,
     /// When its commit was sent.
     pub(super) committing: Option<Instant>,
-    /// The outcomes that the client received, and when: first from the commit, then from outcome queries.
+    /// The outcomes that the client received, and when: first from the commit, then from outcome
+    /// queries.
     pub(super) outcomes: Vec<(TransactionOutcome, Instant)>,
 }
 
 impl Attempt {
     pub(super) fn rows_seen(&self) -> usize {
-        self.steps.iter().map(|step| if let Step::Scanned(_, rows) = step { rows.len() } else { 0 }).sum()
+        self.steps
+            .iter()
+            .map(|step| if let Step::Scanned(_, rows) = step { rows.len() } else { 0 })
+            .sum()
     }
 
     pub(super) fn writes(&self) -> BTreeMap<RowRef, Option<String>> {
         self.steps
             .iter()
-            .filter_map(|step| if let Step::Wrote(at, value) = step { Some((*at, value.clone())) } else { None })
+            .filter_map(|step| {
+                if let Step::Wrote(at, value) = step { Some((*at, value.clone())) } else { None }
+            })
             .collect()
     }
 }
@@ -87,14 +95,16 @@ impl<'a> Session<'a> {
     async fn read(&mut self, at: RowRef) -> LocalResult<Option<String>> {
         let table = self.transaction.table(TABLES[at.0])?;
         let row = self.transaction.get(&table, &table.key(&[at.1.to_string().into()])?).await?;
-        let value = row.map(|row| String::from_utf8_lossy(table.cells(&row)[1].unwrap()).into_owned());
+        let value =
+            row.map(|row| String::from_utf8_lossy(table.cells(&row)[1].unwrap()).into_owned());
         self.attempt.steps.push(Step::Read(at, value.clone()));
         Ok(value)
     }
 
     async fn scan(&mut self, table_index: usize) -> LocalResult {
         let table = self.transaction.table(TABLES[table_index])?;
-        let (mut scan, mut rows) = (self.transaction.scan(&table, KeyRange::default(), None)?, Vec::new());
+        let (mut scan, mut rows) =
+            (self.transaction.scan(&table, KeyRange::default(), None)?, Vec::new());
         while let Some(page) = scan.next().await? {
             let text = |cell: Option<&[u8]>| String::from_utf8_lossy(cell.unwrap()).into_owned();
             rows.extend(
@@ -113,10 +123,13 @@ impl<'a> Session<'a> {
             self.attempt.id = Some((self.transaction.id().await?, requested_at, Instant::now()));
         }
         let change = match &value {
-            Some(value) => LocalChange::Put(vec![Some(at.1.to_string().into()), Some(value.clone().into())]),
+            Some(value) => {
+                LocalChange::Put(vec![Some(at.1.to_string().into()), Some(value.clone().into())])
+            }
             None => LocalChange::Delete(vec![at.1.to_string().into()]),
         };
-        let written = self.transaction.write(&self.transaction.table(TABLES[at.0])?, &[change]).await;
+        let written =
+            self.transaction.write(&self.transaction.table(TABLES[at.0])?, &[change]).await;
         match &written {
             Ok(()) => self.attempt.steps.push(Step::Wrote(at, value)),
             Err(LocalError { conflict: Some(conflict), .. }) => {
@@ -131,7 +144,8 @@ impl<'a> Session<'a> {
         let amount = self.cluster.world.with_rng(|rng| rng.between(1, 9)) as i64;
         for change in [-amount, amount] {
             let at = self.random_row(ACCOUNTS);
-            let balance = self.read(at).await?.map_or(0, |balance| balance.parse::<i64>().unwrap()) + change;
+            let balance =
+                self.read(at).await?.map_or(0, |balance| balance.parse::<i64>().unwrap()) + change;
             // An empty account has no row.
             self.write(at, (balance != 0).then(|| balance.to_string())).await?;
         }
@@ -166,14 +180,20 @@ impl<'a> Session<'a> {
         }
         self.attempt.committing = Some(Instant::now());
         // Some clients disconnect while they commit.
-        let timeout_ms =
-            self.cluster.world.with_rng(|rng| if rng.happens(0.1) { rng.skewed(1, 200) } else { 1 << 20 });
-        let Ok(committed) = tokio::time::timeout(Duration::from_millis(timeout_ms), self.transaction.commit()).await
+        let timeout_ms = self
+            .cluster
+            .world
+            .with_rng(|rng| if rng.happens(0.1) { rng.skewed(1, 200) } else { 1 << 20 });
+        let Ok(committed) =
+            tokio::time::timeout(Duration::from_millis(timeout_ms), self.transaction.commit())
+                .await
         else {
             return Ok(());
         };
         match &committed {
-            Ok(time) => self.attempt.outcomes.push((TransactionOutcome::Committed(*time), Instant::now())),
+            Ok(time) => {
+                self.attempt.outcomes.push((TransactionOutcome::Committed(*time), Instant::now()))
+            }
             Err(error) if error.reason != Reason::OutcomeUnknown => {
                 self.attempt.outcomes.push((TransactionOutcome::Aborted, Instant::now()))
             }
@@ -187,17 +207,33 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
     let world = &cluster.world;
     for number in (0..).take_while(|_| !cluster.is_over.load(Relaxed)) {
         world.sleep_ms(5, 300).await;
-        let past =
-            HybridTime::from_micros(world.now().micros() - world.with_rng(|rng| rng.skewed(1_000, 40_000_000)));
-        let at = if world.with_rng(|rng| rng.happens(0.1)) { ScanAt::Time(past) } else { ScanAt::Safe };
-        // The clock may have gone back across a restart, so only times below a commit are guaranteed not to change.
-        let is_closed =
-            |time| cluster.history.lock().unwrap().iter().any(|earlier| !earlier.is_past && earlier.snapshot >= time);
-        let at = if matches!(at, ScanAt::Time(time) if !is_closed(time)) { ScanAt::Safe } else { at };
+        let past = HybridTime::from_micros(
+            world.now().micros() - world.with_rng(|rng| rng.skewed(1_000, 40_000_000)),
+        );
+        let at =
+            if world.with_rng(|rng| rng.happens(0.1)) { ScanAt::Time(past) } else { ScanAt::Safe };
+        // The clock may have gone back across a restart, so only times below a commit are
+        // guaranteed not to change.
+        let is_closed = |time| {
+            cluster
+                .history
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|earlier| !earlier.is_past && earlier.snapshot >= time)
+        };
+        let at =
+            if matches!(at, ScanAt::Time(time) if !is_closed(time)) { ScanAt::Safe } else { at };
         let Ok(mut session) = Session::begin(&cluster, at).await else { continue };
-        let result = call_leader(&Arc::clone(&session.node), session.transact(&format!("{client}.{number}"))).await;
+        let result = call_leader(
+            &Arc::clone(&session.node),
+            session.transact(&format!("{client}.{number}")),
+        )
+        .await;
         world.reached(match result.as_ref().map_err(|error| error.reason) {
-            Ok(()) if session.attempt.outcomes.is_empty() => "a transaction only reads, or its client vanishes",
+            Ok(()) if session.attempt.outcomes.is_empty() => {
+                "a transaction only reads, or its client vanishes"
+            }
             Ok(()) => "a commit",
             Err(Reason::Conflict) => "a conflict",
             Err(Reason::Expired) => "a transaction expires",
@@ -229,12 +265,16 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
 /// Queries the outcome of the newest transaction, or of a random one.
 async fn query_outcome(cluster: &Cluster) {
     let attempts = cluster.history.lock().unwrap().len();
-    let index = cluster.world.with_rng(|rng| if rng.happens(0.5) { attempts - 1 } else { rng.below(attempts) });
+    let index = cluster
+        .world
+        .with_rng(|rng| if rng.happens(0.5) { attempts - 1 } else { rng.below(attempts) });
     let Some((id, ..)) = cluster.history.lock().unwrap()[index].id.clone() else { return };
     let (tables, node) = cluster.leader().await;
     let requested_at = Instant::now();
     match call_leader(&node, tables.outcome(&id)).await {
-        Ok(outcome) => cluster.history.lock().unwrap()[index].outcomes.push((outcome, requested_at.max(Instant::now()))),
+        Ok(outcome) => cluster.history.lock().unwrap()[index]
+            .outcomes
+            .push((outcome, requested_at.max(Instant::now()))),
         Err(error) if error.reason == Reason::Unavailable => {}
         Err(error) => cluster.world.report_violation(format!("the outcome of {id}: {error}")),
     }

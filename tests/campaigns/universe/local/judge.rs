@@ -1,4 +1,5 @@
-//! A naive checker for snapshot isolation: the commits in the log, in order, are the truth, and every transaction must have seen one snapshot of them.
+//! A naive checker for snapshot isolation: the commits in the log, in order, are the truth, and
+//! every transaction must have seen one snapshot of them.
 
 use super::client::{ACCOUNTS, Attempt, RowRef, Step};
 use std::collections::BTreeMap;
@@ -41,18 +42,30 @@ struct Checker<'a> {
     versions: BTreeMap<RowRef, BTreeMap<HybridTime, Option<String>>>,
 }
 
-pub(super) fn check(history: &[Attempt], commits: &Commits, settings: &LocalSettings) -> CheckResult {
+pub(super) fn check(
+    history: &[Attempt],
+    commits: &Commits,
+    settings: &LocalSettings,
+) -> CheckResult {
     let mut checker = Checker { history, commits, versions: BTreeMap::new() };
     for attempt in history {
-        for (at, value) in checker.committed(attempt).map(|_| attempt.writes()).unwrap_or_default() {
+        for (at, value) in checker.committed(attempt).map(|_| attempt.writes()).unwrap_or_default()
+        {
             let time = checker.committed(attempt).unwrap();
             checker.versions.entry(at).or_default().insert(time, value);
         }
     }
     for attempt in history {
-        let result = checker.check_reads(attempt).and(checker.check_writes(attempt, settings)).and(checker.check_outcomes(attempt, settings));
+        let result = checker
+            .check_reads(attempt)
+            .and(checker.check_writes(attempt, settings))
+            .and(checker.check_outcomes(attempt, settings));
         result.map_err(|violation| {
-            format!("{violation}; in {:?} at snapshot {}", attempt.id.as_ref().map(|id| &id.0), attempt.snapshot)
+            format!(
+                "{violation}; in {:?} at snapshot {}",
+                attempt.id.as_ref().map(|id| &id.0),
+                attempt.snapshot
+            )
         })?;
     }
     checker.check_ids_increase()
@@ -68,10 +81,16 @@ impl Checker<'_> {
         let visible = |versions: &BTreeMap<HybridTime, Option<String>>| {
             versions.range(..=attempt.snapshot).next_back()?.1.clone()
         };
-        let mut rows: BTreeMap<RowRef, String> =
-            self.versions.iter().filter_map(|(at, versions)| Some((*at, visible(versions)?))).collect();
-        let sum: i64 =
-            rows.iter().filter(|(at, _)| at.0 == ACCOUNTS).map(|(_, balance)| balance.parse::<i64>().unwrap()).sum();
+        let mut rows: BTreeMap<RowRef, String> = self
+            .versions
+            .iter()
+            .filter_map(|(at, versions)| Some((*at, visible(versions)?)))
+            .collect();
+        let sum: i64 = rows
+            .iter()
+            .filter(|(at, _)| at.0 == ACCOUNTS)
+            .map(|(_, balance)| balance.parse::<i64>().unwrap())
+            .sum();
         if sum != 0 {
             return Err(format!("the accounts add up to {sum}"));
         }
@@ -81,8 +100,11 @@ impl Checker<'_> {
                     return Err(format!("{at:?} is {:?}, and read as {seen:?}", rows.get(at)));
                 }
                 Step::Scanned(table, seen) => {
-                    let rows: Vec<_> =
-                        rows.iter().filter(|(at, _)| at.0 == *table).map(|(at, value)| (at.1, value.clone())).collect();
+                    let rows: Vec<_> = rows
+                        .iter()
+                        .filter(|(at, _)| at.0 == *table)
+                        .map(|(at, value)| (at.1, value.clone()))
+                        .collect();
                     if rows != *seen {
                         return Err(format!("table {table} is {rows:?}, and read as {seen:?}"));
                     }
@@ -95,28 +117,37 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Checks that the first writer wins, and that only a writer outside the snapshot causes a conflict.
+    /// Checks that the first writer wins, and that only a writer outside the snapshot causes a
+    /// conflict.
     fn check_writes(&self, attempt: &Attempt, settings: &LocalSettings) -> CheckResult {
         if let Some(Step::Lost(at, Some(winner))) = attempt.steps.last() {
-            let winner =
-                self.history.iter().find(|other| id_of(other) == Some(parse_id(winner))).ok_or("the winner is nobody")?;
+            let winner = self
+                .history
+                .iter()
+                .find(|other| id_of(other) == Some(parse_id(winner)))
+                .ok_or("the winner is nobody")?;
             if self.committed(winner).is_some_and(|time| time <= attempt.snapshot) {
-                return Err(format!("it was cancelled for a write of {at:?} that its snapshot shows"));
+                return Err(format!(
+                    "it was cancelled for a write of {at:?} that its snapshot shows"
+                ));
             }
         }
         let Some(time) = self.committed(attempt) else { return Ok(()) };
-        if attempt.committing.is_none_or(|sent| sent - attempt.started_at > settings.max_transaction_duration) {
+        if attempt
+            .committing
+            .is_none_or(|sent| sent - attempt.started_at > settings.max_transaction_duration)
+        {
             return Err("it committed without being asked to, or after its duration".into());
         }
-        let is_lost = |at: &RowRef| self.versions[at].range(attempt.snapshot.next()..time).next().is_some();
-        attempt
-            .writes()
-            .into_keys()
-            .find(is_lost)
-            .map_or(Ok(()), |at| Err(format!("it overwrote a write of {at:?} that it had not seen")))
+        let is_lost =
+            |at: &RowRef| self.versions[at].range(attempt.snapshot.next()..time).next().is_some();
+        attempt.writes().into_keys().find(is_lost).map_or(Ok(()), |at| {
+            Err(format!("it overwrote a write of {at:?} that it had not seen"))
+        })
     }
 
-    /// Checks that the reported outcomes are true, and that a reported commit is visible to transactions that start afterward on the same or a later leader.
+    /// Checks that the reported outcomes are true, and that a reported commit is visible to
+    /// transactions that start afterward on the same or a later leader.
     fn check_outcomes(&self, attempt: &Attempt, settings: &LocalSettings) -> CheckResult {
         let committed = self.committed(attempt);
         for (outcome, when) in &attempt.outcomes {
@@ -126,7 +157,8 @@ impl Checker<'_> {
                 TransactionOutcome::Open => false,
                 // A new leader's timestamps start a few seconds ahead.
                 TransactionOutcome::TooLongAgo => {
-                    *when - attempt.started_at >= settings.max_transaction_duration || self.has_new_leader(attempt)
+                    *when - attempt.started_at >= settings.max_transaction_duration
+                        || self.has_new_leader(attempt)
                 }
             };
             if !is_true {
@@ -134,9 +166,13 @@ impl Checker<'_> {
             }
             let node = id_of(attempt).map(|id| id.1);
             let misses = |later: &&Attempt| {
-                later.started_at > *when && id_of(later).map(|id| id.1) >= node && Some(later.snapshot) < committed
+                later.started_at > *when
+                    && id_of(later).map(|id| id.1) >= node
+                    && Some(later.snapshot) < committed
             };
-            if matches!(outcome, TransactionOutcome::Committed(_)) && self.history.iter().any(|later| misses(&later)) {
+            if matches!(outcome, TransactionOutcome::Committed(_))
+                && self.history.iter().any(|later| misses(&later))
+            {
                 return Err("a later snapshot does not show it".into());
             }
         }
@@ -155,9 +191,9 @@ impl Checker<'_> {
             .map(|(id, requested_at, received_at)| (parse_id(id), *requested_at, *received_at))
             .collect();
         for (earlier, _, received_at) in &ids {
-            if let Some((later, ..)) =
-                ids.iter().find(|(later, requested_at, _)| requested_at > received_at && later.1 >= earlier.1 && later.0 <= earlier.0)
-            {
+            if let Some((later, ..)) = ids.iter().find(|(later, requested_at, _)| {
+                requested_at > received_at && later.1 >= earlier.1 && later.0 <= earlier.0
+            }) {
                 return Err(format!("the id {later:?} was given after {earlier:?}"));
             }
         }

@@ -1,4 +1,6 @@
-//! A universe without a source. Clients write to local tables while leaders and tablets crash, the network loses and repeats messages, and the clock goes back. Afterward, what the clients observed is checked against the commits in the log.
+//! A universe without a source. Clients write to local tables while leaders and tablets crash, the
+//! network loses and repeats messages, and the clock goes back. Afterward, what the clients
+//! observed is checked against the commits in the log.
 
 mod client;
 mod judge;
@@ -20,7 +22,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use untorn::applier::local::LocalTables;
-use untorn::applier::{Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets};
+use untorn::applier::{
+    Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets,
+};
 use untorn::coordinator::{LocalSettings, Settings};
 use untorn::local::{LocalError, Reason};
 use untorn::record::{HybridTime, LocalColumn, TableId};
@@ -64,10 +68,16 @@ pub struct LocalOutcome {
 pub fn run(seed: u64, tracing: bool) -> LocalOutcome {
     let mut rng = super::chance::SimRng::new(seed);
     let probability = *rng.pick(&[0.0, 0.15, 0.4]);
-    let faults: Vec<_> =
-        FAULTS.into_iter().filter(|kind| rng.happens(probability) || seed % 17 == *kind as u64 % 17).collect();
+    let faults: Vec<_> = FAULTS
+        .into_iter()
+        .filter(|kind| rng.happens(probability) || seed % 17 == *kind as u64 % 17)
+        .collect();
     let (world, panics) = simulate(seed, async {
-        let world = World::new(&RunConfig { only_faults: Some(faults.leak()), tracing, ..RunConfig::from_seed(seed) });
+        let world = World::new(&RunConfig {
+            only_faults: Some(faults.leak()),
+            tracing,
+            ..RunConfig::from_seed(seed)
+        });
         let cluster = Cluster::new(&world);
         tokio::select! {
             lived = timeout(Duration::from_secs(3_600), cluster.run()) => lived.unwrap_or_else(|_| world.report_violation("it never comes to rest".into())),
@@ -75,11 +85,18 @@ pub fn run(seed: u64, tracing: bool) -> LocalOutcome {
         }
         world
     });
-    LocalOutcome { violations: [world.violations(), panics].concat(), reached: world.all_reached(), lines: world.lines() }
+    LocalOutcome {
+        violations: [world.violations(), panics].concat(),
+        reached: world.all_reached(),
+        lines: world.lines(),
+    }
 }
 
 /// Runs a call in the leader's process. If that process dies, the client's connection breaks.
-async fn call_leader<T>(node: &Node, call: impl Future<Output = Result<T, LocalError>>) -> Result<T, LocalError> {
+async fn call_leader<T>(
+    node: &Node,
+    call: impl Future<Output = Result<T, LocalError>>,
+) -> Result<T, LocalError> {
     tokio::select! {
         biased;
         () = node.died() => Err(Reason::Unavailable.error("the leader has died")),
@@ -118,7 +135,9 @@ impl Cluster {
             world: world.clone(),
             settings,
             network: is_distributed.then(|| Network::new(world)),
-            tablets: (0..tablets).map(|number| TabletProcess::new(world, number, TabletOptions::default())).collect(),
+            tablets: (0..tablets)
+                .map(|number| TabletProcess::new(world, number, TabletOptions::default()))
+                .collect(),
             log: MemoryLog::default(),
             watch: Arc::default(),
             leader: watch::Sender::new(None),
@@ -144,7 +163,9 @@ impl Cluster {
                 let ((tables, node), columns) =
                     (self.leader().await, vec![column("id", "int"), column("value", "text")]);
                 match call_leader(&node, tables.create_table(table, columns)).await {
-                    Err(error) if error.reason != Reason::TableExists => sleep(Duration::from_millis(100)).await,
+                    Err(error) if error.reason != Reason::TableExists => {
+                        sleep(Duration::from_millis(100)).await
+                    }
                     _ => break,
                 }
             }
@@ -160,7 +181,9 @@ impl Cluster {
         let last = client::read_everything(self).await;
         self.history.lock().unwrap().push(last);
         let commits = judge::commits(self.log.clone()).await;
-        if let Err(violation) = judge::check(&self.history.lock().unwrap(), &commits, &self.settings) {
+        if let Err(violation) =
+            judge::check(&self.history.lock().unwrap(), &commits, &self.settings)
+        {
             self.world.report_violation(violation);
         }
         self.check_nothing_is_left().await;
@@ -174,7 +197,9 @@ impl Cluster {
         loop {
             self.world.sleep_ms(20, 2_000).await;
             let node = self.leader.borrow().as_ref().map(|(_, life)| Arc::clone(life));
-            if let Some(node) = node.filter(|_| self.world.should_inject(FaultKind::CrashLeader, 0.1)) {
+            if let Some(node) =
+                node.filter(|_| self.world.should_inject(FaultKind::CrashLeader, 0.1))
+            {
                 node.die_after_io(self.world.with_rng(|rng| rng.skewed(1, 40)));
             }
             if self.network.is_some() && self.world.should_inject(FaultKind::CrashTablet, 0.4) {
@@ -187,14 +212,17 @@ impl Cluster {
         }
     }
 
-    /// Runs one leader after another. Occasionally the next one starts while its predecessor is still running.
+    /// Runs one leader after another. Occasionally the next one starts while its predecessor is
+    /// still running.
     async fn lead(self: Arc<Self>) {
         let mut leaders = JoinSet::new();
         for number in 0.. {
             let node = Node::new(&self.world, number, &self.watch);
             leaders.spawn(Arc::clone(&self).lead_once(Arc::clone(&node)));
             let replaced = async {
-                while self.network.is_none() || !self.world.should_inject(FaultKind::LeaderChange, 0.1) {
+                while self.network.is_none()
+                    || !self.world.should_inject(FaultKind::LeaderChange, 0.1)
+                {
                     sleep(Duration::from_secs(1)).await;
                 }
             };
@@ -207,10 +235,17 @@ impl Cluster {
 
     async fn lead_once(self: Arc<Self>, node: Arc<Node>) {
         let leads = async {
-            let Ok(mut applier) = Applier::start_on(self.host(), self.components(&node)).await else { return };
+            let Ok(mut applier) = Applier::start_on(self.host(), self.components(&node)).await
+            else {
+                return;
+            };
             // A leader that was replaced during startup may become ready after its successor.
-            if self.leader.borrow().as_ref().is_none_or(|(_, known)| known.number() < node.number()) {
-                self.leader.send_replace(Some((applier.inspector().local_tables().unwrap(), Arc::clone(&node))));
+            if self.leader.borrow().as_ref().is_none_or(|(_, known)| known.number() < node.number())
+            {
+                self.leader.send_replace(Some((
+                    applier.inspector().local_tables().unwrap(),
+                    Arc::clone(&node),
+                )));
             }
             applier.wait().await;
         };
@@ -226,25 +261,38 @@ impl Cluster {
 
     fn host(&self) -> Host {
         let (world, behind) = (self.world.clone(), Arc::clone(&self.clock_behind_micros));
-        let clock = Clock::new(move || HybridTime::from_micros(world.now().micros() - behind.load(Relaxed)));
+        let clock = Clock::new(move || {
+            HybridTime::from_micros(world.now().micros() - behind.load(Relaxed))
+        });
         // No snapshots, because the checker reads the entire log.
         Host { clock, seed: 1, log_blocks: false, snapshot_after_bytes: usize::MAX, apply_batch: 8 }
     }
 
     fn components(&self, node: &Arc<Node>) -> Components {
         let (world, watch) = (self.world.clone(), Arc::clone(&self.watch));
-        let log = SimLog { world, engine: self.log.clone(), watch, node: Arc::clone(node), delay_ms: 20 };
+        let log =
+            SimLog { world, engine: self.log.clone(), watch, node: Arc::clone(node), delay_ms: 20 };
         let tablet = |(number, process): (usize, &Arc<TabletProcess>)| {
-            let client =
-                TabletClient { process: Arc::clone(process), node: Arc::clone(node), network: self.network.clone() };
+            let client = TabletClient {
+                process: Arc::clone(process),
+                node: Arc::clone(node),
+                network: self.network.clone(),
+            };
             NamedTablet { name: format!("r{number}"), from_key: None, leader: Arc::new(client) }
         };
         Components {
             leadership: Leadership::Local {
                 log: Box::new(log),
-                settings: Settings { is_without_source: true, local: self.settings.clone(), ..Settings::default() },
+                settings: Settings {
+                    is_without_source: true,
+                    local: self.settings.clone(),
+                    ..Settings::default()
+                },
             },
-            tablets: Tablets::new(self.tablets.iter().enumerate().map(tablet), self.network.is_none()),
+            tablets: Tablets::new(
+                self.tablets.iter().enumerate().map(tablet),
+                self.network.is_none(),
+            ),
             sources: Vec::new(),
             pull: None,
             copy: CopyOptions { rate: None, parallel: 1 },
@@ -253,20 +301,31 @@ impl Cluster {
         }
     }
 
-    /// Checks that each row has one version, and that nothing else is on disk or in the leader's memory.
+    /// Checks that each row has one version, and that nothing else is on disk or in the leader's
+    /// memory.
     async fn check_nothing_is_left(&self) {
         sleep(Duration::from_secs(5)).await;
         let retained = self.leader().await.0.usage();
         if retained != [0; 3] {
             self.world.report_violation(format!("idle: the leader holds {retained:?}"));
         }
-        let (from, below) = (keys::table_versions(TableId::FIRST_LOCAL).0, KeyKind::Version.bounds().1);
-        let versions = self.tablets.iter().map(|tablet| tablet.disk().scan(Space::Versions, &from, &below).count());
-        let (versions, rows) =
-            (versions.sum::<usize>(), self.history.lock().unwrap().last().map_or(0, Attempt::rows_seen));
+        let (from, below) =
+            (keys::table_versions(TableId::FIRST_LOCAL).0, KeyKind::Version.bounds().1);
+        let versions = self
+            .tablets
+            .iter()
+            .map(|tablet| tablet.disk().scan(Space::Versions, &from, &below).count());
+        let (versions, rows) = (
+            versions.sum::<usize>(),
+            self.history.lock().unwrap().last().map_or(0, Attempt::rows_seen),
+        );
         if versions != rows {
-            self.world.report_violation(format!("idle: {versions} versions of {rows} rows are left"));
+            self.world
+                .report_violation(format!("idle: {versions} versions of {rows} rows are left"));
         }
-        self.tablets.iter().filter_map(|tablet| tablet.leftovers()).for_each(|left| self.world.report_violation(left));
+        self.tablets
+            .iter()
+            .filter_map(|tablet| tablet.leftovers())
+            .for_each(|left| self.world.report_violation(left));
     }
 }

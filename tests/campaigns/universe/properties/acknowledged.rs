@@ -1,12 +1,22 @@
-//! Nothing is acknowledged beyond what is durable: everything that a server may discard is in the log.
+//! Nothing is acknowledged beyond what is durable: everything that a server may discard is in the
+//! log.
 
 use crate::universe::server::Server;
 use untorn::record::OpId;
 
-/// Returns the violation, if any. The log has the stream up to `checkpoint`, and the server may discard records up to `upto`.
+/// Returns the violation, if any. The log has the stream up to `checkpoint`, and the server may
+/// discard records up to `upto`.
 pub fn violation(server: &Server, checkpoint: OpId, upto: u64) -> Option<String> {
-    let item = server.item_after(if checkpoint.index == u64::MAX { checkpoint.term } else { checkpoint.term.saturating_sub(1) })?;
+    let item = server.item_after(if checkpoint.index == u64::MAX {
+        checkpoint.term
+    } else {
+        checkpoint.term.saturating_sub(1)
+    })?;
     (item.end <= upto).then(|| {
-        format!("acknowledged: {} may forget {upto}, and the log holds it only up to {checkpoint}: {item:?}", server.name)
+        format!(
+            "acknowledged: {} may forget {upto}, and the log holds it only up to {checkpoint}: \
+             {item:?}",
+            server.name
+        )
     })
 }

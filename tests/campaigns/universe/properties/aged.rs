@@ -1,4 +1,5 @@
-//! Old versions expire: once a tablet has received safe times that are further apart than its retention period, its horizon has advanced.
+//! Old versions expire: once a tablet has received safe times that are further apart than its
+//! retention period, its horizon has advanced.
 
 use crate::universe::storage::SimStore;
 use untorn::record::{HybridTime, LogPosition};
@@ -9,7 +10,9 @@ use untorn::tablet::store::Read;
 /// Returns a violation if the horizon on this disk has not reached `time`.
 pub fn violation(disk: &SimStore, time: HybridTime) -> Option<String> {
     let stored = disk.get(KeyKind::Horizon.space(), &KeyKind::Horizon.single_key()).ok()?;
-    let horizon = stored.map(|kept| decode::<(LogPosition, HybridTime)>("the horizon", &kept).unwrap());
+    let horizon =
+        stored.map(|kept| decode::<(LogPosition, HybridTime)>("the horizon", &kept).unwrap());
     let has_advanced = horizon.is_some_and(|(_, horizon)| horizon >= time);
-    (!has_advanced).then(|| format!("aged: versions are kept from {horizon:?} on, and {time} is long over"))
+    (!has_advanced)
+        .then(|| format!("aged: versions are kept from {horizon:?} on, and {time} is long over"))
 }

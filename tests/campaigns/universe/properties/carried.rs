@@ -1,6 +1,7 @@
-//! The replica tablets' own WALs reproduce the source's state at every point in time, and the safe times in them are honored.
+//! The replica tablets' own WALs reproduce the source's state at every point in time, and the safe
+//! times in them are honored.
 
-use crate::universe::history::{History, TxnNumber, RowKey, TABLES, Value};
+use crate::universe::history::{History, RowKey, TABLES, TxnNumber, Value};
 use crate::universe::storage::SimStore;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,7 +53,9 @@ impl ReplicaWals {
                         Some(Record::Commit(commit)) => {
                             let time = commit.commit_hybrid_time;
                             if time <= safe_time {
-                                self.error = Some(format!("{name} commits at {time}, and {safe_time} was safe"));
+                                self.error = Some(format!(
+                                    "{name} commits at {time}, and {safe_time} was safe"
+                                ));
                             }
                             newest = newest.max(time);
                             open.drain(..).for_each(|(at, write)| self.apply((time, at), write));
@@ -76,7 +79,8 @@ impl ReplicaWals {
             Some(Operation::Put(row)) => Some([text(&row.values[1]), text(&row.values[2])]),
             Some(Operation::Truncate(_)) => {
                 // Older rows, or another stream's rows, may arrive after the truncation.
-                self.error = Some(format!("{} is emptied in one record, under a common clock", write.table));
+                self.error =
+                    Some(format!("{} is emptied in one record, under a common clock", write.table));
                 return;
             }
             _ => None,
@@ -97,7 +101,10 @@ impl ReplicaWals {
             Some((key, value.as_ref()?))
         });
         let actual: BTreeMap<_, _> = actual.collect();
-        let key = actual.keys().chain(expected.keys()).find(|key| actual.get(*key) != expected.get(*key))?;
+        let key = actual
+            .keys()
+            .chain(expected.keys())
+            .find(|key| actual.get(*key) != expected.get(*key))?;
         let (actual, expected) = (actual.get(key), expected.get(key));
         Some(format!("carried: {key:?} is {actual:?} at {time}, and was {expected:?}"))
     }

@@ -1,4 +1,5 @@
-//! An append-only list contains each transaction once, contains only visible transactions, and of any two reads one is a prefix of the other.
+//! An append-only list contains each transaction once, contains only visible transactions, and of
+//! any two reads one is a prefix of the other.
 
 use super::Snapshot;
 use crate::universe::history::LISTS;
@@ -13,7 +14,9 @@ pub fn violation(snapshot: &Snapshot, longest: &mut BTreeMap<String, String>) ->
         if distinct.len() != entries.len() {
             return Some(format!("lists: {id} holds a transaction twice: {list}"));
         }
-        let hidden = entries.iter().find(|e| e.parse().is_ok_and(|number| !snapshot.markers.contains_key(&number)));
+        let hidden = entries
+            .iter()
+            .find(|e| e.parse().is_ok_and(|number| !snapshot.markers.contains_key(&number)));
         if let Some(hidden) = hidden {
             return Some(format!("lists: {id} holds {hidden}, which is not seen"));
         }

@@ -1,4 +1,5 @@
-//! The properties that must hold, one per file. The oracle ([`model`]) is exact; the others are cheap and independent of it.
+//! The properties that must hold, one per file. The oracle ([`model`]) is exact; the others are
+//! cheap and independent of it.
 
 pub mod acknowledged;
 pub mod aged;
@@ -18,7 +19,7 @@ pub mod shown;
 pub mod swept;
 pub mod whole;
 
-use super::history::{ENTRIES, MARKERS, TxnNumber, RowKey, TABLES, Value, add_count};
+use super::history::{ENTRIES, MARKERS, RowKey, TABLES, TxnNumber, Value, add_count};
 use super::shapes::cell;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn::record::{Cell, Column, Row, TableSchema};
@@ -38,13 +39,22 @@ impl Snapshot {
     ///
     /// # Errors
     /// The source never wrote this row: it has the wrong schema or values, or is a duplicate.
-    pub fn add(&mut self, table: usize, schemas: &[TableSchema], row: VersionedRow) -> Result<(), String> {
+    pub fn add(
+        &mut self,
+        table: usize,
+        schemas: &[TableSchema],
+        row: VersionedRow,
+    ) -> Result<(), String> {
         let name = TABLES[table];
         let Some(Row { schema_version, cells }) = row.row else {
             return Err(format!("a delete among the rows of {name}"));
         };
-        let Some(schema) = schemas.iter().find(|shape| shape.name == name && shape.version == schema_version) else {
-            return Err(format!("a row of {name} is of version {schema_version}, which nobody knows"));
+        let Some(schema) =
+            schemas.iter().find(|shape| shape.name == name && shape.version == schema_version)
+        else {
+            return Err(format!(
+                "a row of {name} is of version {schema_version}, which nobody knows"
+            ));
         };
         let text = |column_name: &str| {
             let index = schema.columns.iter().position(|column| column.name == column_name)?;
@@ -57,14 +67,19 @@ impl Snapshot {
             return Err(format!("a row of {name} reads {cells:?} as {:?}", schema.columns));
         };
         let value = [a, b];
-        let is_right = |column: &Column| text(&column.name).as_deref() == cell(&column.name, &id, &value);
+        let is_right =
+            |column: &Column| text(&column.name).as_deref() == cell(&column.name, &id, &value);
         if let Some(wrong) = schema.columns.iter().find(|column| !is_right(column)) {
-            return Err(format!("the row {id} of {name} reads {cells:?}, which is wrong in {:?}", wrong.name));
+            return Err(format!(
+                "the row {id} of {name} reads {cells:?}, which is wrong in {:?}",
+                wrong.name
+            ));
         }
         let [a, b] = value;
         if table == ENTRIES {
             let of_content = self.rows.entry((table, id)).or_default();
-            *of_content = add_count(Some(&*of_content).filter(|[count, _]| !count.is_empty()), 1).unwrap_or_default();
+            *of_content = add_count(Some(&*of_content).filter(|[count, _]| !count.is_empty()), 1)
+                .unwrap_or_default();
             return Ok(());
         }
         if row.key.columns() != Some(vec![id.as_bytes().to_vec()]) {
@@ -87,6 +102,8 @@ impl Snapshot {
 
     /// The rows of one table.
     pub fn table(&self, table: usize) -> impl Iterator<Item = (&str, &Value)> {
-        self.rows.range((table, String::new())..(table + 1, String::new())).map(|((_, id), value)| (&id[..], value))
+        self.rows
+            .range((table, String::new())..(table + 1, String::new()))
+            .map(|((_, id), value)| (&id[..], value))
     }
 }

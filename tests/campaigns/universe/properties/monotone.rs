@@ -1,4 +1,5 @@
-//! Checkpoints, safe time, epochs and log positions only increase, and each transaction is decided once.
+//! Checkpoints, safe time, epochs and log positions only increase, and each transaction is decided
+//! once.
 
 use crate::universe::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,11 @@ pub struct LogWatch {
 impl LogWatch {
     /// Returns a stream's checkpoint in the log.
     pub fn checkpoint(&self, name: &str) -> OpId {
-        self.streams.values().rev().find(|(stream_name, _, _)| stream_name == name).map_or(OpId::ZERO, |(_, checkpoint, _)| *checkpoint)
+        self.streams
+            .values()
+            .rev()
+            .find(|(stream_name, _, _)| stream_name == name)
+            .map_or(OpId::ZERO, |(_, checkpoint, _)| *checkpoint)
     }
 
     /// The position of the last appended entry.
@@ -37,20 +42,32 @@ impl LogWatch {
 
     /// Whether the stream's part of the table is visible at this read point.
     pub fn is_visible(&self, stream: &str, table: &str, at: ReadPoint) -> bool {
-        let switches = self.switches.get(&(stream.to_owned(), table.to_owned())).into_iter().flatten();
-        let switch = switches.rev().find(|(position, time, _)| *position <= at.position && *time <= at.time);
+        let switches =
+            self.switches.get(&(stream.to_owned(), table.to_owned())).into_iter().flatten();
+        let switch =
+            switches.rev().find(|(position, time, _)| *position <= at.position && *time <= at.time);
         switch.is_some_and(|(_, _, visible)| *visible)
     }
 
-    fn record_visibility(&mut self, world: &World, stream: SourceTabletId, table: &str, (time, visible): (HybridTime, bool)) {
+    fn record_visibility(
+        &mut self,
+        world: &World,
+        stream: SourceTabletId,
+        table: &str,
+        (time, visible): (HybridTime, bool),
+    ) {
         let Some((name, _, _)) = self.streams.get(&stream) else { return };
         let (last, label) = (self.last, if visible { "shown" } else { "hidden" });
-        world.event((last, time, visible), || format!("{table} of {stream} {name} is {label} from {last} and {time} on"));
+        world.event((last, time, visible), || {
+            format!("{table} of {stream} {name} is {label} from {last} and {time} on")
+        });
         let switches = self.switches.entry((name.clone(), table.to_owned())).or_default();
         let reached = match (switches.last().is_some_and(|(_, _, visible)| *visible), visible) {
             (true, true) => "a table copied again is shown",
             (true, false) => "a table that was shown is hidden",
-            (false, true) if switches.iter().any(|(_, _, visible)| *visible) => "a table that was hidden is shown again",
+            (false, true) if switches.iter().any(|(_, _, visible)| *visible) => {
+                "a table that was hidden is shown again"
+            }
             _ => "",
         };
         if !reached.is_empty() {
@@ -77,7 +94,10 @@ impl LogWatch {
         (self.last, self.epoch) = (at, epoch);
         let entry = match Entry::decode(bytes) {
             Ok(entry) => entry,
-            Err(error) => return world.report_violation(format!("the entry at {at} cannot be read: {error}")),
+            Err(error) => {
+                return world
+                    .report_violation(format!("the entry at {at} cannot be read: {error}"));
+            }
         };
         for item in &entry.items {
             match item {
@@ -98,12 +118,19 @@ impl LogWatch {
                 }
                 Item::Report(report) => {
                     if let Some((_, checkpoint, _)) = self.streams.get_mut(&report.stream) {
-                        check_increases("a checkpoint", report.follows == *checkpoint && report.upto >= *checkpoint);
+                        check_increases(
+                            "a checkpoint",
+                            report.follows == *checkpoint && report.upto >= *checkpoint,
+                        );
                         *checkpoint = report.upto;
                     }
                 }
-                Item::CopyShown { stream, table, time, .. } => self.record_visibility(world, *stream, table, (*time, true)),
-                Item::CopyHidden { stream, table, time, .. } => self.record_visibility(world, *stream, table, (*time, false)),
+                Item::CopyShown { stream, table, time, .. } => {
+                    self.record_visibility(world, *stream, table, (*time, true))
+                }
+                Item::CopyHidden { stream, table, time, .. } => {
+                    self.record_visibility(world, *stream, table, (*time, false))
+                }
                 Item::StreamShown { .. } => {
                     world.reached("a stream that joined takes part");
                     world.notify_visibility_change();
@@ -114,7 +141,9 @@ impl LogWatch {
                     self.safe_time = *time;
                 }
                 Item::Decision { transaction, .. } if !self.decided.insert(*transaction) => {
-                    world.report_violation(format!("monotone: {transaction} is decided again at {at}"));
+                    world.report_violation(format!(
+                        "monotone: {transaction} is decided again at {at}"
+                    ));
                 }
                 _ => {}
             }

@@ -11,5 +11,6 @@ pub async fn violation(leader: Inspector, configured: BTreeSet<String>) -> Optio
     });
     // The leader may have exited in the meantime.
     let live = live.await.ok()?;
-    (live != configured).then(|| format!("named: the leader has {live:?}, and was told {configured:?}"))
+    (live != configured)
+        .then(|| format!("named: the leader has {live:?}, and was told {configured:?}"))
 }

@@ -6,6 +6,7 @@ use untorn::applier::ReadState;
 /// Returns the violation, if any.
 pub fn violation(state: &ReadState, log: &LogWatch) -> Option<String> {
     let durable = log.last();
-    let beyond = [state.latest, state.safe].into_iter().flatten().find(|point| point.position > durable)?;
+    let beyond =
+        [state.latest, state.safe].into_iter().flatten().find(|point| point.position > durable)?;
     Some(format!("shown: {beyond:?}, and the log is durable up to {durable} only"))
 }

@@ -1,4 +1,6 @@
-//! After a sweep has removed all versions that no reader can see, readers see the same as before, and nothing else is on disk. The check runs on a copy of a tablet's disk, with every reader at the end of the log.
+//! After a sweep has removed all versions that no reader can see, readers see the same as before,
+//! and nothing else is on disk. The check runs on a copy of a tablet's disk, with every reader at
+//! the end of the log.
 
 use crate::universe::storage::SimStore;
 use bytes::Bytes;
@@ -8,18 +10,22 @@ use tokio::task::JoinSet;
 use untorn::coordinator::{Decided, ReadPoint, Work};
 use untorn::mvcc::VersionMeta;
 use untorn::record::{
-    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
-    TableSchema, TransactionId, Write, WriteOp,
+    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
+    SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
 };
 use untorn::tablet::engine::{Engine, TabletOptions, start};
 use untorn::tablet::format::{StoredSwitch, StoredVersion, decode};
 use untorn::tablet::keys::{self, KeyKind, KeyReader, VersionKey};
 use untorn::tablet::memory::MemoryStore;
 use untorn::tablet::store::{Read, Store, StoreBatch};
-use untorn::tablet::{ApplyBatch, BranchWrites, ProvisionalBatch, ReadRequest, TabletError, TabletLeader};
+use untorn::tablet::{
+    ApplyBatch, BranchWrites, ProvisionalBatch, ReadRequest, TabletError, TabletLeader,
+};
 
-/// A table, a stream and a log that are new to the tablet. They receive filler writes, because writes drive the sweep.
-const FILLER: (TableId, SourceTabletId, &str) = (TableId(u32::MAX), SourceTabletId(u32::MAX), "swept");
+/// A table, a stream and a log that are new to the tablet. They receive filler writes, because
+/// writes drive the sweep.
+const FILLER: (TableId, SourceTabletId, &str) =
+    (TableId(u32::MAX), SourceTabletId(u32::MAX), "swept");
 /// Later than everything in a run.
 const LATER: HybridTime = HybridTime::from_micros(1 << 51);
 
@@ -57,19 +63,29 @@ pub async fn violation(disk: &SimStore) -> Result<Option<String>, TabletError> {
     }
     let left = versions(&copy)?;
     for (table, stream, time) in truncations(&copy)? {
-        // A truncation is retained for older rows. The check ignores that a copy with such rows may have emptied the table earlier.
-        let is_older = |(row_table, _, stamp): &Version| (*row_table, stamp.stream) == (table, stream) && stamp.time < time;
+        // A truncation is retained for older rows. The check ignores that a copy with such rows may
+        // have emptied the table earlier.
+        let is_older = |(row_table, _, stamp): &Version| {
+            (*row_table, stamp.stream) == (table, stream) && stamp.time < time
+        };
         if !left.iter().any(is_older) {
             return Ok(Some(format!(
-                "swept: a truncation of table {table} by {stream} at {time} stays, and nothing older"
+                "swept: a truncation of table {table} by {stream} at {time} stays, and nothing \
+                 older"
             )));
         }
     }
     for (table, row, stamp) in left {
-        // If a row moved between two streams within one transaction, the delete is retained alongside it.
-        let is_visible = before.get(&(table, row.clone())).is_some_and(|(_, visible_at, _)| *visible_at == stamp.time);
-        if table != FILLER.0 && !is_visible && !is_hidden(&copy, (table, stamp.stream), stamp.time)? {
-            return Ok(Some(format!("swept: {row:?} of table {table} stays as {stamp:?}, and nobody sees it")));
+        // If a row moved between two streams within one transaction, the delete is retained
+        // alongside it.
+        let is_visible = before
+            .get(&(table, row.clone()))
+            .is_some_and(|(_, visible_at, _)| *visible_at == stamp.time);
+        if table != FILLER.0 && !is_visible && !is_hidden(&copy, (table, stamp.stream), stamp.time)?
+        {
+            return Ok(Some(format!(
+                "swept: {row:?} of table {table} stays as {stamp:?}, and nobody sees it"
+            )));
         }
     }
     Ok(None)
@@ -88,7 +104,9 @@ fn versions(store: &MemoryStore) -> Result<Vec<Version>, TabletError> {
     store.scan(KeyKind::Version.space(), &from, &below).map(version).collect()
 }
 
-fn truncations(store: &MemoryStore) -> Result<Vec<(TableId, SourceTabletId, HybridTime)>, TabletError> {
+fn truncations(
+    store: &MemoryStore,
+) -> Result<Vec<(TableId, SourceTabletId, HybridTime)>, TabletError> {
     let (from, below) = KeyKind::Truncation.bounds();
     let truncation = |entry: Result<_, _>| {
         let (key, _): (Bytes, Bytes) = entry?;
@@ -99,14 +117,18 @@ fn truncations(store: &MemoryStore) -> Result<Vec<(TableId, SourceTabletId, Hybr
     store.scan(KeyKind::Truncation.space(), &from, &below).map(truncation).collect()
 }
 
-/// Whether a stream's write to a table at this time would become visible with a future copy. As far as a tablet knows, one may always come.
+/// Whether a stream's write to a table at this time would become visible with a future copy. As far
+/// as a tablet knows, one may always come.
 fn is_hidden(
     store: &MemoryStore,
     (table, stream): (TableId, SourceTabletId),
     time: HybridTime,
 ) -> Result<bool, TabletError> {
-    let [from, below] = [0, u64::MAX].map(|position| keys::switch(table, stream, LogPosition(position)));
-    let Some(last) = store.scan(KeyKind::TableSwitch.space(), &from, &below).last() else { return Ok(false) };
+    let [from, below] =
+        [0, u64::MAX].map(|position| keys::switch(table, stream, LogPosition(position)));
+    let Some(last) = store.scan(KeyKind::TableSwitch.space(), &from, &below).last() else {
+        return Ok(false);
+    };
     let last: StoredSwitch = decode("a turn", &last?.1)?;
     Ok(last.base.is_none() && last.time <= time)
 }
@@ -119,10 +141,15 @@ async fn read_visible(
     let at = ReadPoint { position, time: LATER };
     let mut visible = VisibleRows::new();
     for &table in tables {
-        let mut request = ReadRequest { table, at, key: None, after: None, history: false, max_bytes: 1 << 20 };
+        let mut request =
+            ReadRequest { table, at, key: None, after: None, history: false, max_bytes: 1 << 20 };
         loop {
             let page = tablet.read(request.clone()).await?;
-            visible.extend(page.rows.into_iter().map(|row| ((table, row.key), (row.row, row.time, row.stream))));
+            visible.extend(
+                page.rows
+                    .into_iter()
+                    .map(|row| ((table, row.key), (row.row, row.time, row.stream))),
+            );
             request.after = page.more_after;
             if request.after.is_none() {
                 break;
@@ -133,7 +160,11 @@ async fn read_visible(
 }
 
 /// Writes enough rows for the sweep to complete a full pass. Returns the resulting log position.
-async fn sweep(tablet: &Engine<MemoryStore>, received: LogPosition, versions: usize) -> Result<LogPosition, TabletError> {
+async fn sweep(
+    tablet: &Engine<MemoryStore>,
+    received: LogPosition,
+    versions: usize,
+) -> Result<LogPosition, TabletError> {
     let (table, stream, _) = FILLER;
     let (owner, through) = (Epoch(1), LogPosition(received.0 + 1));
     let column = Column { name: "k".into(), type_name: "text".into(), key: true };
@@ -152,7 +183,12 @@ async fn sweep(tablet: &Engine<MemoryStore>, received: LogPosition, versions: us
             puller: Epoch(1),
             follows: OpId::ZERO,
             upto: OpId::end_of_term(1),
-            schemas: vec![TableSchema { table, name: "public.swept".into(), version: 1, columns: vec![column] }],
+            schemas: vec![TableSchema {
+                table,
+                name: "public.swept".into(),
+                version: 1,
+                columns: vec![column],
+            }],
             branches: vec![BranchWrites { branch, xid: 0, writes, adopt: None }],
             rolled_back: Vec::new(),
             report_conflicts: false,
@@ -163,7 +199,15 @@ async fn sweep(tablet: &Engine<MemoryStore>, received: LogPosition, versions: us
     let work = vec![Decided { position: through, work }];
     let safe = Some(ReadPoint { position: through, time: LATER });
     tablet
-        .apply(ApplyBatch { owner, follows: received, through, safe, one_writer: false, awaited: Vec::new(), work })
+        .apply(ApplyBatch {
+            owner,
+            follows: received,
+            through,
+            safe,
+            one_writer: false,
+            awaited: Vec::new(),
+            work,
+        })
         .await?;
     Ok(through)
 }

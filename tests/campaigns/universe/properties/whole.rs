@@ -3,11 +3,13 @@
 use super::Snapshot;
 use crate::universe::history::MARKERS;
 
-/// Returns the violation, if any. Each marker contains the total number of its transaction's markers.
+/// Returns the violation, if any. Each marker contains the total number of its transaction's
+/// markers.
 pub fn violation(snapshot: &Snapshot) -> Option<String> {
     snapshot.table(MARKERS).find_map(|(id, [number, total])| {
         let count = snapshot.markers.get(&number.parse().ok()?)?;
-        (count.to_string() != *total)
-            .then(|| format!("whole: of transaction {number} {count} rows of {total} are seen ({id})"))
+        (count.to_string() != *total).then(|| {
+            format!("whole: of transaction {number} {count} rows of {total} are seen ({id})")
+        })
     })
 }

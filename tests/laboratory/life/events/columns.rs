@@ -18,7 +18,8 @@ fn add_column(draw: &mut Draw) -> Event {
 }
 
 fn add_default(draw: &mut Draw) -> Event {
-    let definition = draw.pick(&["text NOT NULL DEFAULT 'free'", "int DEFAULT 7", "float8 DEFAULT random()"]);
+    let definition =
+        draw.pick(&["text NOT NULL DEFAULT 'free'", "int DEFAULT 7", "float8 DEFAULT random()"]);
     add(draw, definition)
 }
 
@@ -56,11 +57,14 @@ fn widen(draw: &mut Draw) -> Event {
     event
 }
 
-/// Adds a column to the primary key, and inserts a row with an existing ID, which the old key would reject.
+/// Adds a column to the primary key, and inserts a row with an existing ID, which the old key would
+/// reject.
 fn wider_key(draw: &mut Draw) -> Event {
     let table = draw.table();
-    let sql = format!("SELECT lab.drop_key('{table}'); ALTER TABLE {table} ADD PRIMARY KEY (tenant, id)");
-    let twin = format!("INSERT INTO {table} (id, tenant) SELECT min(id), max(tenant) + 1 FROM {table}");
+    let sql =
+        format!("SELECT lab.drop_key('{table}'); ALTER TABLE {table} ADD PRIMARY KEY (tenant, id)");
+    let twin =
+        format!("INSERT INTO {table} (id, tenant) SELECT min(id), max(tenant) + 1 FROM {table}");
     event(table, [Migrate(On::All, sql), Write(On::All, twin)], [])
 }
 

@@ -17,7 +17,8 @@ pub const UNTORN: &str = "untorn";
 /// A name for `--only`, and the function that generates such an event.
 type Kind = (&'static str, fn(&mut Draw) -> Event);
 
-/// Kinds that may come before untorn's first start. Others rely on untorn having seen the state before them.
+/// Kinds that may come before untorn's first start. Others rely on untorn having seen the state
+/// before them.
 const EARLY: [&str; 4] = ["new-table", "empty-table", "function-index", "check-function"];
 
 fn kinds() -> Vec<Kind> {
@@ -97,7 +98,11 @@ impl Draw {
 
     /// Returns the SQL that must follow a `CREATE TABLE` on a source for the table to be published.
     fn publish(&self, table: &str) -> String {
-        if self.lists_tables() { format!("; ALTER PUBLICATION untorn ADD TABLE {table}") } else { String::new() }
+        if self.lists_tables() {
+            format!("; ALTER PUBLICATION untorn ADD TABLE {table}")
+        } else {
+            String::new()
+        }
     }
 
     /// Creates a table on a PostgreSQL replica, with the privileges that untorn needs.
@@ -114,16 +119,35 @@ impl Draw {
             return event(table, [Action::Migrate(On::All, sql)], []);
         }
         let first = self.source();
-        event(table, [Action::Migrate(On::One(first), sql.clone())], [Action::Migrate(On::AllBut(first), sql)])
+        event(
+            table,
+            [Action::Migrate(On::One(first), sql.clone())],
+            [Action::Migrate(On::AllBut(first), sql)],
+        )
     }
 
-    /// Makes a change, writes to the table under its temporary name, and reverts the change: either in one transaction, or with time in between.
-    fn change_and_revert(&mut self, subject: &str, change: String, meanwhile: &str, revert: String) -> Event {
+    /// Makes a change, writes to the table under its temporary name, and reverts the change: either
+    /// in one transaction, or with time in between.
+    fn change_and_revert(
+        &mut self,
+        subject: &str,
+        change: String,
+        meanwhile: &str,
+        revert: String,
+    ) -> Event {
         let on = self.one_or_all();
         if self.coin() {
-            return event(subject, [Action::Migrate(on, format!("{change}; {}; {revert}", write_sql(meanwhile)))], []);
+            return event(
+                subject,
+                [Action::Migrate(on, format!("{change}; {}; {revert}", write_sql(meanwhile)))],
+                [],
+            );
         }
-        event(subject, [Action::Migrate(on, change), write(on, meanwhile), self.pause()], [Action::Migrate(on, revert)])
+        event(
+            subject,
+            [Action::Migrate(on, change), write(on, meanwhile), self.pause()],
+            [Action::Migrate(on, revert)],
+        )
     }
 }
 

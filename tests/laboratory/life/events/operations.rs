@@ -34,7 +34,8 @@ fn restore(draw: &mut Draw) -> Event {
     let (source, table) = (draw.source(), draw.table());
     let on = On::One(source);
     // With a promotion on both sides of the restore, two histories have the same timeline number.
-    let (promoted_before, promoted_after) = draw.pick(&[(false, false), (false, false), (false, true), (true, true)]);
+    let (promoted_before, promoted_after) =
+        draw.pick(&[(false, false), (false, false), (false, true), (true, true)]);
     let unseen = draw.coin();
 
     let mut now = vec![TakeImage(source)];
@@ -67,7 +68,11 @@ fn open_transfer(draw: &mut Draw) -> Event {
     let (gid, first) = (draw.name("open"), draw.source());
     let prepare = format!("BEGIN; SELECT lab.insert('ledger', 1); PREPARE TRANSACTION '{gid}'");
     let commit = |on| Migrate(on, format!("COMMIT PREPARED '{gid}'"));
-    event("ledger", [Migrate(On::All, prepare), commit(On::One(first))], [commit(On::AllBut(first))])
+    event(
+        "ledger",
+        [Migrate(On::All, prepare), commit(On::One(first))],
+        [commit(On::AllBut(first))],
+    )
 }
 
 fn recopy(draw: &mut Draw) -> Event {

@@ -14,7 +14,8 @@ pub const KINDS: &[Kind] = &[
     ("revoke-at-replica", revoke_at_replica),
 ];
 
-/// Temporarily unpublishes a table. A listed table is dropped from the publication; any other is made unlogged, which a listed one cannot be.
+/// Temporarily unpublishes a table. A listed table is dropped from the publication; any other is
+/// made unlogged, which a listed one cannot be.
 fn unpublish(draw: &mut Draw) -> Event {
     let table = draw.table();
     if !draw.lists_tables() {
@@ -33,8 +34,10 @@ fn unpublish(draw: &mut Draw) -> Event {
 fn set_schema(draw: &mut Draw) -> Event {
     let table = draw.table();
     let moved = format!("attic.{table}");
-    let (change, revert) =
-        (format!("ALTER TABLE {table} SET SCHEMA attic"), format!("ALTER TABLE {moved} SET SCHEMA public"));
+    let (change, revert) = (
+        format!("ALTER TABLE {table} SET SCHEMA attic"),
+        format!("ALTER TABLE {moved} SET SCHEMA public"),
+    );
     draw.change_and_revert(table, change, &moved, revert)
 }
 
@@ -47,7 +50,12 @@ fn rename(draw: &mut Draw) -> Event {
 fn insert_only(draw: &mut Draw) -> Event {
     let table = draw.table();
     let publish = |operations| format!("ALTER PUBLICATION untorn SET (publish = '{operations}')");
-    draw.change_and_revert("publish", publish("insert"), table, publish("insert, update, delete, truncate"))
+    draw.change_and_revert(
+        "publish",
+        publish("insert"),
+        table,
+        publish("insert, update, delete, truncate"),
+    )
 }
 
 fn revoke(draw: &mut Draw) -> Event {
@@ -63,10 +71,18 @@ fn row_security(draw: &mut Draw) -> Event {
 /// Makes a table unreadable. Only a copy reads the table, so a migration that requires one follows.
 fn unreadable(draw: &mut Draw, table: &str, sql: String) -> Event {
     let migration = format!("ALTER TABLE {table} ADD {} int DEFAULT 1", draw.name("extra"));
-    event(table, [Migrate(draw.one_or_all(), sql), Migrate(On::All, migration), write(On::All, table)], [])
+    event(
+        table,
+        [Migrate(draw.one_or_all(), sql), Migrate(On::All, migration), write(On::All, table)],
+        [],
+    )
 }
 
 fn revoke_at_replica(draw: &mut Draw) -> Event {
     let (table, privilege) = (draw.table(), draw.pick(&["INSERT", "UPDATE", "DELETE", "ALL"]));
-    event(table, [AtReplica(format!("REVOKE {privilege} ON {table} FROM untorn")), write(On::All, table)], [])
+    event(
+        table,
+        [AtReplica(format!("REVOKE {privilege} ON {table} FROM untorn")), write(On::All, table)],
+        [],
+    )
 }

@@ -55,19 +55,31 @@ fn table_twice(draw: &mut Draw) -> Event {
 /// The source does not send a generated column, so an update does not identify its row.
 fn generated_key(draw: &mut Draw) -> Event {
     let (table, on) = (draw.name("paths"), draw.one_or_all());
-    let columns = "id bigint, level int GENERATED ALWAYS AS (id % 3) STORED, n int, PRIMARY KEY (level, id)";
+    let columns =
+        "id bigint, level int GENERATED ALWAYS AS (id % 3) STORED, n int, PRIMARY KEY (level, id)";
     let sql = format!("CREATE TABLE {table} ({columns})");
     let filled = format!("{sql}; SELECT lab.insert('{table}', 3){}", draw.publish(&table));
-    event(&table, [draw.create_at_replica(&table, &sql), Migrate(on, filled), draw.pause()], [write(on, &table)])
+    event(
+        &table,
+        [draw.create_at_replica(&table, &sql), Migrate(on, filled), draw.pause()],
+        [write(on, &table)],
+    )
 }
 
 /// Planning a query of the table inlines the function, which fails under an empty `search_path`.
 fn function_index(draw: &mut Draw) -> Event {
     let (table, inner, outer) = (draw.name("places"), draw.name("half"), draw.name("zone"));
     let function = |name: &str, body: &str| {
-        format!("CREATE FUNCTION {name}(bigint) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT {body}'")
+        format!(
+            "CREATE FUNCTION {name}(bigint) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT \
+             {body}'"
+        )
     };
-    let functions = format!("{}; {}", function(&inner, "$1 / 2"), function(&outer, &format!("{inner}($1) + 1")));
+    let functions = format!(
+        "{}; {}",
+        function(&inner, "$1 / 2"),
+        function(&outer, &format!("{inner}($1) + 1"))
+    );
     let mut event = create(draw, On::All, &table, COLUMNS);
     let index = format!("{functions}; CREATE INDEX ON {table} ({outer}(id))");
     event.now.extend([Migrate(On::All, index), write(On::All, &table)]);
@@ -84,7 +96,9 @@ fn check_function(draw: &mut Draw) -> Event {
          CREATE TABLE {amounts} ({COLUMNS}, CHECK ({known}(id)))"
     );
     let both = format!("{first}; {second}{}{}", draw.publish(&units), draw.publish(&amounts));
-    let rows = format!("SELECT lab.insert('{units}', 1); INSERT INTO {amounts} SELECT max(id), 1, 1 FROM {units}");
+    let rows = format!(
+        "SELECT lab.insert('{units}', 1); INSERT INTO {amounts} SELECT max(id), 1, 1 FROM {units}"
+    );
     let now = [
         draw.create_at_replica(&units, &first),
         draw.create_at_replica(&amounts, &second),
@@ -99,7 +113,8 @@ fn new_partition(draw: &mut Draw) -> Event {
     let (partition, month) = (draw.name("events"), draw.number);
     let sql = format!("CREATE TABLE {partition} PARTITION OF events FOR VALUES IN ({month})");
     let at_replica = draw.coin().then(|| draw.create_at_replica(&partition, &sql));
-    let mut event = draw.roll_out("events", format!("{sql}; ALTER TABLE events ALTER month SET DEFAULT {month}"));
+    let mut event = draw
+        .roll_out("events", format!("{sql}; ALTER TABLE events ALTER month SET DEFAULT {month}"));
     event.now.splice(0..0, at_replica);
     event.later.push(write(On::All, "events"));
     event
@@ -109,18 +124,27 @@ fn new_partition(draw: &mut Draw) -> Event {
 fn swap(draw: &mut Draw) -> Event {
     let (table, shadow, on) = (draw.table(), draw.name("shadow"), draw.one_or_all());
     let sql = format!(
-        "LOCK {table}; CREATE TABLE {shadow} (LIKE {table} INCLUDING ALL); INSERT INTO {shadow} TABLE {table}; \
-         DROP TABLE {table}; ALTER TABLE {shadow} RENAME TO {table}"
+        "LOCK {table}; CREATE TABLE {shadow} (LIKE {table} INCLUDING ALL); INSERT INTO {shadow} \
+         TABLE {table}; DROP TABLE {table}; ALTER TABLE {shadow} RENAME TO {table}"
     );
     event(table, [Migrate(on, sql), write(on, table)], [])
 }
 
-/// Drops and recreates `totals`. No migration alters that table, so it still matches the other sources.
+/// Drops and recreates `totals`. No migration alters that table, so it still matches the other
+/// sources.
 fn recreate(draw: &mut Draw) -> Event {
     let on = draw.one_or_all();
-    let create = format!("CREATE TABLE totals ({COLUMNS}){}; {}", draw.publish("totals"), write_sql("totals"));
+    let create = format!(
+        "CREATE TABLE totals ({COLUMNS}){}; {}",
+        draw.publish("totals"),
+        write_sql("totals")
+    );
     let gap = draw.pick(&[0, 6_000]);
-    event("totals", [Migrate(on, "DROP TABLE IF EXISTS totals".to_owned()), Wait(gap)], [Migrate(on, create)])
+    event(
+        "totals",
+        [Migrate(on, "DROP TABLE IF EXISTS totals".to_owned()), Wait(gap)],
+        [Migrate(on, create)],
+    )
 }
 
 fn drop_table(draw: &mut Draw) -> Event {

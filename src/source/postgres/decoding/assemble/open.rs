@@ -12,7 +12,8 @@ impl TransactionAssembler {
         self.block.or(self.current.as_ref().map(OpenTransaction::xid))
     }
 
-    /// Makes the transaction's ordinary COMMIT a branch of this gid's transaction. That COMMIT follows all PREPAREs of the other branches.
+    /// Makes the transaction's ordinary COMMIT a branch of this gid's transaction. That COMMIT
+    /// follows all PREPAREs of the other branches.
     pub fn join(&mut self, gid: &str) {
         let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
         if let Some(open) = self.active_transaction() {
@@ -24,7 +25,13 @@ impl TransactionAssembler {
     ///
     /// # Errors
     /// Same as [`TransactionAssembler::message`].
-    pub fn leave_out_change(&mut self, relation: u32, change: Change, cause: UnreadableChange) -> Result<(), String> {
-        self.layout(relation)?.map_or(Ok(()), |layout| self.leave_out(change.sub_xid, &layout, cause))
+    pub fn leave_out_change(
+        &mut self,
+        relation: u32,
+        change: Change,
+        cause: UnreadableChange,
+    ) -> Result<(), String> {
+        self.layout(relation)?
+            .map_or(Ok(()), |layout| self.leave_out(change.sub_xid, &layout, cause))
     }
 }

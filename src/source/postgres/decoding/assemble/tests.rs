@@ -28,7 +28,11 @@ struct Harness {
 
 impl Harness {
     fn new() -> Self {
-        Self::resume(&Resume { stream: SourceTabletId(3), after: OpId::end_of_term(100), ..Resume::default() })
+        Self::resume(&Resume {
+            stream: SourceTabletId(3),
+            after: OpId::end_of_term(100),
+            ..Resume::default()
+        })
     }
 
     fn resume(resume: &Resume) -> Self {
@@ -59,12 +63,18 @@ impl Harness {
                 StreamEvent::Batch(batch) => batch,
                 StreamEvent::Dropped(dropped) => {
                     assert_eq!(dropped.connection, 9);
-                    let sub_xid = dropped.sub_xid.map(|sub_xid| format!("/{sub_xid}")).unwrap_or_default();
+                    let sub_xid =
+                        dropped.sub_xid.map(|sub_xid| format!("/{sub_xid}")).unwrap_or_default();
                     output.push(format!("drop {}{sub_xid}", dropped.xid));
                     continue;
                 }
                 StreamEvent::Chunk(chunk) => {
-                    output.push(format!("chunk {}/{} of {}", chunk.xid, chunk.sub_xid, chunk.writes.len()));
+                    output.push(format!(
+                        "chunk {}/{} of {}",
+                        chunk.xid,
+                        chunk.sub_xid,
+                        chunk.writes.len()
+                    ));
                     self.chunks.push(chunk);
                     continue;
                 }
@@ -74,7 +84,10 @@ impl Harness {
             for origin in &batch.adopted {
                 let (connection, xid, records) = (origin.connection, origin.xid, origin.records);
                 assert_eq!(connection, 9);
-                output.push(format!("{} adopts {records} of {xid} without {:?}", origin.opened, origin.rolled_back));
+                output.push(format!(
+                    "{} adopts {records} of {xid} without {:?}",
+                    origin.opened, origin.rolled_back
+                ));
             }
             let schemas = |record: &Record| matches!(record, Record::Schema(_));
             for (at, record) in batch.records.into_iter().filter(|(_, record)| !schemas(record)) {
@@ -108,14 +121,29 @@ fn describe(record: &Record) -> String {
             let prepared = if prepared_at.is_some() { " prepared" } else { "" };
             format!("{transaction}{prepared} applying {}{label}", records.unwrap())
         }
-        Record::Commit { transaction, branch: Some(branch), involved: Involved::Discovered, .. } => {
+        Record::Commit {
+            transaction,
+            branch: Some(branch),
+            involved: Involved::Discovered,
+            ..
+        } => {
             format!("{transaction} commit {branch}")
         }
-        Record::Commit { transaction, branch: Some(branch), involved: Involved::OnlyThisStream, .. } => {
-            assert_eq!(branch.opened.index, 1, "it ends its own branch, which opened at its first record");
+        Record::Commit {
+            transaction,
+            branch: Some(branch),
+            involved: Involved::OnlyThisStream,
+            ..
+        } => {
+            assert_eq!(
+                branch.opened.index, 1,
+                "it ends its own branch, which opened at its first record"
+            );
             format!("{transaction} commit")
         }
-        Record::Aborted { transaction, branch: Some(branch) } => format!("{transaction} aborted {branch}"),
+        Record::Aborted { transaction, branch: Some(branch) } => {
+            format!("{transaction} aborted {branch}")
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -137,15 +165,35 @@ fn commit(end_lsn: u64) -> Message {
 }
 
 fn begin_prepare(end_lsn: u64, gid: &str) -> Message {
-    Message::BeginPrepare { prepare_lsn: end_lsn - 8, end_lsn, timestamp: 0, xid: 1, gid: gid.into() }
+    Message::BeginPrepare {
+        prepare_lsn: end_lsn - 8,
+        end_lsn,
+        timestamp: 0,
+        xid: 1,
+        gid: gid.into(),
+    }
 }
 
 fn prepare(end_lsn: u64, gid: &str) -> Message {
-    Message::Prepare { flags: 0, prepare_lsn: end_lsn - 8, end_lsn, timestamp: 0, xid: 1, gid: gid.into() }
+    Message::Prepare {
+        flags: 0,
+        prepare_lsn: end_lsn - 8,
+        end_lsn,
+        timestamp: 0,
+        xid: 1,
+        gid: gid.into(),
+    }
 }
 
 fn commit_prepared(end_lsn: u64, gid: &str) -> Message {
-    Message::CommitPrepared { flags: 0, commit_lsn: end_lsn - 8, end_lsn, timestamp: 0, xid: 1, gid: gid.into() }
+    Message::CommitPrepared {
+        flags: 0,
+        commit_lsn: end_lsn - 8,
+        end_lsn,
+        timestamp: 0,
+        xid: 1,
+        gid: gid.into(),
+    }
 }
 
 fn rollback_prepared(rollback_end_lsn: u64, gid: &str) -> Message {
@@ -188,7 +236,12 @@ fn stream_abort(xid: u32, subtransaction_xid: u32) -> Message {
 fn an_ordinary_transaction_takes_the_end_position_of_its_commit() {
     let mut harness = Harness::new();
     harness.send([begin(7, 190), insert("1"), insert("2"), commit(200)]);
-    let expected = ["200.1 a:7 put v1 t1(1)", "200.2 a:7 put v1 t1(2)", "200.3 a:7 applying 2", "200.4 a:7 commit"];
+    let expected = [
+        "200.1 a:7 put v1 t1(1)",
+        "200.2 a:7 put v1 t1(2)",
+        "200.3 a:7 applying 2",
+        "200.4 a:7 commit",
+    ];
     assert_eq!(harness.output(), expected);
     assert_eq!(harness.upto, OpId::end_of_term(200));
 }
@@ -242,7 +295,12 @@ fn a_branch_is_found_by_its_full_gid_also_after_a_restart() {
     };
     let open_branches = vec![open("pay@a", 200), open("pay@b", 210)];
     let after = OpId::end_of_term(210);
-    let mut harness = Harness::resume(&Resume { stream: SourceTabletId(3), after, open_branches, ..Resume::default() });
+    let mut harness = Harness::resume(&Resume {
+        stream: SourceTabletId(3),
+        after,
+        open_branches,
+        ..Resume::default()
+    });
     harness.send([commit_prepared(220, "pay@b"), rollback_prepared(230, "pay@a")]);
     assert_eq!(harness.output(), ["220.1 pay commit s3@210.1", "230.1 pay aborted s3@200.1"]);
 }
@@ -253,7 +311,8 @@ fn a_late_prepare_takes_the_position_of_its_commit() {
     harness.send([begin(7, 190), insert("1"), commit(200)]).send(prepared(90, "late", "2"));
     assert_eq!(harness.output().len(), 3, "the PREPARE is kept");
     harness.send([commit_prepared(210, "late")]);
-    let expected = ["210.1 late put v1 t1(2)", "210.2 late prepared applying 1", "210.3 late commit s3@210.1"];
+    let expected =
+        ["210.1 late put v1 t1(2)", "210.2 late prepared applying 1", "210.3 late commit s3@210.1"];
     assert_eq!(harness.output(), expected);
 }
 
@@ -267,10 +326,14 @@ fn resent_transactions_are_dropped() {
         applying: true,
     };
     let after = OpId::end_of_term(100);
-    let resume = Resume { stream: SourceTabletId(3), after, open_branches: vec![open], ..Resume::default() };
+    let resume =
+        Resume { stream: SourceTabletId(3), after, open_branches: vec![open], ..Resume::default() };
     let mut harness = Harness::resume(&resume);
     harness.send([begin(7, 70), insert("1"), commit(80)]);
-    harness.send(prepared(85, "ended", "2")).send(prepared(90, "open", "3")).send([commit_prepared(95, "ended")]);
+    harness
+        .send(prepared(85, "ended", "2"))
+        .send(prepared(90, "open", "3"))
+        .send([commit_prepared(95, "ended")]);
     assert_eq!(harness.output(), [""; 0]);
     harness.send([commit_prepared(110, "open")]);
     assert_eq!(harness.output(), ["110.1 open commit s3@90.1"]);
@@ -306,13 +369,20 @@ fn a_streamed_transaction_is_staged_and_adopted_at_its_end() {
         "210.7 a:7 commit",
     ];
     assert_eq!(harness.output(), expected);
-    let order: Vec<u64> = harness.chunks.iter().flat_map(|chunk| &chunk.writes).map(|write| write.at.index).collect();
-    assert_eq!(order, [1, 2, 3, 4, 5], "a later write of a key wins, whichever sub-transaction made it");
+    let order: Vec<u64> =
+        harness.chunks.iter().flat_map(|chunk| &chunk.writes).map(|write| write.at.index).collect();
+    assert_eq!(
+        order,
+        [1, 2, 3, 4, 5],
+        "a later write of a key wins, whichever sub-transaction made it"
+    );
 }
 
 /// An update that changes the key and leaves the body as it was.
 fn moved(from: &str, to: &str) -> Message {
-    let column = |id: &str, body: ColumnData| TupleData::new(vec![ColumnData::text(id.as_bytes().to_vec()), body]);
+    let column = |id: &str, body: ColumnData| {
+        TupleData::new(vec![ColumnData::text(id.as_bytes().to_vec()), body])
+    };
     Message::Update {
         relation_id: ACCOUNTS,
         old_tuple: Some(column(from, ColumnData::null())),
@@ -325,7 +395,14 @@ fn moved(from: &str, to: &str) -> Message {
 fn a_row_that_is_filled_from_another_key_starts_a_chunk() {
     let mut harness = Harness::new();
     harness.send([begin(6, 140), insert("0"), commit(150)]);
-    harness.send([begin(7, 190), insert("1"), moved("1", "2"), insert("3"), moved("2", "4"), commit(200)]);
+    harness.send([
+        begin(7, 190),
+        insert("1"),
+        moved("1", "2"),
+        insert("3"),
+        moved("2", "4"),
+        commit(200),
+    ]);
     let expected = [
         "150.1 a:6 put v1 t1(0)",
         "150.2 a:6 applying 1",
@@ -342,7 +419,8 @@ fn a_row_that_is_filled_from_another_key_starts_a_chunk() {
     assert_eq!(heads, [false, true, true]);
 }
 
-/// Chunks may be applied one at a time, and a replica may treat both keys as equal, or have another unique column.
+/// Chunks may be applied one at a time, and a replica may treat both keys as equal, or have another
+/// unique column.
 #[test]
 fn a_row_s_old_key_and_its_new_one_stay_in_one_chunk() {
     let mut harness = Harness::new();
@@ -362,12 +440,22 @@ fn a_row_is_not_filled_from_what_was_rolled_back_before_it() {
     let change = Change { sub_xid: 9, ..Change::default() };
     harness.assembler.message(change, HybridTime::MIN, moved("1", "2")).unwrap();
     harness.send([Message::StreamStop]);
-    assert_eq!(harness.output(), ["chunk 7/7 of 1", "chunk 7/8 of 1", "drop 7/8", "chunk 7/9 of 2"]);
+    assert_eq!(
+        harness.output(),
+        ["chunk 7/7 of 1", "chunk 7/8 of 1", "drop 7/8", "chunk 7/9 of 2"]
+    );
     assert_eq!(harness.chunks[2].rolled_back, [8]);
 }
 
 fn stream_prepare(xid: u32, end_lsn: u64, gid: &str) -> Message {
-    Message::StreamPrepare { flags: 0, prepare_lsn: end_lsn - 8, end_lsn, timestamp: 0, xid, gid: gid.into() }
+    Message::StreamPrepare {
+        flags: 0,
+        prepare_lsn: end_lsn - 8,
+        end_lsn,
+        timestamp: 0,
+        xid,
+        gid: gid.into(),
+    }
 }
 
 #[test]
@@ -378,7 +466,11 @@ fn a_streamed_transaction_that_is_prepared_becomes_a_branch() {
     let output = harness.output();
     assert_eq!(
         output[1..],
-        ["200.1 adopts 1 of 7 without []", "200.2 large prepared applying 1", "210.1 large commit s3@200.1"]
+        [
+            "200.1 adopts 1 of 7 without []",
+            "200.2 large prepared applying 1",
+            "210.1 large commit s3@200.1"
+        ]
     );
 }
 
@@ -422,12 +514,26 @@ fn a_large_non_streamed_transaction_is_staged_too() {
         let tuple = TupleData::new(vec![ColumnData::text(id.as_bytes().to_vec()), body]);
         Message::Insert { relation_id: ACCOUNTS, tuple }
     };
-    harness.send([begin(7, 190), insert("1"), long("3"), long("4"), long("5"), long("6"), insert("2"), commit(200)]);
+    harness.send([
+        begin(7, 190),
+        insert("1"),
+        long("3"),
+        long("4"),
+        long("5"),
+        long("6"),
+        insert("2"),
+        commit(200),
+    ]);
     let output = harness.output();
     assert_eq!(output[..2], ["chunk 7/7 of 3", "chunk 7/7 of 2"]);
     assert_eq!(
         output[2..],
-        ["chunk 7/7 of 1", "200.1 adopts 6 of 7 without []", "200.7 a:7 applying 6", "200.8 a:7 commit"]
+        [
+            "chunk 7/7 of 1",
+            "200.1 adopts 6 of 7 without []",
+            "200.7 a:7 applying 6",
+            "200.8 a:7 commit"
+        ]
     );
 }
 
@@ -436,7 +542,14 @@ fn columns_that_a_transaction_changes_are_its_own_until_it_commits() {
     let mut harness = Harness::new();
     harness.send([Message::StreamStart { xid: 7, first_segment: true }]);
     harness.assembler.relation(ACCOUNTS, layout(ACCOUNTS, 2));
-    harness.send([insert("1"), Message::StreamStop, begin(9, 190), insert("2"), commit(200), stream_commit(7, 210)]);
+    harness.send([
+        insert("1"),
+        Message::StreamStop,
+        begin(9, 190),
+        insert("2"),
+        commit(200),
+        stream_commit(7, 210),
+    ]);
     harness.send([begin(10, 215), insert("3"), commit(220)]);
     let output = harness.output();
     assert!(output.contains(&"200.1 a:9 put v1 t1(2)".into()), "{output:?}");
@@ -505,13 +618,21 @@ fn truncate_is_one_write_per_table() {
 #[test]
 fn a_row_without_a_key_has_the_same_one_whenever_it_is_sent() {
     let keys = |connection: u64, streamed: bool| {
-        let mut assembler = TransactionAssembler::new("a", GidPattern::default(), connection, &Resume::default());
+        let mut assembler =
+            TransactionAssembler::new("a", GidPattern::default(), connection, &Resume::default());
         assembler.relation(EVENTS, layout(EVENTS, 1));
         let mut send = |wal_at, message| {
             assembler.message(Change { wal_at, sub_xid: 7 }, HybridTime::MIN, message).unwrap();
         };
         let row = || Message::Insert { relation_id: EVENTS, tuple: tuple("same") };
-        send(0, if streamed { Message::StreamStart { xid: 7, first_segment: true } } else { begin(7, 190) });
+        send(
+            0,
+            if streamed {
+                Message::StreamStart { xid: 7, first_segment: true }
+            } else {
+                begin(7, 190)
+            },
+        );
         for wal_at in [10, 10, 20] {
             send(wal_at, row());
         }
@@ -523,7 +644,9 @@ fn a_row_without_a_key_has_the_same_one_whenever_it_is_sent() {
                 StreamEvent::Chunk(chunk) => chunk.writes,
                 StreamEvent::Dropped(dropped) => panic!("{dropped:?}"),
                 StreamEvent::Batch(batch) => {
-                    let write = |(_, record)| if let Record::Write { write, .. } = record { Some(write) } else { None };
+                    let write = |(_, record)| {
+                        if let Record::Write { write, .. } = record { Some(write) } else { None }
+                    };
                     batch.records.into_iter().filter_map(write).collect()
                 }
             };
@@ -555,7 +678,10 @@ fn unreplicable_changes_are_reported_at_the_end_of_their_transaction() {
     let mut harness = Harness::new();
     harness.send([begin(7, 190), insert("1"), narrow(), narrow()]);
     let left_out = harness.assembler.left_out(&commit(200));
-    let [(UnreplicableChange { table, cause, is_row_specific: false }, Some(end))] = &left_out[..] else { panic!("{left_out:?}") };
+    let [(UnreplicableChange { table, cause, is_row_specific: false }, Some(end))] = &left_out[..]
+    else {
+        panic!("{left_out:?}")
+    };
     assert_eq!((table.as_str(), *end), ("public.accounts", OpId::end_of_term(200)));
     assert!(cause.message.contains("public.accounts: 0 columns"), "{cause}");
     // Nothing is reported for a transaction that was already processed or was rolled back.
@@ -594,16 +720,26 @@ fn history(steps: &[Step]) -> Vec<(u64, Vec<Message>)> {
     for step in steps {
         end += 10;
         match step {
-            Step::Ordinary => sent.push((end, vec![begin(end as u32, end - 8), insert(&end.to_string()), commit(end)])),
+            Step::Ordinary => sent.push((
+                end,
+                vec![begin(end as u32, end - 8), insert(&end.to_string()), commit(end)],
+            )),
             Step::Prepare => {
                 // A gid that has ended may be used again at once.
-                let gid = (0..).map(|number| format!("g{number}")).find(|gid| !open.contains(gid)).unwrap();
+                let gid = (0..)
+                    .map(|number| format!("g{number}"))
+                    .find(|gid| !open.contains(gid))
+                    .unwrap();
                 sent.push((end, prepared(end, &gid, &end.to_string()).into()));
                 open.push(gid);
             }
             Step::End(which, commits) if !open.is_empty() => {
                 let gid = open.remove(which % open.len());
-                let message = if *commits { commit_prepared(end, &gid) } else { rollback_prepared(end, &gid) };
+                let message = if *commits {
+                    commit_prepared(end, &gid)
+                } else {
+                    rollback_prepared(end, &gid)
+                };
                 sent.push((end, vec![message]));
             }
             Step::End(..) => {}
@@ -613,7 +749,8 @@ fn history(steps: &[Step]) -> Vec<(u64, Vec<Message>)> {
 }
 
 proptest! {
-    /// Wherever a connection is interrupted, and from whichever position at or before the checkpoint the server resends, the records equal those of an uninterrupted connection.
+    /// Wherever a connection is interrupted, and from whichever position at or before the
+    /// checkpoint the server resends, the records equal those of an uninterrupted connection.
     #[test]
     fn an_interrupted_connection_changes_nothing(steps in steps(), cut: usize, again: usize) {
         let history = history(&steps);

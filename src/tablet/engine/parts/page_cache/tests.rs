@@ -1,6 +1,7 @@
-//! Compares the cache with the stored versions, while a writer's steps are interleaved with the reader's.
+//! Compares the cache with the stored versions, while a writer's steps are interleaved with the
+//! reader's.
 
-use super::{ScanOutput, PageCache, RowReader, Scan, WriteSet};
+use super::{PageCache, RowReader, Scan, ScanOutput, WriteSet};
 use crate::coordinator::ReadPoint;
 use crate::record::{HybridTime, Key, LogPosition, PackedRow, SourceTabletId, TableId};
 use crate::tablet::Result;
@@ -26,7 +27,9 @@ struct View<'a> {
 impl RowReader for View<'_> {
     fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result {
         let mut resolved = None;
-        for (version, has_row) in self.versions.range(from..).take_while(|(version, _)| &version[..] < below) {
+        for (version, has_row) in
+            self.versions.range(from..).take_while(|(version, _)| &version[..] < below)
+        {
             let VersionKey { row: key, time, .. } = VersionKey::parse(version).unwrap();
             self.scanned.set(self.scanned.get() + 1);
             if time > self.at {
@@ -56,7 +59,12 @@ impl Writer {
             match self.writing.take() {
                 None => {
                     let key = Key::from_columns([&[self.rng.random_range(0..KEYS)][..]]);
-                    let version = keys::version(TABLE, &key.0, HybridTime::from_u64(self.received + 1), SourceTabletId(0));
+                    let version = keys::version(
+                        TABLE,
+                        &key.0,
+                        HybridTime::from_u64(self.received + 1),
+                        SourceTabletId(0),
+                    );
                     let written = cache.writing([&version[..]].into_iter());
                     self.writing = Some((written, [(version, self.rng.random_bool(0.7))].into()));
                 }
@@ -78,9 +86,14 @@ fn cached_scans_match_the_store_and_read_far_less() {
     let (cached, plain, mut single_rows) = (Cell::new(0), Cell::new(0), 0);
     for seed in 0..60 {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let (cache, mut truncations) = (PageCache::new(if seed % 4 == 0 { 3_000 } else { 1 << 20 }), Arc::default());
-        let writer =
-            RefCell::new(Writer { rng: rng.clone(), versions: Versions::new(), received: 0, writing: None });
+        let (cache, mut truncations) =
+            (PageCache::new(if seed % 4 == 0 { 3_000 } else { 1 << 20 }), Arc::default());
+        let writer = RefCell::new(Writer {
+            rng: rng.clone(),
+            versions: Versions::new(),
+            received: 0,
+            writing: None,
+        });
         for _ in 0..100 {
             if rng.random_bool(0.02) {
                 truncations = Arc::default();
@@ -93,7 +106,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
                 at: ReadPoint { position: LogPosition(0), time },
                 truncations: Arc::clone(&truncations),
             };
-            let view = |scanned| View { versions: writer.borrow().versions.clone(), at: time, scanned };
+            let view =
+                |scanned| View { versions: writer.borrow().versions.clone(), at: time, scanned };
             let open = || {
                 writer.borrow_mut().steps(&cache);
                 let view = view(&cached);
@@ -108,22 +122,35 @@ fn cached_scans_match_the_store_and_read_far_less() {
                 page.iter().for_each(|row| collected.push(row));
                 more = page.more;
             }
-            let ((from, below), mut stored) = (keys::table_versions(TABLE), ScanOutput::up_to(usize::MAX));
+            let ((from, below), mut stored) =
+                (keys::table_versions(TABLE), ScanOutput::up_to(usize::MAX));
             view(&plain).rows(from, &below, &mut stored).unwrap();
             assert_eq!(collected, stored.rows, "seed {seed}");
             writer.borrow_mut().steps(&cache);
-            let later = Scan { at: ReadPoint { time: HybridTime::from_u64(writer.borrow().received), ..scan.at }, ..scan };
+            let later = Scan {
+                at: ReadPoint { time: HybridTime::from_u64(writer.borrow().received), ..scan.at },
+                ..scan
+            };
             let key = Key::from_columns([&[rng.random_range(0..KEYS)][..]]);
             if let Some(row) = cache.row(&later, &key.0) {
-                let ((from, below), mut stored) =
-                    (keys::row_versions(TABLE, &key.0, later.at.time), ScanOutput::up_to(usize::MAX));
+                let ((from, below), mut stored) = (
+                    keys::row_versions(TABLE, &key.0, later.at.time),
+                    ScanOutput::up_to(usize::MAX),
+                );
                 View { at: later.at.time, ..view(&plain) }.rows(from, &below, &mut stored).unwrap();
                 assert_eq!(row, stored.rows, "seed {seed}");
                 single_rows += 1;
             }
             let pages = cache.pages.lock();
-            let sizes = pages.tables.values().flat_map(BTreeMap::values).map(|page| page.cached.as_ref().unwrap().bytes());
-            assert!(pages.bytes == sizes.sum::<usize>() && pages.bytes <= cache.capacity_bytes, "seed {seed}");
+            let sizes = pages
+                .tables
+                .values()
+                .flat_map(BTreeMap::values)
+                .map(|page| page.cached.as_ref().unwrap().bytes());
+            assert!(
+                pages.bytes == sizes.sum::<usize>() && pages.bytes <= cache.capacity_bytes,
+                "seed {seed}"
+            );
         }
     }
     assert!(single_rows > 1_000, "{single_rows} single rows were cached");
