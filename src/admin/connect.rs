@@ -308,9 +308,7 @@ impl ConnectReport {
                 Ok(places) => {
                     places.servers().iter().for_each(|server| placed[*server].push(table.clone()))
                 }
-                Err(PlacementError { key, what, remedy: mend }) => {
-                    self.faults.push(&key, what, mend)
-                }
+                Err(PlacementError { key, what, remedy }) => self.faults.push(&key, what, remedy),
             }
         }
         for (i, (server, placed)) in config.servers.iter().zip(placed).enumerate() {
@@ -340,8 +338,8 @@ impl ConnectReport {
     }
 
     fn add_findings(&mut self, key: &str, findings: &[Finding]) {
-        for Finding { is_error: fault, text, sql } in findings {
-            let remedy = match (sql.is_empty(), fault) {
+        for Finding { is_error, text, sql } in findings {
+            let remedy = match (sql.is_empty(), is_error) {
                 (false, _) => "run there:",
                 (true, true) => "change it at the server",
                 (true, false) => "untorn runs anyway",
@@ -352,7 +350,7 @@ impl ConnectReport {
                 mend: remedy.to_owned(),
                 sql: sql.clone(),
             };
-            if *fault { self.faults.add(entry) } else { self.warnings.add(entry) }
+            if *is_error { self.faults.add(entry) } else { self.warnings.add(entry) }
         }
     }
 

@@ -106,10 +106,8 @@ fn retry_summary(Retried { tablets, streams, copies }: Retried) -> String {
     }
 }
 
-fn skip_summary(
-    Skipped { transaction, dependents, left_out, was_visible: was_shown }: Skipped,
-) -> String {
-    if was_shown {
+fn skip_summary(Skipped { transaction, dependents, left_out, was_visible }: Skipped) -> String {
+    if was_visible {
         return format!("accepted: {}", transaction.source_id);
     }
     let dependents =

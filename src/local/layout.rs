@@ -189,7 +189,7 @@ impl LocalLayout {
         Ok(Key::from_columns(sorted.iter().map(|bytes| &bytes[..])))
     }
 
-    fn write(&self, cells: &Cells<'_>, deletes: bool) -> Result<LocalWrite, LocalError> {
+    fn write(&self, cells: &Cells<'_>, is_delete: bool) -> Result<LocalWrite, LocalError> {
         let bytes = cells.iter().flatten().map(|text| text.len()).sum();
         let key = self.encode_key(cells)?;
         self.check_size("row", bytes, LOCAL_ROW_BYTES_MAX)?;
@@ -199,12 +199,7 @@ impl LocalLayout {
             cells.iter().map(|cell| cell.as_deref().map(str::as_bytes)),
             &mut row,
         );
-        Ok(LocalWrite {
-            table: self.id(),
-            key: key.0[..].into(),
-            row: row[..].into(),
-            is_delete: deletes,
-        })
+        Ok(LocalWrite { table: self.id(), key: key.0[..].into(), row: row[..].into(), is_delete })
     }
 
     fn check_size(&self, what: &str, bytes: usize, limit: usize) -> Result<(), LocalError> {

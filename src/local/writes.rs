@@ -116,10 +116,10 @@ impl Writes {
         if savepoint == Savepoint::default() {
             *self = Self { last_savepoint: self.last_savepoint, ..Self::default() };
         }
-        while let Some(Undo { table_index: place, key, earlier, .. }) =
+        while let Some(Undo { table_index, key, earlier, .. }) =
             self.undos.pop_if(|undo| undo.after >= savepoint)
         {
-            let (writes, key_bytes) = (Arc::make_mut(&mut self.tables[place].1), key.len());
+            let (writes, key_bytes) = (Arc::make_mut(&mut self.tables[table_index].1), key.len());
             let removed = match earlier {
                 Some(earlier) => writes.insert(key, earlier),
                 None => writes.remove(&key),

@@ -63,7 +63,7 @@ impl<'a> PackedCells<'a> {
     #[must_use]
     pub fn of(mut rest: &'a [u8]) -> Self {
         let head = take_varint(&mut rest).zip(take_varint(&mut rest));
-        head.map(|(version, left)| Self { schema_version: version as u32, remaining: left, rest })
+        head.map(|(version, remaining)| Self { schema_version: version as u32, remaining, rest })
             .unwrap_or_default()
     }
 

@@ -78,12 +78,12 @@ impl<L: TransactionLog> Unreliable<L> {
 
     fn fault(&mut self) -> Fault {
         let at = self.rng.random::<f64>();
-        let FaultRates { lost_request, lost_response: lost_answer, late } = self.faults;
+        let FaultRates { lost_request, lost_response, late } = self.faults;
         if at < lost_request {
             Fault::LostRequest { known: self.rng.random() }
-        } else if at < lost_request + lost_answer {
+        } else if at < lost_request + lost_response {
             Fault::LostResponse
-        } else if at < lost_request + lost_answer + late {
+        } else if at < lost_request + lost_response + late {
             Fault::Late
         } else {
             Fault::None

@@ -241,8 +241,7 @@ pub fn run(options: &Options) -> Report {
         ALL.iter().filter(|p| options.only.as_ref().is_none_or(|only| p.name == *only)).collect();
     let found = Mutex::new((Vec::new(), Vec::new()));
     on_all_cores(all.len() as u64, |number| {
-        let PublishedFailure { name, description: what, kinds, commit_order, bug } =
-            all[number as usize];
+        let PublishedFailure { name, description, kinds, commit_order, bug } = all[number as usize];
         let config = |seed| RunConfig {
             only_faults: Some(kinds),
             commit_order: Some(*commit_order),
@@ -260,7 +259,7 @@ pub fn run(options: &Options) -> Report {
         let mut found = found.lock().unwrap();
         let line = match (&failed, found_at) {
             (Some(outcome), _) => {
-                Err(format!("{name} ({what}): {}", outcome.violations.join(" | ")))
+                Err(format!("{name} ({description}): {}", outcome.violations.join(" | ")))
             }
             (None, None) => {
                 Err(format!("{name}: {bug:?} planted does not show within {FOUND_WITHIN} seeds"))
@@ -270,7 +269,7 @@ pub fn run(options: &Options) -> Report {
         match line {
             Ok(seeds) => {
                 options.log(&format!(
-                    "{name}: does not occur; planted, it shows after {seeds} seeds ({what})"
+                    "{name}: does not occur; planted, it shows after {seeds} seeds ({description})"
                 ));
                 found.1.push((name.to_string(), json!(seeds)));
             }

@@ -65,7 +65,7 @@ async fn behaves_like_compare_and_set(storage: &Shared) {
             Bytes::from(step.to_string()),
         );
         let mut results = Vec::new();
-        let (own_epoch, at) = (*epoch, *last);
+        let (own_epoch, position) = (*epoch, *last);
         for log in [log.as_mut(), &mut model as &mut dyn TransactionLog] {
             results.push(match action {
                 0 => format!(
@@ -78,19 +78,21 @@ async fn behaves_like_compare_and_set(storage: &Shared) {
                 1 | 2 => format!(
                     "{:?}",
                     (
-                        log.write_snapshot(
-                            own_epoch,
-                            Snapshot { position: at, state: bytes.clone() }
-                        )
-                        .await,
-                        log.trim(own_epoch, at).await
+                        log.write_snapshot(own_epoch, Snapshot { position, state: bytes.clone() })
+                            .await,
+                        log.trim(own_epoch, position).await
                     )
                 ),
-                3 => format!("{:?}", (log.read_snapshot().await, log.read(at, usize::MAX).await)),
-                4 => format!("{:?}", log.append(at, own_epoch, bytes.clone()).await),
+                3 => format!(
+                    "{:?}",
+                    (log.read_snapshot().await, log.read(position, usize::MAX).await)
+                ),
+                4 => format!("{:?}", log.append(position, own_epoch, bytes.clone()).await),
                 _ => format!(
                     "{:?}",
-                    log.append(at.next(), own_epoch, bytes.clone()).await.inspect(|at| *last = *at)
+                    log.append(position.next(), own_epoch, bytes.clone())
+                        .await
+                        .inspect(|position| *last = *position)
                 ),
             });
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 impl InspectedApplier {
     pub(super) fn explanation(&self, snapshot: TransactionSnapshot) -> Explanation {
-        let TransactionSnapshot { explanation, now, names, tablet, held_back: held } = snapshot;
+        let TransactionSnapshot { explanation, now, names, tablet, held_back } = snapshot;
         let name = |stream: SourceTabletId| {
             names
                 .iter()
@@ -23,7 +23,7 @@ impl InspectedApplier {
             records: involved.records,
             expected: involved.expected,
             position: self.position(involved.position),
-            lag_seconds: self.lag(involved.stream, &name(involved.stream), held, now),
+            lag_seconds: self.lag(involved.stream, &name(involved.stream), held_back, now),
         });
         let waits_for = explanation.waits_for.map(|wait| {
             let stream = wait.stream();

@@ -304,15 +304,15 @@ impl LeaderTask {
         request: OpenStreamRequest,
         reply: Reply<StreamOpened>,
     ) {
-        let OpenStreamRequest { puller, previous_epoch: held, existing_slot: found } = request;
-        if let Err(error) = self.check_may_take(name, held, now) {
+        let OpenStreamRequest { puller, previous_epoch, existing_slot } = request;
+        if let Err(error) = self.check_may_take(name, previous_epoch, now) {
             reply.send(Err(error)).ok();
             return;
         }
         if self.accepts_new_streams {
             self.coordinator.handle_stream_joined(now, name);
         }
-        if let Err(error) = self.check_slot_owner(now, name, found) {
+        if let Err(error) = self.check_slot_owner(now, name, existing_slot) {
             reply.send(Err(error)).ok();
             return;
         }
@@ -320,7 +320,7 @@ impl LeaderTask {
         if let Ok(promise) = &promised {
             let stream = promise.value.stream;
             // The current owner reopens the stream at every retry, so log only the first time.
-            if held.is_none() {
+            if previous_epoch.is_none() {
                 info!(stream = %name, %puller, epoch = %promise.value.puller, "a puller takes the stream");
             }
             self.pullers.send_modify(|pullers| {
@@ -368,15 +368,15 @@ impl LeaderTask {
         left_out: LeftOut,
         reply: Reply<()>,
     ) {
-        let LeftOut { table, end, requests_copy: asks, .. } = &left_out;
+        let LeftOut { table, end, requests_copy, .. } = &left_out;
         let promised = self.coordinator.handle_omitted_changes(
             now,
             (puller.stream, puller.epoch),
             *end,
             table,
-            *asks,
+            *requests_copy,
         );
-        if promised.is_ok() && *asks {
+        if promised.is_ok() && *requests_copy {
             warn!(cause = %left_out.cause, "changes of a table are left out until its copy");
         }
         match promised {
@@ -518,8 +518,8 @@ impl LeaderTask {
             LeaderCommand::Applied { tablet, applied } => {
                 self.coordinator.handle_applied(tablet, applied)
             }
-            LeaderCommand::Prepared { tablet, joint_commit: release, through, reply } => {
-                let promise = self.coordinator.handle_prepared(now, tablet, release, through);
+            LeaderCommand::Prepared { tablet, joint_commit, through, reply } => {
+                let promise = self.coordinator.handle_prepared(now, tablet, joint_commit, through);
                 self.reply_when_durable(Ok(promise), reply, |()| ());
             }
             LeaderCommand::LastJointCommit { tablet, reply } => {
@@ -530,11 +530,11 @@ impl LeaderTask {
                 self.open_stream(now, &name, request, reply)
             }
             LeaderCommand::Local(command) => self.handle_local(command),
-            LeaderCommand::Table { name, columns, relation_info: spoken, reply } => {
+            LeaderCommand::Table { name, columns, relation_info, reply } => {
                 if let Some(cause) = self.coordinator.local_schema_conflict(&name) {
                     return drop(reply.send(Err(LeaderError::Refused(cause.into()))));
                 }
-                let promise = self.coordinator.handle_table(now, &name, columns, spoken);
+                let promise = self.coordinator.handle_table(now, &name, columns, relation_info);
                 if promise.after <= self.coordinator.durable() {
                     self.publish_read_state();
                 }
@@ -607,8 +607,8 @@ impl LeaderTask {
             LeaderCommand::FenceResolved { stream, transactions, position } => {
                 self.coordinator.handle_fence_resolved(now, stream, transactions, position);
             }
-            LeaderCommand::Round { started_after: begun_after, positions } => {
-                self.coordinator.handle_round(now, begun_after, positions)
+            LeaderCommand::Round { started_after, positions } => {
+                self.coordinator.handle_round(now, started_after, positions)
             }
             LeaderCommand::Flush { reply } => self.flush_waiters.push(reply),
             LeaderCommand::Query(query) => query(&self.coordinator, now),

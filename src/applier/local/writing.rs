@@ -149,11 +149,11 @@ impl LocalTransaction {
             }
             (None, None) => None,
         };
-        let Some(WriteConflict { index: place, winner, has_committed }) = conflict else {
+        let Some(WriteConflict { index, winner, has_committed }) = conflict else {
             return Ok(());
         };
         let (key, winner) =
-            (display_key(layout, &writes[place]), winner.map(|id| self.context.shared.id_text(id)));
+            (display_key(layout, &writes[index]), winner.map(|id| self.context.shared.id_text(id)));
         let message = format!(
             "key ({}) of {} was written first by {}, which {}; begin again",
             key.join(", "),

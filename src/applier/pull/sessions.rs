@@ -376,7 +376,7 @@ impl Puller {
         {
             return Ok(self.leader.notify(puller, notice).await.map(|_| None)?);
         }
-        let NewSlot { start, identity, snapshot, creation_guard: making } =
+        let NewSlot { start, identity, snapshot, creation_guard } =
             self.context.source.create_slot().await?;
         let tables = snapshot.iter().flat_map(|snapshot| snapshot.tables());
         let tables = tables.map(|table| table.published.clone()).collect();
@@ -385,7 +385,7 @@ impl Puller {
         if let Some(snapshot) = snapshot {
             self.context.put_snapshot(base, snapshot);
         }
-        Ok(making)
+        Ok(creation_guard)
     }
 }
 

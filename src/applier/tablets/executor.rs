@@ -150,10 +150,10 @@ impl Executor {
             }
             synced_at = Instant::now();
             if !self.pending.is_empty() {
-                let Applied { received: heard, applied } =
+                let Applied { received, applied } =
                     self.tablet.leader.sync().await.map_err(|error| self.session_error(&error))?;
                 if !planted(Bug::HeardIsAssumed) {
-                    self.received = heard;
+                    self.received = received;
                 }
                 self.on_applied(applied).await?;
             }
@@ -390,8 +390,8 @@ impl Executor {
     /// must exit.
     fn session_error(&self, error: &TabletError) -> SessionError {
         match error {
-            TabletError::Fenced { epoch: held } => SessionError::Exit(ExitReason::Fenced(format!(
-                "replica tablet {} has seen owner epoch {held}, this one's is {}",
+            TabletError::Fenced { epoch } => SessionError::Exit(ExitReason::Fenced(format!(
+                "replica tablet {} has seen owner epoch {epoch}, this one's is {}",
                 self.tablet.name, self.owner
             ))),
             error => self.tablet.session_error(error),

@@ -210,8 +210,8 @@ impl State {
                 self.apply_copy_visible(stream, &table, base, time);
             }
         }
-        let Some(JoiningGeneration { first_visible: shown, .. }) = joining else { return };
-        for stream in (shown.0..first).map(SourceTabletId) {
+        let Some(JoiningGeneration { first_visible, .. }) = joining else { return };
+        for stream in (first_visible.0..first).map(SourceTabletId) {
             for table in self.tables.all() {
                 self.push_switch(stream, table, TableSwitch::Hidden { time });
             }

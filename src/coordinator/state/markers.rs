@@ -126,11 +126,11 @@ impl Markers {
         report(MarkerError::Wrong, &what)
     }
 
-    fn begin(&mut self, id: Option<&String>, of: u32) -> u64 {
+    fn begin(&mut self, id: Option<&String>, expected_parts: u32) -> u64 {
         self.last_number += 1;
         self.open.insert(
             self.last_number,
-            Marked { id: id.cloned(), expected_parts: of, parts: SmallVec::new() },
+            Marked { id: id.cloned(), expected_parts, parts: SmallVec::new() },
         );
         self.open_by_id.extend(id.map(|id| (id.clone(), self.last_number)));
         self.last_number

@@ -171,8 +171,8 @@ impl State {
             WorkItem::Switched { stream, table, switch } => {
                 return Some(Work::TableSwitch { stream: *stream, table: *table, switch: *switch });
             }
-            WorkItem::Left { stream, retained: kept } => {
-                return Some(Work::Left { stream: *stream, retained: kept.clone() });
+            WorkItem::Left { stream, retained } => {
+                return Some(Work::Left { stream: *stream, retained: retained.clone() });
             }
             WorkItem::Local(item) => {
                 return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item)));

@@ -33,13 +33,13 @@ pub(super) struct RoutedBranch {
 
 impl RoutedBranch {
     pub(super) fn at(opened: OpId) -> Self {
-        let (tablets, places) = (SmallVec::new(), SmallVec::new());
+        let (tablets, locations) = (SmallVec::new(), SmallVec::new());
         Self {
             opened,
             xid: 0,
             records: 0,
             tablets,
-            locations: places,
+            locations,
             run: 0,
             total: None,
             follows_all: false,

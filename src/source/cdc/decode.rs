@@ -209,12 +209,12 @@ impl CdcDecoder {
     /// Whether the transaction is discarded, because the copy contains it or an operator skipped
     /// it.
     pub(super) fn discards(&self, transaction: &SourceTransactionId, commit: &pb::Commit) -> bool {
-        let StreamTerms { copied_at, safe_time, skipped: given_up, .. } = &self.terms;
+        let StreamTerms { copied_at, safe_time, skipped, .. } = &self.terms;
         // Once safe time has reached the copy's time, such a commit comes from a clock that went
         // backward, and is not in the copy.
         let is_copied =
             safe_time < copied_at && (1..=copied_at.to_u64()).contains(&commit.commit_hybrid_time);
-        is_copied || given_up.contains(transaction)
+        is_copied || skipped.contains(transaction)
     }
 
     fn commit(

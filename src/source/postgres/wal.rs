@@ -97,7 +97,7 @@ impl Wal for PostgresSource {
 
 async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
     let position = sql.text(EMIT_MESSAGE).await?.as_deref().and_then(parse_lsn);
-    let ServerIdentity { system, timeline, database, database_oid: database_id, .. } =
+    let ServerIdentity { system, timeline, database, database_oid, .. } =
         ServerIdentity::query(sql).await?;
     // Shards that were cloned from one backup have one system identifier.
     let started =
@@ -109,7 +109,7 @@ async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
         system_identifier,
         timeline,
         database,
-        database_oid: database_id,
+        database_oid,
         cluster: system + &started,
     })
 }

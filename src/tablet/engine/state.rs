@@ -181,7 +181,7 @@ impl<S: Store> TabletState<S> {
             wal_end,
             local_applied,
             local_rows,
-            in_progress: part_of,
+            in_progress,
             ..
         } = std::mem::take(step);
         if let Some(time) = local_applied {
@@ -189,11 +189,11 @@ impl<S: Store> TabletState<S> {
             self.local_applied = time;
         }
         if !batch.changes.is_empty() {
-            part_of
+            in_progress
                 .iter()
                 .for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
         }
-        step.in_progress = part_of;
+        step.in_progress = in_progress;
         let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
         self.store.write(batch)?;
         self.shared.runs().finish_removal(remaining, &finished);
@@ -247,8 +247,8 @@ impl<S: Store> TabletState<S> {
     ) -> Result<Announced> {
         self.fencing.announce(&self.store, log_id, tablet, owner)?;
         let _ = self.shared.id.set(tablet);
-        let Applied { received: heard, applied } = self.applied();
-        Ok(Announced { watermarks: self.fencing.watermarks(), received: heard, applied })
+        let Applied { received, applied } = self.applied();
+        Ok(Announced { watermarks: self.fencing.watermarks(), received, applied })
     }
 
     pub(super) fn announce_puller(

@@ -183,11 +183,7 @@ fn fill() -> impl Strategy<Value = FillRequest> {
 
 fn copy() -> impl Strategy<Value = CopyBatch> {
     let seen = any::<(u32, u32, Vec<u32>)>();
-    let seen = seen.prop_map(|(ended_below, begun_below, running)| XidSnapshot {
-        xmin: ended_below,
-        xmax: begun_below,
-        running,
-    });
+    let seen = seen.prop_map(|(xmin, xmax, running)| XidSnapshot { xmin, xmax, running });
     (any::<(u32, u64, u64, bool, Option<u64>)>(), seen, schema(), vec((key(), row()), 0..4))
         .prop_map(|((stream, owner, base, last, follows), seen, schema, rows)| CopyBatch {
             stream: SourceTabletId(stream),
@@ -212,9 +208,9 @@ fn apply() -> impl Strategy<Value = ApplyBatch> {
         },
     );
     let left = (any::<u32>(), vec(branch(), 0..3));
-    let left = left.prop_map(|(stream, mut kept)| {
-        kept.sort_unstable();
-        Work::Left { stream: SourceTabletId(stream), retained: kept }
+    let left = left.prop_map(|(stream, mut retained)| {
+        retained.sort_unstable();
+        Work::Left { stream: SourceTabletId(stream), retained }
     });
     let work = prop_oneof![
         commit,
@@ -317,7 +313,7 @@ proptest! {
         (provisional, chunk, dropped, fill, copy, apply) in
             (provisional(), chunk(), dropped(), fill(), copy(), apply()),
         (read, page, error) in (read(), page(), error()),
-        (mark, conflicts) in (op_id(), vec((branch(), vec(branch(), 0..3)), 0..3)),
+        (watermark, conflicts) in (op_id(), vec((branch(), vec(branch(), 0..3)), 0..3)),
         (heard, applied, stats) in (any::<u64>(), any::<u64>(), any::<[u64; 4]>()),
     ) {
         prop_assert_eq!(round_trip::<_, pb::WriteProvisionalRequest>(provisional.clone()), provisional);
@@ -329,10 +325,10 @@ proptest! {
         prop_assert_eq!(round_trip::<_, pb::ApplyRequest>(apply.clone()), apply);
         prop_assert_eq!(round_trip::<_, pb::ReadRequest>(read.clone()), read);
         prop_assert_eq!(round_trip::<_, pb::ReadResponse>(page.clone()), page);
-        let stored = Stored { watermark: mark, conflicts };
+        let stored = Stored { watermark, conflicts };
         prop_assert_eq!(round_trip::<_, pb::WriteProvisionalResponse>(stored.clone()), stored);
         let (received, applied) = (LogPosition(heard), LogPosition(applied));
-        let watermarks = vec![StreamWatermark { stream: SourceTabletId(1), stored: mark, puller: Epoch(2) }];
+        let watermarks = vec![StreamWatermark { stream: SourceTabletId(1), stored: watermark, puller: Epoch(2) }];
         let announced = Announced { watermarks, received, applied };
         prop_assert_eq!(round_trip::<_, pb::AnnounceResponse>(announced.clone()), announced);
         prop_assert_eq!(round_trip::<_, pb::Applied>(Applied { received, applied }), Applied { received, applied });

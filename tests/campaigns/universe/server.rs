@@ -181,9 +181,9 @@ impl State {
         let mut running: Vec<u32> =
             self.prepared.values().map(|prepared| prepared.part.xid).collect();
         running.sort_unstable();
-        let begun_below = self.next_xid + 1;
-        let ended_below = running.first().copied().unwrap_or(begun_below);
-        (self.lsn, self.rows.clone(), XidSnapshot { xmin: ended_below, xmax: begun_below, running })
+        let xmax = self.next_xid + 1;
+        let xmin = running.first().copied().unwrap_or(xmax);
+        (self.lsn, self.rows.clone(), XidSnapshot { xmin, xmax, running })
     }
 }
 

@@ -151,13 +151,13 @@ impl Cluster {
         let (all, mut parts) = (self.shards.read().await, Vec::new());
         for (table, id, sql) in statements {
             let shards = &all[*table];
-            for Shard { shard_id: number, nodes } in
+            for Shard { shard_id, nodes } in
                 id.map_or(&shards[..], |id| &shards[id * shards.len() / IDS..][..1])
             {
                 parts.extend(
                     nodes
                         .iter()
-                        .map(|node| (*node, sql.replace("{}", &format!("{table}_{number}")))),
+                        .map(|node| (*node, sql.replace("{}", &format!("{table}_{shard_id}")))),
                 );
             }
         }

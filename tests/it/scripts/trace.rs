@@ -91,11 +91,11 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                     format!("{tablet}: discard {}, {position}", branches(state, parts))
                 }
                 Work::Local(item) => format!("{tablet}: {item:?}, {position}"),
-                Work::Left { stream, retained: kept } => {
-                    let exceptions = if kept.is_empty() {
+                Work::Left { stream, retained } => {
+                    let exceptions = if retained.is_empty() {
                         String::new()
                     } else {
-                        format!(" but {}", branches(state, kept))
+                        format!(" but {}", branches(state, retained))
                     };
                     format!(
                         "{tablet}: throw away all of {}{exceptions}, {position}",
@@ -125,11 +125,11 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                 }
             }
         }
-        Output::TakeRound { begun_after, streams: of } => {
-            format!("ask {} how far it is (begun after {begun_after})", servers(state, of))
+        Output::TakeRound { begun_after, streams } => {
+            format!("ask {} how far it is (begun after {begun_after})", servers(state, streams))
         }
-        Output::TakeFence { streams: of } => {
-            format!("ask {} for the start fence", servers(state, of))
+        Output::TakeFence { streams } => {
+            format!("ask {} for the start fence", servers(state, streams))
         }
         Output::CheckPrepared { stream, transactions } => {
             format!(

@@ -400,9 +400,9 @@ impl<'a> ScriptRun<'a> {
 
     /// Drops the script's slots and databases.
     async fn end(self) {
-        let Self { servers: ends, name, source, replica, daemons, .. } = self;
+        let Self { servers, name, source, replica, daemons, .. } = self;
         drop((source, replica, daemons));
-        let session = ends.source.connect().await;
+        let session = servers.source.connect().await;
         let slots = format!("SELECT slot_name FROM pg_replication_slots WHERE database = '{name}'");
         for slot in super::postgres::execute(&session, &slots).await {
             let free =
@@ -416,7 +416,7 @@ impl<'a> ScriptRun<'a> {
             let _ =
                 session.batch_execute(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
         }
-        for server in [&ends.source, &ends.replica] {
+        for server in [&servers.source, &servers.replica] {
             let _ = server
                 .connect()
                 .await

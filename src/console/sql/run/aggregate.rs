@@ -238,8 +238,8 @@ impl State {
                 sum.scaled(|part| part / self.count as f64)?.into()
             }
             (AggregateKind::Average, _) => sum()?.divided(&Numeric::integer(self.count))?.into(),
-            (AggregateKind::Variance { is_sample, is_stddev: is_root }, _) => {
-                self.variance(self.count - i64::from(is_sample), is_root)?
+            (AggregateKind::Variance { is_sample, is_stddev }, _) => {
+                self.variance(self.count - i64::from(is_sample), is_stddev)?
             }
             (AggregateKind::Strings, _) => text.into(),
             (AggregateKind::Array, _) => format!("{{{text}}}").into(),

@@ -30,9 +30,7 @@ pub(super) async fn check(
             }
         }
     }
-    for PreparedTransaction { text, sql, age, is_in_this_database: here } in
-        slot::prepared(sql).await?
-    {
+    for PreparedTransaction { text, sql, age, is_in_this_database } in slot::prepared(sql).await? {
         if server.slot.is_none() {
             let text = format!("slot {slot:?} is missing, and creating it waits for {text}");
             // A recently prepared transaction is normal, and ends on its own.
@@ -41,7 +39,7 @@ pub(super) async fn check(
             } else {
                 findings.warning(text, sql)
             }
-        } else if here && age > PREPARED_OLD {
+        } else if is_in_this_database && age > PREPARED_OLD {
             findings
                 .warning(format!("{text}: it holds back WAL and every transaction behind it"), sql);
         }

@@ -175,12 +175,12 @@ impl OpenTransaction {
     pub fn take_chunks(&mut self, connection: u64) -> Vec<StagedChunk> {
         self.bytes = 0;
         let mut chunks = Vec::with_capacity(self.parts.len());
-        for SubtransactionWrites { sub_xid, layouts: shapes, writes, bytes } in
+        for SubtransactionWrites { sub_xid, layouts, writes, bytes } in
             std::mem::take(&mut self.parts)
         {
             *self.staged.entry(sub_xid).or_default() += writes.len() as u64;
             let rolled_back = Vec::new();
-            let schemas = shapes.iter().map(|layout| layout.schema.clone()).collect();
+            let schemas = layouts.iter().map(|layout| layout.schema.clone()).collect();
             let mut chunk = StagedChunk {
                 connection,
                 xid: self.xid,

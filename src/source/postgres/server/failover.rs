@@ -61,11 +61,10 @@ impl ServerIdentity {
     /// without a timeline.
     #[must_use]
     pub fn encode(&self) -> String {
-        let Self { system, timeline, database, database_oid: database_id, version, xmin: ended } =
-            self;
-        match database_id {
+        let Self { system, timeline, database, database_oid, version, xmin } = self;
+        match database_oid {
             0 => self.to_string(),
-            _ => format!("{system}@{timeline}.{version}.{database_id}.{ended}/{database}"),
+            _ => format!("{system}@{timeline}.{version}.{database_oid}.{xmin}/{database}"),
         }
     }
 

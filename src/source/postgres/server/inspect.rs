@@ -116,8 +116,9 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
         .unwrap_or_default();
     let wal_level = sql.text("SHOW wal_level").await?.unwrap_or_default();
     let service = ManagedService::detect(sql).await?;
-    let standby = sql.text("SELECT pg_catalog.pg_is_in_recovery()").await?.as_deref() == Some("t");
-    let flushed = if standby {
+    let is_standby =
+        sql.text("SELECT pg_catalog.pg_is_in_recovery()").await?.as_deref() == Some("t");
+    let flushed = if is_standby {
         None
     } else {
         sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await?
@@ -172,7 +173,7 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
         waits_for_standbys,
         wal_level,
         service,
-        is_standby: standby,
+        is_standby,
         has_publication: !found.is_empty(),
         flushed: flushed.as_deref().and_then(parse_lsn).unwrap_or_default(),
         feedback_interval: timeout

@@ -86,13 +86,13 @@ pub fn how_to_set(
     value: &str,
 ) -> (String, String) {
     match service {
-        Some(ManagedService { name, settings_location: place, logical, .. }) => {
+        Some(ManagedService { name, settings_location, logical, .. }) => {
             let what = if setting == "wal_level" {
                 (*logical).to_owned()
             } else {
                 format!("{setting} = {value}")
             };
-            (format!("; {name} has it in {place}: {what}"), String::new())
+            (format!("; {name} has it in {settings_location}: {what}"), String::new())
         }
         None => {
             let quoted = value.parse::<u64>().is_err();

@@ -218,18 +218,21 @@ pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure
         )
         .await?;
     let describe = |row: &tokio_postgres::Row| {
-        let (gid, database, age, here): (String, String, f64, bool) =
+        let (gid, database, age, is_in_this_database): (String, String, f64, bool) =
             (row.get(0), row.get(1), row.get(2), row.get(3));
         let text = format!("prepared transaction {gid:?} of database {database:?}, {age:.0} s old");
         let gid = literal(&gid);
-        let elsewhere =
-            if here { String::new() } else { format!(", in database {}", quote(&database)) };
+        let elsewhere = if is_in_this_database {
+            String::new()
+        } else {
+            format!(", in database {}", quote(&database))
+        };
         let sql = format!("ROLLBACK PREPARED {gid}; -- or COMMIT PREPARED {gid};{elsewhere}");
         PreparedTransaction {
             text,
             sql,
             age: Duration::from_secs_f64(age.max(0.0)),
-            is_in_this_database: here,
+            is_in_this_database,
         }
     };
     Ok(rows.iter().map(describe).collect())

@@ -355,9 +355,9 @@ impl BlockReader<'_> {
         if started_at < self.confirm_at {
             return;
         }
-        let Connection { positions, received, feedback_interval: feedback, .. } = &*self.connection;
+        let Connection { positions, received, feedback_interval, .. } = &*self.connection;
         if let Some(session) = &mut self.successor {
-            self.confirm_at = started_at + *feedback;
+            self.confirm_at = started_at + *feedback_interval;
             if send_status(session, positions, *received, StatusUpdate::Feedback).await.is_err() {
                 self.successor = None;
             }

@@ -174,17 +174,17 @@ impl PostgresStream {
 
     /// Ends the transaction with unreplicable changes, if they may be omitted.
     async fn end_incomplete(&mut self) -> Result<(), SourceError> {
-        for (UnreplicableChange { table, cause, is_row_specific: is_of_row }, end) in
+        for (UnreplicableChange { table, cause, is_row_specific }, end) in
             self.state.missing.iter().flat_map(|(missing, ..)| missing)
         {
             let cause = cause.clone().at(&self.target.label()).with_table(table);
-            let cause = match is_of_row {
+            let cause = match is_row_specific {
                 true => {
                     cause.with_remedy("the table is copied again, which works once that is done")
                 }
                 false => cause.with_recopy(table),
             };
-            self.catalog.leave_out(table, *end, (&cause, *is_of_row)).await?;
+            self.catalog.leave_out(table, *end, (&cause, *is_row_specific)).await?;
             if self.state.in_binary.is_some() {
                 self.state.text_from = self.state.text_from.max(*end);
             }

@@ -254,11 +254,11 @@ fn parse_snapshot(snapshot: &str) -> Option<XidSnapshot> {
     // The stream carries only the lower 32 bits of each XID.
     let number = |text: &str| text.parse::<u64>().ok().map(|number| number as u32);
     let mut parts = snapshot.split(':');
-    let (ended_below, begun_below) = (number(parts.next()?)?, number(parts.next()?)?);
+    let (xmin, xmax) = (number(parts.next()?)?, number(parts.next()?)?);
     let running = parts.next()?.split(',').filter(|number| !number.is_empty());
     let mut running: Vec<u32> = running.map(number).collect::<Option<_>>()?;
     running.sort_unstable();
-    Some(XidSnapshot { xmin: ended_below, xmax: begun_below, running })
+    Some(XidSnapshot { xmin, xmax, running })
 }
 
 /// A table that is being read, in one statement.

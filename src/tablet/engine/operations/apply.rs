@@ -97,8 +97,8 @@ impl<S: Store> TabletState<S> {
                         }
                     }
                 }
-                Work::Left { stream, retained: kept } => {
-                    self.remove_stream(&mut step, *stream, kept)?
+                Work::Left { stream, retained } => {
+                    self.remove_stream(&mut step, *stream, retained)?
                 }
             }
             if step.batch.bytes >= APPLY_BYTES {

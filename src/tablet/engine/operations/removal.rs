@@ -107,18 +107,18 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let PendingRemoval { position, xid: number } =
+            let PendingRemoval { position, xid } =
                 decode("a removal that is owed", value.as_ref())?;
             let (time, content) = keys::parse_pending_removal(pending_key.as_ref())
                 .ok_or_else(|| damaged("removal's"))?;
             self.write_step(step)?;
             // If the copy's snapshot includes the removal, the row is not among the copied rows.
-            if !self.lookup().is_in_copy(part, (time, number)) {
+            if !self.lookup().is_in_copy(part, (time, xid)) {
                 let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
                 let Some(key) = self.removals.find_live_row(&lookup, part, content, time)? else {
                     continue;
                 };
-                let version = StoredVersion { position, row: None, xid: number };
+                let version = StoredVersion { position, row: None, xid };
                 step.batch.put(
                     Space::Versions,
                     keys::version(part.0, &key, time, part.1),

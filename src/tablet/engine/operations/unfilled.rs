@@ -103,8 +103,7 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let PendingFill { row, from, xid: number, .. } =
-                decode("a note of a copy", value.as_ref())?;
+            let PendingFill { row, from, xid, .. } = decode("a note of a copy", value.as_ref())?;
             let (time, key) = parse_pending_key(pending_key.as_ref())?;
             let lookup = self.lookup();
             // Skip rows that were written, deleted or truncated since. That also preserves what an
@@ -115,7 +114,7 @@ impl<S: Store> TabletState<S> {
                 // It belongs to an earlier copy attempt.
                 continue;
             }
-            let is_in_copy = lookup.is_in_copy(part, (time, number));
+            let is_in_copy = lookup.is_in_copy(part, (time, xid));
             let source = if is_in_copy {
                 key.to_vec()
             } else {
@@ -171,9 +170,8 @@ impl<S: Store> TabletState<S> {
                 .store
                 .get(Space::Undecided, &keys::pending_fill(part.0, part.1, before.time, &key))?;
             let Some(pending) = pending else { return Ok(key) };
-            let PendingFill { from, xid: number, .. } =
-                decode("a note of a copy", pending.as_ref())?;
-            if self.lookup().is_in_copy(part, (before.time, number)) {
+            let PendingFill { from, xid, .. } = decode("a note of a copy", pending.as_ref())?;
+            if self.lookup().is_in_copy(part, (before.time, xid)) {
                 // The copy includes that write.
                 return Ok(key);
             }

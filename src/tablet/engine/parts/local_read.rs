@@ -61,12 +61,12 @@ pub(crate) fn read<S: Store>(
         })
     };
     match rows {
-        LocalRows::Keys { keys, with_rows: whole } => {
+        LocalRows::Keys { keys, with_rows } => {
             let steps = shared.rows.lock().steps();
             let (reader, mut page) = (open()?, PackedRows::default());
             for key in keys {
                 let version = reader.version(&key.0, &shared.rows, steps)?;
-                version.inspect(|version| page.push(version.packed(key, *whole)));
+                version.inspect(|version| page.push(version.packed(key, *with_rows)));
             }
             Ok(page)
         }
@@ -101,7 +101,7 @@ pub(crate) fn cached<S>(
     shared: &Shared<S>,
     LocalRead { table, at, rows }: &LocalRead,
 ) -> Option<PackedRows> {
-    let LocalRows::Keys { keys, with_rows: whole } = rows else { return None };
+    let LocalRows::Keys { keys, with_rows } = rows else { return None };
     shared
         .local_limits
         .read()
@@ -112,7 +112,10 @@ pub(crate) fn cached<S>(
         (shared.rows.lock(), PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES));
     for key in keys {
         page.push(
-            cache.get(*table, &key.0).filter(|newest| newest.time <= at.time)?.packed(key, *whole),
+            cache
+                .get(*table, &key.0)
+                .filter(|newest| newest.time <= at.time)?
+                .packed(key, *with_rows),
         );
     }
     Some(page)

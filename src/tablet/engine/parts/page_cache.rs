@@ -317,18 +317,18 @@ impl Pages {
     ) -> Result<(Arc<PackedRows>, Option<ByteView>)> {
         let pages = self.tables.entry(table).or_default();
         let meanwhile = pages.remove(start).map(|reserved| reserved.changed).unwrap_or_default();
-        let Refreshed { cached: held, through, mut changed } = refreshed?;
+        let Refreshed { cached, through, mut changed } = refreshed?;
         changed.has_overflowed |= meanwhile.has_overflowed;
         changed.keys.extend(meanwhile.keys);
         changed.keys.retain(|key| through.as_ref().is_none_or(|through| key <= through));
-        let result = (Arc::clone(&held.rows), through.clone());
-        if changed.is_small_for(&held.rows) && self.bytes + held.bytes() <= capacity_bytes {
-            self.bytes += held.bytes();
+        let result = (Arc::clone(&cached.rows), through.clone());
+        if changed.is_small_for(&cached.rows) && self.bytes + cached.bytes() <= capacity_bytes {
+            self.bytes += cached.bytes();
             pages.insert(
                 start.clone(),
                 Page {
                     through,
-                    cached: Some(CachedRows { last_read_tick: self.ticks, ..held }),
+                    cached: Some(CachedRows { last_read_tick: self.ticks, ..cached }),
                     changed,
                 },
             );

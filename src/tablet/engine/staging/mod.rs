@@ -287,8 +287,8 @@ impl<S: Store> TabletState<S> {
                     self.delete_branch(&mut step, branch, records)?;
                 }
             }
-            if let Work::Left { stream, retained: kept } = work {
-                self.remove_stream(&mut step, *stream, kept)?;
+            if let Work::Left { stream, retained } = work {
+                self.remove_stream(&mut step, *stream, retained)?;
             }
             if step.batch.bytes >= APPLY_BYTES {
                 self.write_step(&mut step)?;

@@ -163,11 +163,10 @@ impl<S: Store> PostgresTablet<S> {
                 advice,
                 missing_from: None,
             });
-            let (problem, RefusedRow { key, missing_from: lacks, .. }) =
-                (row.problem(*transaction), row);
+            let (problem, RefusedRow { key, missing_from, .. }) = (row.problem(*transaction), row);
             let refused =
                 RefusedWrite { transaction: *transaction, position: *position, key, problem };
-            return Ok(Some((index, refused, lacks)));
+            return Ok(Some((index, refused, missing_from)));
         }
         Ok(None)
     }

@@ -30,7 +30,7 @@ impl<S: Store> PostgresTablet<S> {
     pub(crate) async fn commit_group(
         &self,
         session: &mut Sessions,
-        Group { work, at, end, next_end: then, written }: Group<'_>,
+        Group { work, at, end, next_end, written }: Group<'_>,
         mut ready: Option<PreparedRun>,
         commit: GroupCommit,
         put_mode: PutMode,
@@ -55,15 +55,15 @@ impl<S: Store> PostgresTablet<S> {
             self.note_written_tables(session, written).await?;
         }
         let ahead = loop {
-            let PreparedRun { changes, next, writers: put_by } = run;
+            let PreparedRun { changes, next, writers } = run;
             rows += changes.row_count();
             if next.decision >= end {
-                let then = then.map(|then| {
-                    self.build_run(work, Cursor::at(end), then, KeyWriters::default(), None)
+                let next_end = next_end.map(|next_end| {
+                    self.build_run(work, Cursor::at(end), next_end, KeyWriters::default(), None)
                 });
                 let (changed, ahead) = tokio::join!(
                     session.apply_changes(changes, put_mode),
-                    OptionFuture::from(then)
+                    OptionFuture::from(next_end)
                 );
                 changed?;
                 break match ahead {
@@ -73,10 +73,10 @@ impl<S: Store> PostgresTablet<S> {
                     Some(Ok(Preparation::UnknownTables(_)) | Err(_)) | None => None,
                 };
             }
-            let retry_writers = put_by.clone();
+            let retry_writers = writers.clone();
             let (changed, built) = tokio::join!(
                 session.apply_changes(changes, put_mode),
-                self.build_run(work, next, end, put_by, None)
+                self.build_run(work, next, end, writers, None)
             );
             changed?;
             run = match built? {
@@ -159,22 +159,22 @@ impl<S: Store> PostgresTablet<S> {
         next: &NextGroup<'_>,
         ready: Option<PreparedRun>,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
-        let NextGroup { group, to, switches: shown, .. } = *next;
-        let is_without_copies = shown.is_empty() && !server.is_copying;
+        let NextGroup { group, to, switches, .. } = *next;
+        let is_without_copies = switches.is_empty() && !server.is_copying;
         let done = match self.take_early_writes(is_without_copies, group.decisions()).await {
             None => {
                 self.commit_group(
                     session,
                     group,
                     ready,
-                    GroupCommit::new(server, to, shown)?,
+                    GroupCommit::new(server, to, switches)?,
                     PutMode::Merge,
                 )
                 .await
             }
             Some(early) => self.finish_early_group(server, session, next, early).await,
         };
-        self.retry_with_replace(session, group, GroupCommit::new(server, to, shown)?, done).await
+        self.retry_with_replace(session, group, GroupCommit::new(server, to, switches)?, done).await
     }
 
     async fn finish_early_group(
@@ -184,7 +184,7 @@ impl<S: Store> PostgresTablet<S> {
         next: &NextGroup<'_>,
         EarlyWrites { session: mut early, written }: EarlyWrites,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
-        let NextGroup { group, to, switches: shown, .. } = *next;
+        let NextGroup { group, to, switches, .. } = *next;
         let rest = Group {
             at: group.at.skipping(written.branch, written.last_chunk),
             written: Some(&written),
@@ -195,7 +195,7 @@ impl<S: Store> PostgresTablet<S> {
                 &mut early,
                 rest,
                 None,
-                GroupCommit::new(server, to, shown)?,
+                GroupCommit::new(server, to, switches)?,
                 PutMode::Merge,
             )
             .await
@@ -208,7 +208,7 @@ impl<S: Store> PostgresTablet<S> {
                     session,
                     group,
                     None,
-                    GroupCommit::new(server, to, shown)?,
+                    GroupCommit::new(server, to, switches)?,
                     PutMode::Merge,
                 )
                 .await
@@ -229,15 +229,15 @@ impl<S: Store> PostgresTablet<S> {
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
-        &NextGroup { group, to, switches: shown, .. }: &NextGroup<'_>,
+        &NextGroup { group, to, switches, .. }: &NextGroup<'_>,
     ) -> Result<bool, ReplicaError> {
         server.progress = ProgressRow { started: true, position: to };
         server.needs_sync = !self.options.synchronous_commit;
         let mut has_changed = false;
-        if !shown.is_empty() {
+        if !switches.is_empty() {
             self.refresh_hidden_parts(to);
             self.large_transactions.clear();
-            if self.incomplete.note_visible_copies(shown) {
+            if self.incomplete.note_visible_copies(switches) {
                 self.clear_table_cache();
                 has_changed = true;
             }

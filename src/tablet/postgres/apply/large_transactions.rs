@@ -192,14 +192,14 @@ impl<S: Store> PostgresTablet<S> {
     /// Writes chunks in runs. While the server executes one run, the next is prepared.
     async fn write_runs(
         &self,
-        EarlySession { streamed: of, session, written, tables, last_write: used }: &mut EarlySession,
+        EarlySession { streamed, session, written, tables, last_write }: &mut EarlySession,
         newest: u64,
     ) -> Result<(), AbandonReason> {
         let mut ready = None;
-        while written.through < newest && self.large_transactions.start_writing(*of) {
+        while written.through < newest && self.large_transactions.start_writing(*streamed) {
             let (changes, written_after) = match ready.take() {
                 Some(run) => run,
-                None => self.run_of_chunks(session, *of, *written, newest).await?,
+                None => self.run_of_chunks(session, *streamed, *written, newest).await?,
             };
             if changes.tables.iter().any(|table| table.truncated) {
                 return Err(AbandonReason::because("it truncates a table"));
@@ -212,10 +212,10 @@ impl<S: Store> PostgresTablet<S> {
             tables.extend(changes.tables.iter().map(|table| table.info.schema.table));
             let (changed, ahead) = tokio::join!(
                 session.apply_changes(changes, PutMode::Merge),
-                self.build_from_chunks(*of, written_after, newest)
+                self.build_from_chunks(*streamed, written_after, newest)
             );
             changed?;
-            (*written, *used) = (written_after, Instant::now());
+            (*written, *last_write) = (written_after, Instant::now());
             // A run whose table information is not cached is prepared again.
             ready = ahead?.ok();
             if session.first().is_blocking_others().await? {

@@ -62,8 +62,8 @@ pub async fn check(
     {
         checker.add_finding(is_error, &text, fix);
     }
-    let ServerCheck { findings, source_tablets: shows, .. } = checker;
-    Ok(ReplicaFindings { findings, summary, source_tablets: shows })
+    let ServerCheck { findings, source_tablets, .. } = checker;
+    Ok(ReplicaFindings { findings, summary, source_tablets })
 }
 
 struct ServerCheck<'a> {

@@ -23,16 +23,16 @@ impl<S: Store> PostgresTablet<S> {
         let is_refused = |refused: &RefusedTransaction| {
             committed_at(&refused.work, refused.index) == Some(transaction)
         };
-        let Some(RefusedTransaction { index: number, work }) =
+        let Some(RefusedTransaction { index, work }) =
             server.refused.take_if(|refused| is_refused(refused))
         else {
             return Err(TabletError::Refused(
                 format!("transaction {transaction} is not refused right now").into(),
             ));
         };
-        let rows: FxHashSet<Row> = self.written_rows(&work, number).await?.into_iter().collect();
+        let rows: FxHashSet<Row> = self.written_rows(&work, index).await?.into_iter().collect();
         let mut dependents = Vec::new();
-        for later in number + 1..work.len() {
+        for later in index + 1..work.len() {
             let Some(transaction) = committed_at(&work, later) else { continue };
             if self.written_rows(&work, later).await?.iter().any(|row| rows.contains(row)) {
                 dependents.push(transaction);

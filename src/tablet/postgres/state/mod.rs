@@ -142,10 +142,10 @@ impl ServerState {
     }
 
     pub(crate) fn check_epoch(&self, owner: Epoch) -> Result<(), TabletError> {
-        let held = self.owner()?.epoch;
+        let epoch = self.owner()?.epoch;
         match owner {
-            owner if owner < held => Err(TabletError::Fenced { epoch: held }),
-            owner if owner > held => {
+            owner if owner < epoch => Err(TabletError::Fenced { epoch }),
+            owner if owner > epoch => {
                 Err(TabletError::Indeterminate("its owner has not announced itself yet".into()))
             }
             _ => Ok(()),

@@ -243,24 +243,24 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
     // the delete affects.
     let mut ambiguous_deletes: FxHashSet<TableId> = FxHashSet::default();
     let mut count = 0;
-    for TableChanges { info: shape, truncated, moved, deletes, removes, puts, patches, .. } in
+    for TableChanges { info, truncated, moved, deletes, removes, puts, patches, .. } in
         changes.take(PIPELINE_MAX)
     {
         if *truncated || !removes.is_empty() {
             return count.max(1);
         }
-        if shape.key.is_empty() {
+        if info.key.is_empty() {
             count += 1;
             continue;
         }
-        if ambiguous_deletes.contains(&shape.schema.table) && !(puts.is_empty() && moved.is_empty())
+        if ambiguous_deletes.contains(&info.schema.table) && !(puts.is_empty() && moved.is_empty())
         {
             return count;
         }
-        if deletes.is_some() && !shape.ambiguous_keys.is_empty() {
-            ambiguous_deletes.insert(shape.schema.table);
+        if deletes.is_some() && !info.ambiguous_keys.is_empty() {
+            ambiguous_deletes.insert(info.schema.table);
         }
-        let with_table = |key: Key| (shape.schema.table, key);
+        let with_table = |key: Key| (info.schema.table, key);
         let from = moved.iter().map(|row| Key::from_columns(row.from.iter().map(Vec::as_slice)));
         let to = moved.iter().map(|row| {
             let cells =
