@@ -374,7 +374,7 @@ impl TableChecker {
             let Some(source) = context.source.tables() else { continue };
             let open = || logged.incidents.iter().filter(|(of, ..)| of == stream);
             let left: Vec<_> = open()
-                .filter(|(.., incident)| incident.event == TableEvent::Left)
+                .filter(|(.., incident)| incident.event.is_left())
                 .map(|(_, table, _)| table.clone())
                 .collect();
             let absences =
@@ -386,15 +386,17 @@ impl TableChecker {
                     (TableEvent::Skipped(transaction), _) => {
                         Some(lacks_skipped(table, transaction))
                     }
-                    (TableEvent::Left, Some(Absence::Unpublished(problem))) => Some(problem),
+                    (TableEvent::Left { .. }, Some(Absence::Unpublished(problem))) => Some(problem),
                     // The table's last changes may still be in flight to the replica.
-                    (TableEvent::Left, _) if !self.view.reader.is_visible(incident.position) => {
+                    (TableEvent::Left { .. }, _)
+                        if !self.view.reader.is_visible(incident.position) =>
+                    {
                         continue;
                     }
-                    (TableEvent::Left, Some(Absence::Dropped)) => {
+                    (TableEvent::Left { was_visible: true }, Some(Absence::Dropped)) => {
                         self.dropped(name, table, incident.position).await?
                     }
-                    (TableEvent::Left, _) => None,
+                    (TableEvent::Left { .. }, _) => None,
                 };
                 let Some(problem) = problem else {
                     let closed =

@@ -35,7 +35,7 @@ impl Evidence<'_> {
         let unpublished = self
             .incidents
             .iter()
-            .filter(|(_, event)| ***event == TableEvent::Left)
+            .filter(|(_, event)| event.is_left())
             .map(|(table, _)| (*table, None));
         let state = |(name, copy): (&str, Option<&TableCopy>)| {
             let (state, problem) = self.state(name, copy.filter(|copy| !is_visible(copy)));
@@ -57,7 +57,7 @@ impl Evidence<'_> {
             }
             (Some(CopyState::Pending), ..) => TableState::CopyPending,
             (Some(_), ..) => TableState::Copying,
-            (_, Some(TableEvent::Left), Some(TableCheck::Incident(problem))) => {
+            (_, Some(TableEvent::Left { .. }), Some(TableCheck::Incident(problem))) => {
                 return (TableState::Unpublished, Some(problem));
             }
             (_, Some(_), Some(TableCheck::Incident(problem))) => {

@@ -54,7 +54,8 @@ impl<'a> ReplacementRules<'a> {
     pub(super) fn copied_with(&self, stream: SourceTabletId, table: &str) -> Vec<SourceTabletId> {
         // The rows of a part that has left the publication also stay in place.
         let has_rows = self.state.table_copy(stream, table).is_some_and(was_visible)
-            || self.state.incidents.event(stream, table) == Some(&TableEvent::Left);
+            || self.state.incidents.event(stream, table)
+                == Some(&TableEvent::Left { was_visible: true });
         let others = parts(self.state, table)
             .filter(|(other, copy)| other.stream != stream && copy.is_complete());
         if has_rows && self.replaces_tables() {

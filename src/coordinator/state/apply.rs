@@ -112,7 +112,7 @@ impl State {
             Item::Published { stream, table } => {
                 // Not on a copy request, because a lagging stream also requests copies of tables
                 // that have since left the publication.
-                self.incidents.end(*stream, &table.name, |event| *event == TableEvent::Left);
+                self.incidents.end(*stream, &table.name, TableEvent::is_left);
                 if let Some(copy) = self.table_copy_mut(*stream, &table.name) {
                     copy.published = table.clone();
                 }
@@ -216,10 +216,12 @@ impl State {
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.visible_base = None;
         }
-        let was_visible =
-            self.table_copy(stream, table).is_some_and(|copy| copy.visible_at > LogPosition(0));
-        if is_removed && was_visible && self.commit_order != CommitOrder::CommonClock {
-            self.incidents.record(stream, table, TableEvent::Left, self.position);
+        let copy = self.table_copy(stream, table);
+        let was_visible = copy.is_some_and(|copy| copy.visible_at > LogPosition(0));
+        // A lagging stream also mentions tables that the publication no longer listed.
+        let was_listed = was_visible || copy.is_some_and(|copy| !copy.published.columns.is_empty());
+        if is_removed && was_listed && self.commit_order != CommitOrder::CommonClock {
+            self.incidents.record(stream, table, TableEvent::Left { was_visible }, self.position);
         }
         if let Some(record) = self.stream_mut(stream).filter(|_| is_removed) {
             record.copies.retain(|copy| copy.table != table);

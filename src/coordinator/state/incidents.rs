@@ -28,12 +28,20 @@ pub struct TableIncident {
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TableEvent {
-    /// The table left the publication after it had been visible. Ends when it returns.
-    Left,
+    /// The table left the publication, possibly before its copy became visible. Ends when it
+    /// returns.
+    Left { was_visible: bool },
     /// The table lacks the writes of this transaction. Ends with the next copy.
     Skipped(String),
     /// The publication stopped sending some kinds of changes. Ends when it sends all kinds.
     Restricted,
+}
+
+impl TableEvent {
+    #[must_use]
+    pub fn is_left(&self) -> bool {
+        matches!(self, Self::Left { .. })
+    }
 }
 
 /// Transactions that became visible without one of their parts.

@@ -40,6 +40,30 @@ async fn a_table_leaves_the_publication(replica: Replica) {
     site.green("it stays accepted").await;
 }
 
+on_both_replicas!(a_table_leaves_the_publication_before_it_is_visible);
+async fn a_table_leaves_the_publication_before_it_is_visible(replica: Replica) {
+    let mut site = Site::new(Setup::new(replica)).await;
+    site.everywhere(
+        "CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)",
+    )
+    .await;
+    site.at_source("INSERT INTO bills VALUES (1); CREATE PUBLICATION untorn FOR TABLE kept").await;
+    site.start();
+    site.green("the first copy").await;
+
+    // The copy's snapshot waits for this transaction.
+    let blocker = site.sources[0].connect().await;
+    blocker.batch_execute("BEGIN; INSERT INTO kept VALUES (1)").await.unwrap();
+    site.at_source("ALTER PUBLICATION untorn ADD TABLE bills").await;
+    site.until("the table is listed", |status| {
+        states_of(status, "public.bills").first().map(|_| ())
+    })
+    .await;
+    site.at_source("ALTER PUBLICATION untorn DROP TABLE bills").await;
+    blocker.batch_execute("COMMIT").await.unwrap();
+    site.fix("table-unpublished", "public.bills").await;
+}
+
 /// The publication is read before the stream reaches the table's last change.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_leaves_the_publication_after_a_backlog() {
