@@ -31,7 +31,7 @@ pub(crate) struct Unnested {
 impl Unnested {
     /// Builds the FROM item, with one `unnest` per column. The server evaluates them in lockstep,
     /// whereas one `unnest` of all arrays would be materialized first.
-    fn from_item(&self, info: &TableInfo) -> String {
+    fn table_expression(&self, info: &TableInfo) -> String {
         if self.is_single_row {
             return "(SELECT) AS u".to_owned();
         }
@@ -80,7 +80,7 @@ pub(crate) fn delete(rows: &ColumnarRows) -> String {
     format!(
         "DELETE FROM {} AS t USING {} WHERE {}",
         info.relation_expr,
-        unnested.from_item(info),
+        unnested.table_expression(info),
         key_condition(info, &unnested.columns)
     )
 }
@@ -121,7 +121,7 @@ pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
 pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
-    let (from, columns) = (unnested.from_item(info), &unnested.columns);
+    let (from, columns) = (unnested.table_expression(info), &unnested.columns);
     let names: Vec<&str> = info.columns.iter().map(|(name, _)| name.as_str()).collect();
     let values: Vec<&str> = columns.iter().map(|(_, value)| value.as_str()).collect();
     let conflict = if merge {
@@ -150,7 +150,7 @@ pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
 pub(crate) fn update(rows: &ColumnarRows) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
-    let (from, columns) = (unnested.from_item(info), &unnested.columns);
+    let (from, columns) = (unnested.table_expression(info), &unnested.columns);
     let set: Vec<String> = columns
         .iter()
         .filter(|(index, _)| {

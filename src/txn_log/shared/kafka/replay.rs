@@ -43,7 +43,7 @@ impl TopicState {
         let version = self.manifest.as_ref().map_or(0, |manifest| manifest.version);
         match proposal {
             Proposal::Part { name, value } => {
-                drop(self.parts.entry(name).or_insert((offset, value)))
+                self.parts.entry(name).or_insert((offset, value));
             }
             Proposal::Manifest(new) if new.version <= version => return Ok(false),
             Proposal::Manifest(new) if new.version == version + 1 => self.replace(new),
