@@ -224,7 +224,7 @@ pub struct StoredSwitch {
     pub base: Option<HybridTime>,
 }
 
-/// See [`super::keys::KeyKind::ActiveCopy`].
+/// See [`super::keys::KeyKind::Copying`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ActiveCopy {
     /// The hybrid time at which the copied rows are stored.

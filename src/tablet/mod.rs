@@ -88,7 +88,7 @@ pub struct Stored {
 }
 
 /// A batch of copied rows for one tablet. The rows become versions immediately, at the copy's base
-/// time, and stay hidden until the tablet receives [`TableSwitch::Shown`]. Each attempt has its own
+/// time, and stay hidden until the tablet receives [`TableSwitch::Visible`]. Each attempt has its own
 /// base, so a copier that has been replaced does no harm.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CopyBatch {

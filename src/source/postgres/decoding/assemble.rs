@@ -30,7 +30,7 @@
 //! also sent. A branch's records must be emitted at its PREPARE, but the position of its COMMIT
 //! PREPARED, which decides whether it is in the copy, is not known yet. So nothing is dropped here:
 //! the records carry their XID, and the copy reports which XIDs it contains
-//! ([`crate::record::Seen`]).
+//! ([`crate::record::XidSnapshot`]).
 
 mod open;
 

@@ -4,7 +4,7 @@
 //! Readers access the server directly and see every committed row. A copy is therefore built in the
 //! staging store ([`crate::tablet::engine::Engine::apply_to_copies`]), from the copied rows and, on
 //! top of them, whatever their stream writes to the table in the meantime. It becomes visible at a
-//! position in the transaction log ([`crate::coordinator::TableSwitch::Shown`]). A group of
+//! position in the transaction log ([`crate::coordinator::TableSwitch::Visible`]). A group of
 //! decisions ends there, and its transaction also swaps in the complete part: the old rows are
 //! deleted and the copy's current rows are inserted. So a reader never sees a partial copy, or a
 //! transaction that is torn by one.
