@@ -87,6 +87,9 @@ impl State {
                 self.agenda.schema_changed(*table);
             }
             Item::Slot { stream, start, identity } => {
+                if self.commit_order != CommitOrder::CommonClock {
+                    self.inherit_unpublished(*stream);
+                }
                 if let Some(head) = self
                     .stream(*stream)
                     .filter(|record| record.is_taken_over_by(identity))

@@ -87,14 +87,40 @@ impl Incidents {
         self.tables.get(&(stream, table.to_owned())).map(|incident| &incident.event)
     }
 
-    pub(super) fn remove_stream(&mut self, stream: SourceTabletId) {
+    /// A stream that will rejoin keeps its unpublished tables for [`State::inherit_unpublished`].
+    pub(super) fn remove_stream(&mut self, stream: SourceTabletId, will_rejoin: bool) {
         self.last_commits.remove(&stream);
         self.rewound.remove(&stream);
-        self.tables.retain(|(of, _), _| *of != stream);
+        self.tables.retain(|(of, _), incident| {
+            *of != stream || will_rejoin && incident.is_open && incident.event.is_left()
+        });
     }
 }
 
 impl State {
+    /// Records the tables that a server published before its stream rejoined, and that its new
+    /// slot's snapshot lacks. Must be called before that slot is recorded.
+    pub(super) fn inherit_unpublished(&mut self, stream: SourceTabletId) {
+        let Some(record) = self.stream(stream).filter(|record| record.slot.is_none()) else {
+            return;
+        };
+        let mut previous = self.streams.iter().filter(|other| other.left && other.slot.is_some());
+        let Some(previous) = previous.rfind(|other| other.name == record.name) else { return };
+        let listed = previous.copies.iter().filter(|copy| !copy.published.columns.is_empty());
+        let mut tables: Vec<_> = listed.map(|copy| copy.table.clone()).collect();
+        let previous = previous.stream;
+        let unpublished = self.incidents.tables.extract_if(.., |(of, _), _| *of == previous);
+        tables.extend(
+            unpublished.filter(|(_, incident)| incident.is_open).map(|((_, table), _)| table),
+        );
+        for table in tables {
+            if self.table_copy(stream, &table).is_none() {
+                let event = TableEvent::Left { was_visible: false };
+                self.incidents.record(stream, &table, event, self.position);
+            }
+        }
+    }
+
     pub(super) fn apply_incident(&mut self, item: &IncidentItem) {
         match item {
             IncidentItem::Rewound { stream, message } => {

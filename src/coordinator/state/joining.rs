@@ -112,6 +112,7 @@ impl State {
         record.left = true;
         record.joining = None;
         record.unacknowledged.clear();
+        let will_rejoin = !record.copies.is_empty();
         if was_visible && !record.copies.is_empty() {
             // The entry hid its copies at the log's newest time. A stream that leaves permanently
             // has no copies by now.
@@ -120,7 +121,7 @@ impl State {
         self.open_fences_mut().for_each(|fence| fence.leave(stream));
         self.open_names.remove(&stream);
         self.scopes.remove(&stream);
-        self.incidents.remove_stream(stream);
+        self.incidents.remove_stream(stream, will_rejoin);
         let ids: Vec<TransactionId> = {
             let touched =
                 self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));

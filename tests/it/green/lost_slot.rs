@@ -3,6 +3,36 @@
 use super::setup::{Replica, Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
 
+/// One table leaves the publication before the slot is lost, the other just before the recopy.
+#[tokio::test(flavor = "multi_thread")]
+async fn unpublished_tables_are_still_reported_after_a_recopy() {
+    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    for table in ["early", "late", "kept"] {
+        site.at_source(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"
+        ))
+        .await;
+    }
+    site.at_source("CREATE PUBLICATION untorn FOR TABLE early, late, kept").await;
+    site.start();
+    site.green("the first copy").await;
+    site.at_source("ALTER PUBLICATION untorn DROP TABLE early").await;
+    site.until_problem("table-unpublished", Some("public.early")).await;
+
+    site.stop();
+    until_true(&site.sources[0], "SELECT NOT bool_or(active) FROM pg_replication_slots").await;
+    site.at_source("SELECT pg_drop_replication_slot('shard_a')").await;
+    site.start();
+    let problem = site.until_problem("slot-lost", None).await;
+    site.at_source("ALTER PUBLICATION untorn DROP TABLE late").await;
+    site.apply_remedy(&problem).await;
+    site.until("the new slot", |status| (status["streams"][0]["state"] == "running").then_some(()))
+        .await;
+    site.until_problem("table-unpublished", Some("public.early")).await;
+    site.until_problem("table-unpublished", Some("public.late")).await;
+    site.fix_all("table-unpublished").await;
+}
+
 on_both_replicas!(one_of_two_slots_is_dropped);
 async fn one_of_two_slots_is_dropped(replica: Replica) {
     let mut site =
