@@ -24,7 +24,7 @@ use crate::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
 use crate::source::postgres::decoding::frame::lsn;
 use crate::source::{NewSlot, Resume, SlotCreationGuard, SlotSession, SourceError};
 use ::metrics::counter;
-use futures::future::try_join_all;
+use futures::future::{FutureExt, try_join_all};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -237,6 +237,9 @@ impl Puller {
         connection_task.spawn(connection);
         self.context.update_progress(|progress| progress.backlog_end = stream.backlog_end());
         self.report_state(opened.stream, opened.puller, StreamState::Running).await?;
+        // This attempt satisfies any earlier retry request. Left pending, one would end the next
+        // stop at once, and `untorn skip` would find nothing to skip.
+        self.context.retry_requested().now_or_never();
         let after = match opened.resume.after {
             after if opened.commit_order == CommitOrder::CommonClock => after.to_string(),
             after => lsn(after.term),
