@@ -13,7 +13,8 @@ use crate::admin::status::Status;
 use crate::admin::top::Top;
 use crate::proto::admin::SkipRequest;
 use std::io::{self, Write};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::time::Instant;
 
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
@@ -61,8 +62,10 @@ async fn until_running(
     let (mut last_printed, started_at) = (String::new(), Instant::now());
     let polling = async {
         loop {
+            // Taken before the request: the ages in a status do not include its time in transit.
+            let waited = started_at.elapsed();
             let missing = match fetch_status().await {
-                Ok(status) => match status.missing(started_at.elapsed()) {
+                Ok(status) => match status.missing(waited) {
                     Some(missing) => missing,
                     None => return status,
                 },
@@ -281,6 +284,21 @@ mod tests {
             Ok(status)
         };
         until_running(fetch_status, timeout).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_response_does_not_hide_an_invisible_commit() {
+        let started_at = Instant::now();
+        let fetch_status = async || {
+            let mut status = Status { ready: true, ..sample() };
+            status.streams[1].state = StreamCondition::Running;
+            status.streams[0].durable = crate::admin::status::Position::Lsn(1);
+            // It committed shortly before the wait began.
+            status.safe_time_lag_seconds = started_at.elapsed().as_secs_f64() + 0.1;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok(status)
+        };
+        assert!(until_running(fetch_status, Some(Duration::from_secs(600))).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
