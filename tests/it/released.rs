@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Asserts that the replica has every row that the released version printed, in any order.
-async fn assert_has_every_row(daemon: &Daemon, dir: &Path) {
-    for table in ["orders", "log_lines"] {
+async fn assert_has_every_row(daemon: &Daemon, dir: &Path, tables: &[&str]) {
+    for name in tables {
+        let (_, table) = name.split_once('.').unwrap();
         let expected = std::fs::read_to_string(dir.join(format!("{table}.jsonl"))).unwrap();
-        let name = format!("public.{table}");
         let rows = daemon
-            .until(&format!("{table} can be read"), || daemon.scan(&name, "safe", "json").ok())
+            .until(&format!("{table} can be read"), || daemon.scan(name, "safe", "json").ok())
             .await;
         let mut rows: Vec<&str> = rows.lines().collect();
         rows.sort_unstable();
@@ -36,8 +36,18 @@ async fn still_waits(daemon: &Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_released_data_directory_opens_and_has_every_row() {
-    let archive = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/released/a3343b6.tar.gz");
+async fn the_data_directory_of_a3343b6_opens_and_has_every_row() {
+    assert_opens("a3343b6", &["public.orders", "public.log_lines"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_directory_of_cfca353_opens_and_has_every_row() {
+    assert_opens("cfca353", &["public.orders", "public.log_lines", "local.notes"]).await;
+}
+
+async fn assert_opens(commit: &str, tables: &[&str]) {
+    let archive =
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{commit}.tar.gz"));
     let unpacked = tempfile::tempdir().unwrap();
     let tar = Command::new("tar")
         .arg("xzf")
@@ -47,7 +57,7 @@ async fn a_released_data_directory_opens_and_has_every_row() {
         .status()
         .unwrap();
     assert!(tar.success(), "{} cannot be unpacked", archive.display());
-    let dir = unpacked.path().join("a3343b6");
+    let dir = unpacked.path().join(commit);
     // Nothing listens on this port.
     let shards = [0, 1].map(|shard| {
         let tablet =
@@ -63,7 +73,7 @@ async fn a_released_data_directory_opens_and_has_every_row() {
     std::fs::rename(dir.join("data"), daemon.data()).unwrap();
     for _ in ["as it was released", "as today's code leaves it"] {
         daemon.start();
-        assert_has_every_row(&daemon, &dir).await;
+        assert_has_every_row(&daemon, &dir, tables).await;
         still_waits(&daemon).await;
         assert!(daemon.terminate().success());
     }
