@@ -19,6 +19,16 @@ RUN case "${TARGETARCH:-$(dpkg --print-architecture)}" in \
     esac && \
     echo "$machine" >/machine
 
+# The workspace with empty source files.
+FROM rust AS manifests
+WORKDIR /build
+COPY Cargo.toml Cargo.lock ./
+COPY src src
+COPY tests tests
+RUN find src -type f ! -name Cargo.toml -delete && find src -type d -empty -delete && \
+    for crate in src src/*/; do touch "$crate/lib.rs"; done && \
+    echo 'fn main() {}' | tee src/main.rs >src/build.rs
+
 FROM rust AS build
 ARG TARGETARCH
 WORKDIR /build
@@ -35,18 +45,15 @@ RUN machine=$(cat /machine) && tuple=$machine-unknown-linux-gnu && gcc=$machine-
     printf '[build]\ntarget = "%s"\n[target.%s]\nlinker = "%s"\n' "$tuple" "$tuple" "$gcc" >>"$CARGO_HOME/config.toml"
 # glibc linked in: the final image has no loader and no libraries.
 ENV RUSTFLAGS="-C target-feature=+crt-static"
-# The dependencies, in a layer that only a change of theirs makes anew: an empty crate with our manifest.
-COPY Cargo.toml Cargo.lock ./
-RUN mkdir src && \
-    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/lib.rs && cp src/main.rs src/build.rs && \
-    cargo build --release --locked --features full --lib --bins && \
-    rm -r src
+# The dependencies get their own layer, which is rebuilt only when a manifest changes.
+COPY --from=manifests /build .
+RUN cargo build --release --locked --features full --bin untorn
 COPY proto proto
 COPY docs/untorn.sample.toml docs/
 COPY src src
 ARG REVISION=unknown
-# Copied files are older than the empty crate's, and cargo goes by age.
-RUN touch src/lib.rs src/main.rs src/build.rs && \
+# Cargo compares modification times, and the copied files are older than the empty ones.
+RUN touch src/*.rs src/*/lib.rs && \
     UNTORN_REVISION="${REVISION}" cargo build --release --locked --features full --bin untorn && \
     install -D target/*/release/untorn /root-of-image/untorn
 # Names are looked up in /etc/hosts first, certificates where libpq's sslrootcert=system looks, and `untorn demo` wants a
@@ -62,10 +69,8 @@ RUN cargo install --locked --version 0.5.9 cargo-cyclonedx
 FROM rust AS sbom
 COPY --from=cyclonedx /usr/local/cargo/bin/cargo-cyclonedx /usr/local/cargo/bin/
 WORKDIR /build
-COPY Cargo.toml Cargo.lock ./
-RUN mkdir src && \
-    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/lib.rs && cp src/main.rs src/build.rs && \
-    cargo cyclonedx --features full --format json --spec-version 1.5 --target "$(cat /machine)-unknown-linux-gnu" \
+COPY --from=manifests /build .
+RUN cargo cyclonedx --features full --format json --spec-version 1.5 --target "$(cat /machine)-unknown-linux-gnu" \
         --override-filename untorn.cdx
 
 FROM scratch

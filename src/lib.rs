@@ -2,43 +2,16 @@
 //! a transaction that wrote to many tablets becomes visible on the replica atomically, or not at
 //! all.
 //!
-//! `docs/architecture.md` describes the rules, the terminology, the modules in dependency order,
-//! and the path of one record.
+//! **Owns** the commands ([`cli`]), which assemble a daemon from the other crates. It also exports
+//! the Rust client for local tables, [`admin::local::LocalClient`], and the modules that define the
+//! types in the client's signatures.
 //!
-//! [`admin`], [`mod@bench`], [`cli`] and [`demo`] belong to the `surfaces` feature. The test
-//! campaigns for the core disable it to build faster.
+//! **Uses** every other crate. `docs/architecture.md` describes them in dependency order, with the
+//! rules, the terminology and the path of one record.
 
-// Code that only the `surfaces` modules use is dead without that feature.
-#![cfg_attr(not(feature = "surfaces"), allow(dead_code))]
-
-pub mod access;
-#[cfg(feature = "surfaces")]
-pub mod admin;
-pub mod applier;
-#[cfg(feature = "surfaces")]
-pub mod bench;
-#[cfg(feature = "surfaces")]
 pub mod cli;
-pub mod config;
-#[cfg(feature = "console")]
-pub mod console;
-pub mod coordinator;
-#[cfg(feature = "surfaces")]
-pub mod demo;
-pub mod flow;
-pub mod limits;
-pub mod local;
-pub mod metrics;
-pub mod mvcc;
-pub mod pg_text;
-pub mod planted;
-pub mod postgres;
-pub mod problem;
-pub mod proto;
-pub mod record;
-pub mod router;
-pub mod source;
-pub mod standby;
-pub mod tablet;
-pub mod telemetry;
-pub mod txn_log;
+
+pub use untorn_api::{access, proto, tablet};
+pub use untorn_applier as applier;
+pub use untorn_core::{local, record};
+pub use untorn_daemon::admin;

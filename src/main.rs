@@ -1,5 +1,4 @@
-//! The `untorn` binary. Its body is in the library, because the compiler would otherwise generate
-//! all async code a second time.
+//! The `untorn` program.
 
 use std::process::ExitCode;
 

@@ -3,15 +3,16 @@
 
 use super::Inspector;
 use super::leader::{LeaderCommand, LeaderHandle};
-use crate::applier::pull::StreamContext;
-use crate::coordinator::{Coordinator, CutBounds, StartPhase, StreamCut};
-use crate::limits::{CUT_POLL_INTERVAL, CUT_TRANSACTIONS_MAX};
-use crate::record::{HybridTime, OpId, SourceTabletId};
-use crate::source::SourceError;
-use crate::source::wal::{Wal, WalPoint};
+use crate::limits::CUT_POLL_INTERVAL;
+use crate::pull::StreamContext;
 use futures::future::join_all;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout_at};
+use untorn_api::source::SourceError;
+use untorn_api::source::wal::{Wal, WalPoint};
+use untorn_core::coordinator::{Coordinator, CutBounds, StartPhase, StreamCut};
+use untorn_core::limits::CUT_TRANSACTIONS_MAX;
+use untorn_core::record::{HybridTime, OpId, SourceTabletId};
 
 pub struct BackupCut {
     /// The cut contains everything that had committed by this time.

@@ -1,10 +1,10 @@
 //! Why a running applier, or one of its tasks, exited.
 
-use crate::problem::Problem;
-use crate::record::TableId;
-use crate::source::SourceError;
-use crate::tablet::TabletError;
-use crate::txn_log::LogError;
+use untorn_api::source::SourceError;
+use untorn_api::tablet::TabletError;
+use untorn_api::txn_log::LogError;
+use untorn_core::problem::Problem;
+use untorn_core::record::TableId;
 
 /// Why the applier exited.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -81,12 +81,12 @@ impl From<SourceError> for SessionError {
     }
 }
 
-impl From<super::leader::LeaderError> for SessionError {
-    fn from(error: super::leader::LeaderError) -> Self {
+impl From<untorn_api::leader::LeaderError> for SessionError {
+    fn from(error: untorn_api::leader::LeaderError) -> Self {
         match error {
-            super::leader::LeaderError::Stop(cause) => Self::Stop(cause),
-            super::leader::LeaderError::Refused(cause) => Self::Blocked(cause),
-            super::leader::LeaderError::Fenced(cause) => Self::Fenced(cause.into()),
+            untorn_api::leader::LeaderError::Stop(cause) => Self::Stop(cause),
+            untorn_api::leader::LeaderError::Refused(cause) => Self::Blocked(cause),
+            untorn_api::leader::LeaderError::Fenced(cause) => Self::Fenced(cause.into()),
             other => Self::Retry(other.to_string().into()),
         }
     }

@@ -2,10 +2,11 @@
 //! clock that it controls, a seed, and the transaction log as an ordinary task, so that a run is
 //! exactly reproducible.
 
-use crate::limits::{APPLY_BATCH_DECISIONS, SNAPSHOT_AFTER_BYTES};
-use crate::record::HybridTime;
+use crate::limits::SNAPSHOT_AFTER_BYTES;
 use std::sync::Arc;
 use std::time::SystemTime;
+use untorn_api::limits::APPLY_BATCH_DECISIONS;
+use untorn_core::record::HybridTime;
 
 #[derive(Clone)]
 pub struct Clock(Arc<dyn Fn() -> HybridTime + Send + Sync>);

@@ -2,29 +2,29 @@
 
 use super::host::Clock;
 use super::leader::{LeaderCommand, LeaderHandle};
-use super::leader::{LeaderError, StreamState};
 use super::local::LocalTables;
 use super::pull::{SharedBudget, StreamContext, StreamProgress, Streams};
 use super::read_state::{FinishedCounts, PullerStates};
 use super::reader::{NotReady, Reader};
 use super::table_check::TableChecks;
 use super::tablets::ApplyQueue;
-use crate::coordinator::{Coordinator, ReadPoint};
-use crate::local::{LocalError, Reason};
-use crate::metrics::{
-    BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS,
-    STREAM, STREAM_IN_WORK, TABLET, WITHDRAWN,
-};
-use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
-use crate::source::{Source, SourceError};
-use crate::tablet::TabletStats;
-use crate::tablet::schema::{ReplicaSchema, TableProblems};
 use ::metrics::gauge;
 use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
+use untorn_api::leader::{LeaderError, StreamState};
+use untorn_api::metrics::{
+    BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS,
+    STREAM, STREAM_IN_WORK, TABLET, WITHDRAWN,
+};
+use untorn_api::source::{Source, SourceError};
+use untorn_api::tablet::TabletStats;
+use untorn_api::tablet::schema::{ReplicaSchema, TableProblems};
+use untorn_core::coordinator::{Coordinator, ReadPoint};
+use untorn_core::local::{LocalError, Reason};
+use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// How long a scrape waits for a tablet.
 const STATS_DEADLINE: Duration = Duration::from_millis(500);
@@ -147,7 +147,7 @@ impl Inspector {
         self.streams.named(name).is_some_and(|context| context.source.tables().is_some())
     }
 
-    /// See [`crate::source::tables::SourceTables::altered_ago`].
+    /// See [`untorn_api::source::tables::SourceTables::altered_ago`].
     #[must_use]
     pub fn altered_ago(&self, name: &str) -> Option<Duration> {
         self.streams.named(name)?.source.tables()?.altered_ago()
@@ -219,7 +219,7 @@ impl Inspector {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             };
-            tokio::time::timeout(crate::limits::CONNECT_TIMEOUT, connected).await.ok();
+            tokio::time::timeout(untorn_core::limits::CONNECT_TIMEOUT, connected).await.ok();
         }
         let result = match &self.local_leader {
             Some(local_leader) => {

@@ -1,12 +1,12 @@
 //! The state that this process's transaction leader publishes to other tasks.
 
-use super::leader::StreamState;
-use crate::coordinator::{ReadPoint, TabletMap};
 use crate::limits::PULLER_SILENT_MS;
-use crate::record::{HybridTime, SourceTabletId, TableId, TableSchema};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use untorn_api::leader::StreamState;
+use untorn_core::coordinator::{ReadPoint, TabletMap};
+use untorn_core::record::{HybridTime, SourceTabletId, TableId, TableSchema};
 
 /// What readers need to know before they read, as of the newest durable entry.
 #[derive(Clone, Debug, Default)]

@@ -1,20 +1,22 @@
 //! Reads the replica: fixes a read point first, then reads tablet by tablet (rule "one commit").
 
 use super::ScanAt;
-use super::leader::{LeaderError, LeaderHandle};
+use super::leader::LeaderHandle;
 use super::read_state::{ReadState, SchemaVersions};
 use super::tablets::{Tablet, Tablets};
-use crate::coordinator::{Absence, ReadPoint, TabletMap};
-use crate::limits::{PAGE_BYTES, READ_RETRY_TIMEOUT_MS, VISIBLE_COPY_TIMEOUT};
-use crate::problem::Kind;
-use crate::record::{HybridTime, Key, LogPosition, TableId, TableSchema, matches_table};
-use crate::router::Router;
-use crate::tablet::schema::ReplicaSchema;
-use crate::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
+use crate::limits::{READ_RETRY_TIMEOUT_MS, VISIBLE_COPY_TIMEOUT};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use untorn_api::leader::LeaderError;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::schema::ReplicaSchema;
+use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
+use untorn_core::coordinator::{Absence, ReadPoint, TabletMap};
+use untorn_core::problem::Kind;
+use untorn_core::record::{HybridTime, Key, LogPosition, TableId, TableSchema, matches_table};
+use untorn_core::router::Router;
 
 /// The delay before a failed read is retried.
 pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -4,12 +4,12 @@
 use super::inspector::Inspector;
 use super::leader::LeaderCommand;
 use super::tablets::{ApplyFailure, ApplyQueue};
-use crate::coordinator::{Coordinator, IncidentItem, Promise, SkipResult};
-use crate::record::{HybridTime, TransactionId};
-use crate::tablet::SkipEffects;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::warn;
+use untorn_api::tablet::SkipEffects;
+use untorn_core::coordinator::{Coordinator, IncidentItem, Promise, SkipResult};
+use untorn_core::record::{HybridTime, TransactionId};
 
 /// A transaction that an operator skipped.
 #[derive(Clone, PartialEq, Eq, Debug)]

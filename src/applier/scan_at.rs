@@ -1,8 +1,8 @@
 //! The read point that a client requests.
 
-use crate::postgres::timestamp;
-use crate::record::HybridTime;
 use std::str::FromStr;
+use untorn_core::pg_text::timestamp;
+use untorn_core::record::HybridTime;
 
 /// The read point that a scan requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -8,20 +8,21 @@
 
 use super::host::Clock;
 use super::inspector::LeaderView;
-use super::leader::{LeaderCommand, StreamState};
+use super::leader::LeaderCommand;
 use super::pull::StreamContext;
-use crate::coordinator::{Coordinator, IncidentItem, TableCopy, TableEvent, TableIncident};
 use crate::limits::TABLE_CHECK_TICK;
-use crate::postgres::definition::TableDefinition;
-use crate::problem::{Kind, Problem, Server, command};
-use crate::record::{HybridTime, LogPosition, SourceTabletId, TableSchema};
-use crate::source::SourceError;
-use crate::source::tables::Absence;
-use crate::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::warn;
+use untorn_api::leader::StreamState;
+use untorn_api::source::SourceError;
+use untorn_api::source::tables::Absence;
+use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison};
+use untorn_core::coordinator::{Coordinator, IncidentItem, TableCopy, TableEvent, TableIncident};
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::{Kind, Problem, Server, command};
+use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableSchema};
 
 /// The result for one stream's part of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]

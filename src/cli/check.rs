@@ -7,17 +7,17 @@ mod shared_log;
 use super::components::tablet_names;
 use super::data_dir::{self, DataDirOwner};
 use super::{CheckArgs, CommandError, Format};
-use crate::admin::connect::{self, ConnectReport};
-use crate::config::{
-    self, ConfigErrors, Configuration, ConsoleConfig, DaemonConfig, LeaderConfig, ReplicaConfig,
-    SourceConfig,
-};
-use crate::coordinator::Coordinator;
-use crate::txn_log::EngineConfig;
 use log::LogReadError;
 use serde::Serialize;
 use std::io::Write;
 use std::path::Path;
+use untorn_core::coordinator::Coordinator;
+use untorn_daemon::admin::connect::{self, ConnectReport};
+use untorn_daemon::config::{
+    self, ConfigErrors, Configuration, ConsoleConfig, DaemonConfig, LeaderConfig, ReplicaConfig,
+    SourceConfig,
+};
+use untorn_txn_log::EngineConfig;
 
 /// The JSON output.
 #[derive(Serialize)]

@@ -2,30 +2,34 @@
 
 use super::CommandError;
 use super::data_dir::absolute;
-use crate::access::{Address, ClientFiles, Keyring};
-use crate::applier::leader::grpc::GrpcLeader;
-use crate::applier::{Components, CopyOptions, Leadership, NamedTablet, Tablets};
-use crate::config::{
-    CdcTabletConfig, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
-    ReplicaConfig, SourceConfig,
-};
-use crate::coordinator::Settings;
-use crate::limits::{COPY_PARALLEL, SLOT_LOCK_TIMEOUT};
-use crate::postgres::Target;
-use crate::record::Key;
-use crate::source::Source;
-use crate::source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
-use crate::standby::{CandidateConfig, Profile};
-use crate::tablet::engine::{TabletOptions, Worker};
-use crate::tablet::grpc::GrpcTablet;
-use crate::tablet::postgres::servers::Servers;
-use crate::tablet::postgres::{self as replica, PostgresTablet};
-use crate::tablet::{TabletLeader, embedded};
-use crate::txn_log::{self, EngineConfig, TransactionLog};
 use rand::{RngCore, SeedableRng};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use untorn_api::access::{Address, ClientFiles, Keyring};
+use untorn_api::source::Source;
+use untorn_api::tablet::TabletLeader;
+use untorn_api::txn_log::TransactionLog;
+use untorn_applier::leader::grpc::GrpcLeader;
+use untorn_applier::{Components, CopyOptions, Leadership, NamedTablet, Tablets};
+use untorn_core::coordinator::Settings;
+use untorn_core::record::Key;
+use untorn_daemon::config::{
+    CdcTabletConfig, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
+    ReplicaConfig, SourceConfig,
+};
+use untorn_daemon::limits::COPY_PARALLEL;
+use untorn_daemon::standby::{CandidateConfig, Profile};
+use untorn_pg_client::Target;
+use untorn_replica::servers::Servers;
+use untorn_replica::{self as replica, PostgresReplica};
+use untorn_source::limits::SLOT_LOCK_TIMEOUT;
+use untorn_source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
+use untorn_store::embedded;
+use untorn_store::engine::{TabletOptions, Worker};
+use untorn_store::grpc::GrpcTablet;
+use untorn_txn_log as txn_log;
+use untorn_txn_log::EngineConfig;
 
 /// Builds the components of an applier. `spawn` runs a storage worker on its own thread.
 pub(super) fn components(
@@ -254,7 +258,7 @@ fn postgres_replica(
     }
     let tablets = engines.into_iter().map(|engine| {
         let leader: Arc<dyn TabletLeader> =
-            Arc::new(PostgresTablet::new(engine, servers.clone(), options));
+            Arc::new(PostgresReplica::new(engine, servers.clone(), options));
         NamedTablet { name: name.clone(), from_key: None, leader }
     });
     Ok(Tablets::new(tablets.collect::<Vec<_>>(), true))
@@ -284,7 +288,7 @@ pub(super) fn postgres(source: &PostgresSourceConfig) -> Result<Vec<PostgresSour
     let gids =
         gids.map_err(|error| CommandError::Failed(format!("source.gid_pattern: {error}")))?;
     let gid_watch = GidWatch::default();
-    let build = |tablet: &crate::config::PostgresTabletConfig| {
+    let build = |tablet: &untorn_daemon::config::PostgresTabletConfig| {
         let options = SourceOptions {
             name: tablet.name.clone(),
             url: tablet.url.expose().to_owned(),

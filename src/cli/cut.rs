@@ -3,15 +3,15 @@
 mod files;
 
 use super::{AdminArgs, CommandError, Format, duration};
-use crate::admin::client::AdminClient;
-use crate::postgres::timestamp;
-use crate::proto::admin::ServerCut;
-use crate::source::postgres::decoding::frame::lsn;
 use clap::Args;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use untorn_api::proto::admin::ServerCut;
+use untorn_core::pg_text::lsn::lsn;
+use untorn_core::pg_text::timestamp;
+use untorn_daemon::admin::client::AdminClient;
 
 /// `untorn cut`.
 #[derive(Args, Debug)]

@@ -1,14 +1,14 @@
 //! The data directory, and the reserve file in it that lets recovery start on a full disk.
 
 use super::CommandError;
-use crate::limits::RESERVE_BYTES;
-use crate::txn_log::lock;
+use crate::cli::limits::RESERVE_BYTES;
 use rustix::fs::{Access, access, statvfs};
 use std::fmt;
 use std::fs::{self, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use untorn_txn_log::lock;
 
 /// An open data directory.
 pub(super) struct DataDir {

@@ -1,10 +1,10 @@
 //! `untorn config`: prints the sample configuration, or one converted from PgDog's.
 
 use super::{CommandError, commands};
-use crate::config::pgdog;
 use clap::Args;
 use std::io::Write;
 use std::path::PathBuf;
+use untorn_daemon::config::pgdog;
 
 /// `untorn config`.
 #[derive(Args, Debug)]

@@ -4,16 +4,17 @@ mod copy;
 
 use super::components::{log_engine, settings};
 use super::{CommandError, ConfigArgs, Format};
-use crate::applier::{RecoveryError, ReplayedLog};
-use crate::config::{self, Configuration, LeaderConfig};
-use crate::coordinator::{Coordinator, Entry, Settings, invariants};
-use crate::limits::LOG_RACE_ATTEMPTS;
-use crate::postgres::timestamp;
-use crate::txn_log::{EngineConfig, LogError, LogRecord, TransactionLog};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Write;
 use std::path::Path;
+use untorn_api::txn_log::{LogError, LogRecord, TransactionLog};
+use untorn_applier::{RecoveryError, ReplayedLog};
+use untorn_core::coordinator::{Coordinator, Entry, Settings, invariants};
+use untorn_core::pg_text::timestamp;
+use untorn_daemon::config::{self, Configuration, LeaderConfig};
+use untorn_txn_log::EngineConfig;
+use untorn_txn_log::limits::LOG_RACE_ATTEMPTS;
 
 /// The operations on a transaction log.
 #[derive(Subcommand, Debug)]

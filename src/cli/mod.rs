@@ -10,6 +10,7 @@ mod components;
 mod cut;
 mod data_dir;
 mod import;
+mod limits;
 mod log;
 mod program;
 mod remote;
@@ -20,27 +21,27 @@ mod tablet;
 mod verify;
 mod version;
 
-pub use crate::admin::Format;
 pub use check::check;
 pub use program::program;
 pub use remote::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
 pub use run::run;
 pub use source::drop_slots;
 pub use tablet::tablet;
+pub use untorn_daemon::admin::Format;
 pub use verify::verify;
 
-use crate::access::{Address, ClientFiles, ClientKeys};
-use crate::admin::scan::ScanAt;
-use crate::bench::Bench;
-use crate::config::ConfigErrors;
-use crate::demo::DemoArgs;
-use crate::proto::admin::ServerPosition;
-use crate::source::postgres::decoding::frame::parse_lsn;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use untorn_api::access::{Address, ClientFiles, ClientKeys};
+use untorn_api::proto::admin::ServerPosition;
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_daemon::admin::scan::ScanAt;
+use untorn_daemon::config::ConfigErrors;
+use untorn_tools::bench::Bench;
+use untorn_tools::demo::DemoArgs;
 
 /// The exit code for an invalid configuration (`EX_USAGE` in sysexits). A usage error on the
 /// command line is 2.
@@ -172,7 +173,8 @@ impl AdminArgs {
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    crate::config::value::duration(text).ok_or("write a duration with its unit, as in 30s or 5m")
+    untorn_daemon::config::value::duration(text)
+        .ok_or("write a duration with its unit, as in 30s or 5m")
 }
 
 fn server_position(text: &str) -> Result<ServerPosition, &'static str> {

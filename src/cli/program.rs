@@ -2,14 +2,15 @@
 //! runtime.
 
 use super::{Cli, Command, CommandError, SourceCommand, commands};
-use crate::bench::{self, Bench};
-use crate::config::{self, Configuration};
-use crate::tablet::engine::Worker;
-use crate::{demo, telemetry};
 use clap::Parser;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
+use untorn_daemon::config::{self, Configuration};
+use untorn_daemon::telemetry;
+use untorn_store::engine::Worker;
+use untorn_tools::bench::{self, Bench};
+use untorn_tools::demo;
 
 /// Runs the command given on the command line, and returns the exit code.
 #[must_use]

@@ -5,16 +5,16 @@ use super::{
     AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs,
     SkipArgs, StatusArgs, WaitArgs,
 };
-use crate::admin::Trimmed;
-use crate::admin::client::{AdminClient, ClientError};
-use crate::admin::local::LocalClient;
-use crate::admin::scan::{JsonRows, ScanAt, csv_row};
-use crate::admin::status::Status;
-use crate::admin::top::Top;
-use crate::proto::admin::SkipRequest;
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
+use untorn_api::proto::admin::SkipRequest;
+use untorn_daemon::admin::Trimmed;
+use untorn_daemon::admin::client::{AdminClient, ClientError};
+use untorn_daemon::admin::local::LocalClient;
+use untorn_daemon::admin::scan::{JsonRows, ScanAt, csv_row};
+use untorn_daemon::admin::status::Status;
+use untorn_daemon::admin::top::Top;
 
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
@@ -266,8 +266,9 @@ pub async fn scan(args: &ScanArgs, out: &mut (impl Write + Send)) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::{StreamCondition, tests::sample};
     use std::cell::Cell;
+    use untorn_daemon::admin::sample_status::sample;
+    use untorn_daemon::admin::status::StreamCondition;
 
     /// Waits for a daemon whose second stream is stopped until poll number `fixed_at`.
     async fn wait_for_daemon(
@@ -292,7 +293,7 @@ mod tests {
         let fetch_status = async || {
             let mut status = Status { ready: true, ..sample() };
             status.streams[1].state = StreamCondition::Running;
-            status.streams[0].durable = crate::admin::status::Position::Lsn(1);
+            status.streams[0].durable = untorn_daemon::admin::status::Position::Lsn(1);
             // It committed shortly before the wait began.
             status.safe_time_lag_seconds = started_at.elapsed().as_secs_f64() + 0.1;
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -7,15 +7,6 @@ mod replicator;
 use super::CommandError;
 use super::data_dir::DataDir;
 use super::signals::Signals;
-use crate::access::{self, Keyring, Listener};
-use crate::admin::health::Health;
-use crate::admin::server;
-use crate::applier::leader::grpc::{CurrentLeader, current_leader_service};
-use crate::applier::{ExitReason, StartError};
-use crate::config::{ConfigErrors, DaemonConfig, LeaderConfig, Listen, SourceConfig};
-use crate::limits::DRAIN_MS;
-use crate::metrics;
-use crate::tablet::engine::Worker;
 use replicator::Replicator;
 use std::future::Future;
 use std::io;
@@ -27,6 +18,15 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::service::Routes;
+use untorn_api::access::{self, Keyring, Listener};
+use untorn_api::metrics;
+use untorn_applier::leader::grpc::{CurrentLeader, current_leader_service};
+use untorn_applier::{ExitReason, StartError};
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::server;
+use untorn_daemon::config::{ConfigErrors, DaemonConfig, LeaderConfig, Listen, SourceConfig};
+use untorn_store::engine::Worker;
+use untorn_store::limits::DRAIN_MS;
 
 /// Runs the daemon until it receives a signal or exits by itself. `spawn` runs a storage worker on
 /// its own thread.

@@ -4,11 +4,11 @@
 use super::components::postgres;
 use super::data_dir::DataDirOwner;
 use super::{CommandError, Format, SourceDropArgs};
-use crate::access::audit;
-use crate::config::{self, Configuration, SourceConfig};
-use crate::source::postgres::DropOutcome;
 use serde::Serialize;
 use std::io::Write;
+use untorn_api::access::audit;
+use untorn_daemon::config::{self, Configuration, SourceConfig};
+use untorn_source::postgres::DropOutcome;
 
 /// The outcome of dropping one slot.
 #[derive(Serialize)]
@@ -36,7 +36,7 @@ pub async fn drop_slots(
     };
     let mut sources = postgres(source)?;
     if let Some(tablet) = &args.tablet {
-        sources.retain(|source| crate::source::Source::name(source) == tablet);
+        sources.retain(|source| untorn_api::source::Source::name(source) == tablet);
         if sources.is_empty() {
             let names = source
                 .tablets
@@ -56,7 +56,7 @@ pub async fn drop_slots(
         DataDirOwner::of(&config.data_dir).filter(|_| !args.force && args.tablet.is_none());
     let mut failed = 0;
     for source in &sources {
-        let tablet = crate::source::Source::name(source);
+        let tablet = untorn_api::source::Source::name(source);
         let outcome = match &daemon {
             Some(daemon) => {
                 Err(format!("{tablet}: untorn runs{daemon}: stop untorn first, or use --force"))

@@ -6,18 +6,19 @@ use super::components::tablet_options;
 use super::data_dir::DataDir;
 use super::run::bind;
 use super::signals::Signals;
-use crate::access::Keyring;
-use crate::admin::health::Health;
-use crate::admin::server;
-use crate::config::TabletServerConfig;
-use crate::metrics;
-use crate::tablet::change_log::ChangeLog;
-use crate::tablet::engine::{TabletOptions, TabletWals, Worker};
-use crate::tablet::{TabletLeader, embedded};
 use futures::future::join_all;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::watch;
+use untorn_api::access::Keyring;
+use untorn_api::metrics;
+use untorn_api::tablet::TabletLeader;
+use untorn_api::tablet::change_log::ChangeLog;
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::server;
+use untorn_daemon::config::TabletServerConfig;
+use untorn_store::embedded;
+use untorn_store::engine::{TabletOptions, TabletWals, Worker};
 
 /// Serves until a signal arrives. `spawn` runs a storage worker on its own thread.
 ///
@@ -69,7 +70,7 @@ pub async fn tablet(
     };
     let health = Health::default();
     health.set_running(None);
-    let serve = crate::tablet::server::serve(listener, tablets, Some(wals), until(stopped.clone()));
+    let serve = untorn_store::server::serve(listener, tablets, Some(wals), until(stopped.clone()));
     let export = async {
         match exporter {
             Some(exporter) => {

@@ -1,14 +1,14 @@
 //! `untorn verify`.
 
 use super::{CommandError, Format, VerifyArgs};
-use crate::admin::client::AdminClient;
-use crate::admin::verify::report::{TableReport, VerifyReport};
-use crate::admin::verify::{Event, Progress};
-use crate::config::{self, Configuration};
 use std::fs::OpenOptions;
 use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use untorn_daemon::admin::client::AdminClient;
+use untorn_daemon::admin::verify::report::{TableReport, VerifyReport};
+use untorn_daemon::admin::verify::{Event, Progress};
+use untorn_daemon::config::{self, Configuration};
 
 /// Compares the replica with its sources, table by table, and prints the results. Returns whether
 /// they are equal.

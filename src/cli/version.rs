@@ -1,6 +1,6 @@
 //! `untorn version`: the details that distinguish this build from others of the same version.
 
-use crate::{coordinator, tablet};
+use untorn_core::coordinator;
 
 const FEATURES: [(&str, bool); 7] = [
     ("console", cfg!(feature = "console")),
@@ -23,6 +23,6 @@ pub(super) fn describe() -> String {
         if features.is_empty() { "none".to_owned() } else { features.join(", ") },
         coordinator::FORMAT_VERSION,
         coordinator::SNAPSHOT_VERSION,
-        tablet::format::FORMAT_VERSION
+        untorn_store::format::FORMAT_VERSION
     )
 }

@@ -2,11 +2,6 @@
 //! neither is configured.
 
 use super::error::{Result, SqlError};
-use crate::access::{
-    self, Grant, KeyError, Keyring, Peer, ServerKeys, TlsConnection, Verifier, audit,
-};
-use crate::config::ConsoleConfig;
-use crate::metrics::CONSOLE_REFUSED;
 use pgwire::api::auth::sasl::scram::{SCRAM_ITERATIONS, ScramSecret, gen_salted_password};
 use sha2::{Digest, Sha256};
 use std::net::SocketAddr;
@@ -15,6 +10,11 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio_util::either::Either;
+use untorn_api::access::{
+    self, Grant, KeyError, Keyring, Peer, ServerKeys, TlsConnection, Verifier, audit,
+};
+use untorn_api::metrics::CONSOLE_REFUSED;
+use untorn_daemon::config::ConsoleConfig;
 
 pub type Connection = Either<TcpStream, Box<TlsConnection>>;
 

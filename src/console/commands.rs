@@ -4,13 +4,13 @@
 use super::daemon::{Daemon, wrong_state};
 use super::error::{Result, SqlError};
 use super::statement::Command;
-use crate::access::{Peer, Role, audit};
-use crate::admin::RecopyError;
-use crate::applier::{Retried, Skipped};
 use crate::limits::CONSOLE_COMMANDS_KEPT;
-use crate::tablet::Trimmed;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use untorn_api::access::{Peer, Role, audit};
+use untorn_api::tablet::Trimmed;
+use untorn_applier::{Retried, Skipped};
+use untorn_daemon::admin::RecopyError;
 
 /// The journal's record of an executed command.
 #[derive(Clone)]

@@ -3,9 +3,9 @@
 use super::commands::Journal;
 use super::database::Database;
 use super::error::{Result, SqlError};
-use crate::admin::Inspect;
-use crate::applier::Inspector;
 use std::sync::Arc;
+use untorn_applier::Inspector;
+use untorn_daemon::admin::Inspect;
 
 pub struct Daemon {
     pub inspect: Arc<dyn Inspect>,

@@ -1,13 +1,13 @@
 //! The console's interface for reading and writing tables. Values are in PostgreSQL's text format.
 
 use super::error::Result;
-use crate::admin::scan::ScanAt;
-pub use crate::local::Savepoint;
-use crate::record::{HybridTime, Key, TableId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::sync::Arc;
+pub use untorn_core::local::Savepoint;
+use untorn_core::record::{HybridTime, Key, TableId};
+use untorn_daemon::admin::scan::ScanAt;
 
 /// The local table in which the engine stores its sequences. It is omitted from table listings.
 pub const SEQUENCES: &str = "untorn_sequences";

@@ -1,9 +1,7 @@
 //! The console's two listeners, and a task for each connection.
 
 use super::{Console, http, wire};
-use crate::limits::{
-    CONNECTIONS_MAX, CONSOLE_DRAIN_TIMEOUT, CONSOLE_STALL_TIMEOUT, RETRY_FIRST_MS,
-};
+use crate::limits::{CONSOLE_DRAIN_TIMEOUT, CONSOLE_STALL_TIMEOUT};
 use socket2::{SockRef, TcpKeepalive};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,6 +9,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use untorn_api::limits::{CONNECTIONS_MAX, RETRY_FIRST_MS};
 
 #[derive(Default)]
 pub struct Listeners {

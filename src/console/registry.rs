@@ -3,10 +3,10 @@
 use super::error::{Result, SqlError};
 use super::session::Cancel;
 use crate::limits::CONSOLE_SESSIONS_MAX;
-use crate::metrics::CONSOLE_SESSIONS;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use untorn_api::metrics::CONSOLE_SESSIONS;
 
 #[derive(Clone, Default)]
 pub struct Registry(Arc<Mutex<Sessions>>);

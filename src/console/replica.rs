@@ -8,20 +8,20 @@ use super::database::{
     Transaction, Update, Values,
 };
 use super::error::{Result, SqlError};
-use crate::admin::Inspect;
-use crate::applier::ScanAt;
-use crate::applier::local::{
-    AnyTable, FeedChange, FeedEvent, LocalChange, LocalTables, LocalTransaction,
-};
-use crate::local::{LocalError, LocalLayout, Reason};
-use crate::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
-use crate::tablet::KeyRange;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, try_unfold};
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use untorn_api::tablet::KeyRange;
+use untorn_applier::ScanAt;
+use untorn_applier::local::{
+    AnyTable, FeedChange, FeedEvent, LocalChange, LocalTables, LocalTransaction,
+};
+use untorn_core::local::{LocalError, LocalLayout, Reason};
+use untorn_core::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
+use untorn_daemon::admin::Inspect;
 
 const HIDDEN_KEY: &str = "untorn_row";
 

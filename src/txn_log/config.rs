@@ -1,8 +1,8 @@
 //! Where a transaction log is stored, and how to connect to it.
 
-use crate::access::{Secret, ThirdPartyTls};
 use std::fmt;
 use std::path::PathBuf;
+use untorn_api::access::{Secret, ThirdPartyTls};
 
 /// An engine and the location of its data.
 #[derive(Clone, PartialEq, Eq, Debug)]

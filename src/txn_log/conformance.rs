@@ -7,13 +7,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a suite of tests: a call that fails is a failed case")]
 
-use super::{
-    AppendOutcome, FaultRates, LogError, LogRecord, Opened, Snapshot, TransactionLog, Unreliable,
-    read_back,
-};
-use crate::record::{Epoch, LogPosition};
+use super::{FaultRates, Unreliable};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use untorn_api::txn_log::{
+    AppendOutcome, LogError, LogRecord, Opened, Snapshot, TransactionLog, read_back,
+};
+use untorn_core::record::{Epoch, LogPosition};
 
 /// How often a call is retried before the case fails; far more than any fault rate needs.
 const TRIES: usize = 1_000;

@@ -4,7 +4,19 @@
 use super::SqliteLog;
 #[cfg(feature = "shared-log")]
 use super::shared;
-use super::{EngineConfig, LogError, LogWatch, MemoryLog, SledLog, TransactionLog};
+use super::{EngineConfig, MemoryLog, SledLog};
+use untorn_api::txn_log::{LogError, LogWatch, TransactionLog};
+
+/// The engine kinds, and whether this build includes each.
+pub const KINDS: [(&str, bool); 7] = [
+    ("sled", true),
+    ("sqlite", cfg!(feature = "sqlite")),
+    ("postgres", cfg!(feature = "postgres")),
+    ("etcd", cfg!(feature = "etcd")),
+    ("object-store", cfg!(feature = "object-store")),
+    ("kafka", cfg!(feature = "kafka")),
+    ("memory", true),
+];
 
 /// Creates the configured engine. No storage is accessed before [`TransactionLog::open`].
 ///

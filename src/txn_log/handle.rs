@@ -1,7 +1,7 @@
 //! Wraps an engine's storage, and makes its first storage failure permanent
 //! (rule "failed barrier").
 
-use super::LogError;
+use untorn_api::txn_log::LogError;
 
 /// The storage of one engine handle.
 pub(super) enum Handle<S> {

@@ -2,11 +2,11 @@
 //! loads its [`Head`], checks each call against it, and stores only what it allows, so all engines
 //! reject the same calls.
 
-use super::{LogError, LogRecord, Opened};
-use crate::planted::{Bug, planted};
-use crate::record::{Epoch, LogPosition};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use untorn_api::txn_log::{LogError, LogRecord, Opened};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{Epoch, LogPosition};
 
 /// A log's ID, epoch and current positions.
 #[derive(Clone, PartialEq, Eq, Debug)]

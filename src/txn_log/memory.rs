@@ -1,13 +1,13 @@
 //! The memory engine: for tests, and for `kind = "memory"`. Nothing outlives the process.
 
 use super::head::{Head, Page};
-use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
-use crate::record::{Epoch, LogPosition};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use untorn_api::txn_log::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
+use untorn_core::record::{Epoch, LogPosition};
 
 struct MemoryEntries {
     head: Head,
@@ -115,8 +115,8 @@ impl TransactionLog for MemoryLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn_log::FaultRates;
-    use crate::txn_log::conformance::{self, Storage};
+    use crate::FaultRates;
+    use crate::conformance::{self, Storage};
 
     struct Shared(MemoryLog);
 

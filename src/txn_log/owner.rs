@@ -1,11 +1,11 @@
 //! Exclusive ownership of a directory, through a locked file that names the owner.
 
-use super::LogError;
-use crate::limits::OWNER_WAIT_MS;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
+use untorn_api::limits::OWNER_WAIT_MS;
+use untorn_api::txn_log::LogError;
 
 /// Creates a directory, and syncs its parent to make the creation durable.
 pub(super) fn create_durably(dir: &Path) -> std::io::Result<()> {

@@ -29,10 +29,7 @@ use super::handle::Handle;
 use super::head::{Head, Page};
 use super::owner::{DirLock, create_durably};
 use super::witness::WitnessFile;
-use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
-use crate::limits::{OWNER_WAIT_MS, SLED_CACHE_BYTES, SLED_UNSYNCED_BYTES, SLED_VALUE_BYTES};
-use crate::record::codec::{self, CodecError};
-use crate::record::{Epoch, LogPosition};
+use crate::limits::{SLED_CACHE_BYTES, SLED_UNSYNCED_BYTES, SLED_VALUE_BYTES};
 use ::sled::{Db, IVec};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -43,6 +40,10 @@ use std::fs::{self, File};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use untorn_api::limits::OWNER_WAIT_MS;
+use untorn_api::txn_log::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
+use untorn_core::record::codec::{self, CodecError};
+use untorn_core::record::{Epoch, LogPosition};
 
 /// The version byte of every value.
 const FORMAT_VERSION: u8 = 1;

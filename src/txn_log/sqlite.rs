@@ -10,10 +10,7 @@ use super::handle::Handle;
 use super::head::{Head, Page};
 use super::owner::create_durably;
 use super::witness::WitnessFile;
-use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
-use crate::limits::{OWNER_WAIT_MS, SQLITE_ROW_BYTES, SQLITE_WAL_BYTES};
-use crate::record::codec;
-use crate::record::{Epoch, LogPosition};
+use crate::limits::{SQLITE_ROW_BYTES, SQLITE_WAL_BYTES};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use rusqlite::{
@@ -23,6 +20,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use untorn_api::limits::OWNER_WAIT_MS;
+use untorn_api::txn_log::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
+use untorn_core::record::{Epoch, LogPosition, codec};
 
 /// ASCII `unto`: the application ID in SQLite's header that identifies a transaction log.
 const APPLICATION_ID: i32 = 0x756e_746f;

@@ -5,13 +5,13 @@
 //! calls, even after those of another owner. It is deterministic: the same seed and the same calls
 //! produce the same faults.
 
-use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
-use crate::record::{Epoch, LogPosition};
 use async_trait::async_trait;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::VecDeque;
+use untorn_api::txn_log::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
+use untorn_core::record::{Epoch, LogPosition};
 
 /// The probability of each kind of fault. All remaining calls are unaffected.
 #[derive(Clone, Copy, PartialEq, Debug)]

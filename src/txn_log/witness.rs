@@ -6,14 +6,14 @@
 //! its data. The file is not synced, because any older mark is also a valid lower bound. A log that
 //! is behind the mark is damaged.
 
-use super::LogError;
 use super::head::Head;
-use crate::record::codec::{self, CodecError};
-use crate::record::{Epoch, LogPosition};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use untorn_api::txn_log::LogError;
+use untorn_core::record::codec::{self, CodecError};
+use untorn_core::record::{Epoch, LogPosition};
 
 const FORMAT_VERSION: u8 = 1;
 /// The file has two records, written alternately and in separate disk sectors, so a torn write

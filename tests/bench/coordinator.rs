@@ -4,11 +4,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot set itself up has nothing to measure")]
 
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     Applied, ApplyingFact, CommitOrder, Coordinator, Fact, Fence, InvolvedStream, Involvement,
     Output, Report, Settings,
 };
-use untorn::record::{
+use untorn_core::record::{
     Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
 };
 

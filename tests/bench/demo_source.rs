@@ -4,12 +4,12 @@
 
 use prost::Message;
 use std::time::{Duration, Instant};
-use untorn::demo::bank::Bank;
-use untorn::demo::source::{DemoSource, WorkloadStep};
-use untorn::demo::workload::Workload;
-use untorn::proto::cdc::GetCdcRecordsResponse;
-use untorn::record::OpId;
-use untorn::tablet::change_log::{ChangeLog, ReadChanges};
+use untorn_api::proto::cdc::GetCdcRecordsResponse;
+use untorn_api::tablet::change_log::{ChangeLog, ReadChanges};
+use untorn_core::record::OpId;
+use untorn_tools::demo::bank::Bank;
+use untorn_tools::demo::source::{DemoSource, WorkloadStep};
+use untorn_tools::demo::workload::Workload;
 
 const TABLETS: u16 = 4;
 const ACCOUNTS: u32 = 1_000;

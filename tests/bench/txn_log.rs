@@ -8,8 +8,9 @@ use bytes::Bytes;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use untorn::record::LogPosition;
-use untorn::txn_log::{EngineConfig, Snapshot, engine};
+use untorn_api::txn_log::Snapshot;
+use untorn_core::record::LogPosition;
+use untorn_txn_log::{EngineConfig, engine};
 
 const TRANSACTION_BYTES: usize = 100;
 const GROUPS: [usize; 5] = [1, 8, 64, 512, 4_096];

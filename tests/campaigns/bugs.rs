@@ -6,12 +6,12 @@
 //! If it is not found there, or with `--plain`, the search uses the ordinary seeds of `sim`.
 
 use super::circumstances;
-use super::report::{Options, Report, on_all_cores};
 use super::sim;
 use super::universe::{self, RunConfig};
 use serde_json::json;
 use std::sync::Mutex;
-use untorn::planted::{Bug, plant};
+use untorn_core::planted::{Bug, plant};
+use untorn_report::{Options, Report, on_all_cores};
 
 /// The number of seeds within which a bug must be found.
 const MAX_SEEDS: u64 = 5_000;

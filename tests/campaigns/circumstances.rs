@@ -3,8 +3,8 @@
 
 use super::universe::RunConfig;
 use super::universe::faults::FaultKind::{self, *};
-use untorn::coordinator::CommitOrder::{self, *};
-use untorn::planted::Bug;
+use untorn_core::coordinator::CommitOrder::{self, *};
+use untorn_core::planted::Bug;
 
 /// The faults that are active in addition to the randomly drawn ones, and the commit order (`None`
 /// draws it from the seed).

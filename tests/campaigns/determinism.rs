@@ -2,12 +2,12 @@
 //! could be replayed. The first run is also checked as in `sim`, so `sim` need not run these seeds
 //! again.
 
-use super::report::{Options, Report, on_all_cores};
 use super::sim;
 use super::tally::Tally;
 use super::universe::{self, RunConfig};
 use serde_json::json;
 use std::sync::Mutex;
+use untorn_report::{Options, Report, on_all_cores};
 
 /// Seeds in CI.
 const SEEDS: u64 = 100;

@@ -1,13 +1,13 @@
 //! `fuzz`: runs libFuzzer, a coverage-guided fuzzer, on every decoder and every gRPC handler. The
 //! targets are in a separate program, `tests/fuzz`. Two run at a time.
 
-use super::report::{Options, Report, on_all_cores};
 use serde_json::{Map, Value, json};
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
+use untorn_report::{Options, Report, on_all_cores};
 
 /// Seconds per target, unless a number of executions is given.
 const SECONDS: u64 = 5;

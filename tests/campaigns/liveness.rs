@@ -2,9 +2,9 @@
 //! replica to catch up with the source within a time limit. Transient faults would hide a system
 //! that makes progress only when something disturbs it.
 
-use super::report::{Options, Report};
 use super::sim;
 use super::universe::{Mode, RunConfig};
+use untorn_report::{Options, Report};
 
 /// Seeds in CI.
 const SEEDS: u64 = 200;

@@ -1,12 +1,12 @@
 //! `local`: runs clients of local tables under every fault and checks their history, then checks
 //! that each rule's planted bug is found.
 
-use super::report::{Options, Report, on_all_cores};
 use super::universe::local::{LocalOutcome, run as live};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use untorn::planted::{Bug, plant};
+use untorn_core::planted::{Bug, plant};
+use untorn_report::{Options, Report, on_all_cores};
 
 const SEEDS: u64 = 500;
 /// The number of seeds within which a bug must be found.

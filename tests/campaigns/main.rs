@@ -19,13 +19,12 @@ mod liveness;
 mod local;
 mod mutants;
 mod published;
-mod report;
 mod sim;
 mod tally;
 mod universe;
 
-use report::Campaign;
 use std::process::ExitCode;
+use untorn_report::Campaign;
 
 const CAMPAIGNS: &[Campaign] = &[
     ("sim", sim::run),
@@ -43,5 +42,5 @@ const CAMPAIGNS: &[Campaign] = &[
 
 fn main() -> ExitCode {
     universe::record_panics();
-    report::main(CAMPAIGNS)
+    untorn_report::main(CAMPAIGNS)
 }

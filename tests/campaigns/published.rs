@@ -5,13 +5,13 @@
 //! Published failures that the simulator cannot reproduce (large transactions, corrupted bytes)
 //! have separate tests.
 
-use super::report::{Options, Report, on_all_cores};
 use super::universe::faults::FaultKind::{self, *};
 use super::universe::{self, RunConfig};
 use serde_json::json;
 use std::sync::Mutex;
-use untorn::coordinator::CommitOrder::{self, *};
-use untorn::planted::{Bug, plant};
+use untorn_core::coordinator::CommitOrder::{self, *};
+use untorn_core::planted::{Bug, plant};
+use untorn_report::{Options, Report, on_all_cores};
 
 /// One published failure.
 struct PublishedFailure {

@@ -6,11 +6,11 @@
 //! One in eight gets faults that last until everything is healed.
 
 use super::circumstances;
-use super::report::{Options, Report, on_all_cores};
 use super::tally::Tally;
 use super::universe::faults::TABLE_FAULTS;
 use super::universe::{self, Mode, RunConfig};
-use untorn::planted::Bug;
+use untorn_core::planted::Bug;
+use untorn_report::{Options, Report, on_all_cores};
 
 /// Seeds in CI.
 const SEEDS: u64 = 500;

@@ -1,10 +1,10 @@
 //! Aggregates the outcomes of many simulated runs.
 
-use super::report::{Options, Report};
 use super::universe::Outcome;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use untorn_report::{Options, Report};
 
 /// Sums over many runs.
 #[derive(Debug, Default)]

@@ -1,10 +1,10 @@
 //! Fuzzes user input: configuration files, URLs, patterns, positions and times.
 
-use untorn::admin::scan::ScanAt;
-use untorn::config::{Configuration, Vars, value};
-use untorn::postgres::Target;
-use untorn::record::{HybridTime, OpId};
-use untorn::source::postgres::{GidPattern, Pattern, Rename};
+use untorn_core::record::{HybridTime, OpId};
+use untorn_daemon::admin::scan::ScanAt;
+use untorn_daemon::config::{Configuration, Vars, value};
+use untorn_pg_client::Target;
+use untorn_source::postgres::{GidPattern, Pattern, Rename};
 
 /// Parses a configuration file whose last line is an environment variable. Every error must have a
 /// message.

@@ -3,15 +3,15 @@
 use crate::services::{applier, run};
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use untorn::access::Peer;
-use untorn::admin::inspected::InspectedApplier;
-use untorn::config::ConsoleConfig;
-use untorn::console::http::request::Request;
-use untorn::console::statement::{CopyFormat, Quoting};
-use untorn::console::values::copy_in::CopyReader;
-use untorn::console::values::types::Type;
-use untorn::console::values::{Zone, binary};
-use untorn::console::{Authenticator, Console, statement, wire};
+use untorn_api::access::Peer;
+use untorn_console::http::request::Request;
+use untorn_console::statement::{CopyFormat, Quoting};
+use untorn_console::values::copy_in::CopyReader;
+use untorn_console::values::types::Type;
+use untorn_console::values::{Zone, binary};
+use untorn_console::{Authenticator, Console, statement, wire};
+use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_daemon::config::ConsoleConfig;
 
 const STATEMENTS: [&str; 8] = [
     "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; SAVEPOINT a; RETRY; ROLLBACK TO a; \

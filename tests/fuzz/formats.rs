@@ -2,19 +2,19 @@
 //! round-trip.
 
 use bytes::Bytes;
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     ApplyingFact, CommitOrder, Coordinator, Entry, Fact, InvolvedStream, Involvement, Item,
     MappedTablet, Outcome, Report, Settings, TabletMap,
 };
-use untorn::record::{
+use untorn_core::record::{
     BranchId, Cell, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
     SourceTabletId, SourceTransactionId, TableId, TransactionId, Write, WriteOp,
 };
-use untorn::tablet::format::{
+use untorn_store::format::{
     self, ActiveCopy, AppliedThrough, Binding, Chunk, PendingFill, ProvisionalRecord, Raw,
     StoredOp, StoredRun, StoredSwitch, StoredVersion, StoredWal, StoredWrite, Watermark,
 };
-use untorn::tablet::keys::{VersionKey, version};
+use untorn_store::keys::{VersionKey, version};
 
 /// Wraps an input in the codec's envelope, with its first byte as the version. The checksum is
 /// correct, or the fuzzer would never get past it.

@@ -6,12 +6,12 @@ use super::services::parts;
 use bytes::Bytes;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::sync::Arc;
-use untorn::record::{Column, OpId, SourceTabletId, TableId, TableSchema};
-use untorn::source::postgres::GidPattern;
-use untorn::source::postgres::decoding::assemble::{Change, TransactionAssembler};
-use untorn::source::postgres::decoding::frame::{Decoder, Frame, header};
-use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
-use untorn::source::{Resume, StreamEvent};
+use untorn_api::source::{Resume, StreamEvent};
+use untorn_core::record::{Column, OpId, SourceTabletId, TableId, TableSchema};
+use untorn_source::postgres::GidPattern;
+use untorn_source::postgres::decoding::assemble::{Change, TransactionAssembler};
+use untorn_source::postgres::decoding::frame::{Decoder, Frame, header};
+use untorn_source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 
 /// The position that the stream resumes after.
 const AFTER: u64 = 100;

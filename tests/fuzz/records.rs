@@ -6,14 +6,14 @@ use futures::executor::block_on;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use untorn::admin::scan::{JsonRows, ScanRow, csv_row};
-use untorn::coordinator::RelationInfo;
-use untorn::proto::cdc as pb;
-use untorn::record::{Column, HybridTime, OpId, TableId, TableSchema};
-use untorn::source::cdc::ServiceNames;
-use untorn::source::cdc::decode::CdcDecoder;
-use untorn::source::cdc::error::ServiceErrors;
-use untorn::source::{Catalog, SourceError};
+use untorn_api::proto::cdc as pb;
+use untorn_api::source::{Catalog, SourceError};
+use untorn_core::coordinator::RelationInfo;
+use untorn_core::record::{Column, HybridTime, OpId, TableId, TableSchema};
+use untorn_daemon::admin::scan::{JsonRows, ScanRow, csv_row};
+use untorn_source::cdc::ServiceNames;
+use untorn_source::cdc::decode::CdcDecoder;
+use untorn_source::cdc::error::ServiceErrors;
 
 struct StubCatalog;
 

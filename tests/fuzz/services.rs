@@ -14,22 +14,22 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tower::ServiceExt;
-use untorn::admin::health::Health;
-use untorn::admin::inspected::InspectedApplier;
-use untorn::admin::server;
-use untorn::applier::leader::grpc::transaction_service;
-use untorn::applier::{
+use untorn_api::proto::{admin as admin_pb, cdc as cdc_pb, tablet as pb, transaction as leader_pb};
+use untorn_api::tablet::TabletLeader;
+use untorn_applier::leader::grpc::transaction_service;
+use untorn_applier::{
     Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets,
 };
-use untorn::coordinator::{CommitOrder, FORMAT_VERSION, Fact, Report, Settings};
-use untorn::proto::{admin as admin_pb, cdc as cdc_pb, tablet as pb, transaction as leader_pb};
-use untorn::record::{Epoch, HybridTime, OpId, SourceTabletId, codec};
-use untorn::tablet::TabletLeader;
-use untorn::tablet::cdc_service::cdc_service;
-use untorn::tablet::engine::{Engine, TabletOptions, TabletWals};
-use untorn::tablet::grpc::tablet_service;
-use untorn::tablet::memory::{self, MemoryStore};
-use untorn::txn_log::MemoryLog;
+use untorn_core::coordinator::{CommitOrder, FORMAT_VERSION, Fact, Report, Settings};
+use untorn_core::record::{Epoch, HybridTime, OpId, SourceTabletId, codec};
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_daemon::admin::server;
+use untorn_store::cdc_service::cdc_service;
+use untorn_store::engine::{Engine, TabletOptions, TabletWals};
+use untorn_store::grpc::tablet_service;
+use untorn_store::memory::{self, MemoryStore};
+use untorn_txn_log::MemoryLog;
 
 /// The maximum number of calls per input: enough for some calls to set up state for others.
 const CALLS: usize = 16;

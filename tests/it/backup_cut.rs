@@ -1,7 +1,5 @@
 //! `untorn cut`, and point-in-time recovery of real servers to the cuts that it saves.
 
-use crate::support::daemon::{Daemon, json_lines, source_of, source_tablet};
-use crate::support::postgres::{Postgres, chown_to_server, execute};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio_postgres::Client;
-use untorn::postgres::literal;
+use untorn_pg_client::literal;
+use untorn_support::daemon::{Daemon, json_lines, source_of, source_tablet};
+use untorn_support::postgres::{Postgres, chown_to_server, execute};
 
 /// Starts a server with WAL archiving, and returns it with its archive directory.
 async fn start_with_archive() -> (Postgres, TempDir) {

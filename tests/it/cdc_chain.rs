@@ -2,9 +2,9 @@
 //! the WAL no longer has its rows.
 
 use crate::cdc_source::{balanced_rows, cause, output_text};
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::Postgres;
 use std::process::Command;
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::Postgres;
 
 const TOTAL: i64 = 5_000_000;
 

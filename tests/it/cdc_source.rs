@@ -1,12 +1,12 @@
 //! CDC services written in Python that undergo splits, failovers and faults during bank transfers.
 //! Every read checks the total.
 
-use crate::support::daemon::{Daemon, free_port};
-use crate::support::python::python;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use untorn_support::daemon::{Daemon, free_port};
+use untorn_support::python::python;
 
 const TABLE: &str = "public.accounts";
 

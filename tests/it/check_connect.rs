@@ -1,10 +1,10 @@
 //! `untorn check --connect` against real servers: it reports all errors at once, and the SQL that
 //! it prints fixes them verbatim.
 
-use crate::support::daemon::{binary, isolate_in, source_tablet};
-use crate::support::postgres::{Postgres, execute};
 use serde_json::Value;
 use tempfile::TempDir;
+use untorn_support::daemon::{binary, isolate_in, source_tablet};
+use untorn_support::postgres::{Postgres, execute};
 
 /// Writes a configuration with these source tablets into a new temporary directory.
 fn configuration(keys: &str, tablets: &str) -> TempDir {

@@ -1,12 +1,12 @@
 //! `untorn check` examines the data directory and the ports as `run` would, and changes nothing.
 
-use crate::support::daemon::{Daemon, binary, free_port, source_of};
-use crate::support::postgres::{Postgres, as_server};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant, SystemTime};
+use untorn_support::daemon::{Daemon, binary, free_port, source_of};
+use untorn_support::postgres::{Postgres, as_server};
 
 /// Runs `check` on a configuration without a source, and returns its exit code and output.
 fn check(mut command: Command, dir: &Path, data_dir: &Path, admin: u16) -> (i32, String) {

@@ -1,7 +1,7 @@
 //! The binary as scripts use it: exit codes, and what goes to standard output and standard error.
 
-use super::support::daemon::{Daemon, binary, isolate_in};
 use std::process::{Command, Output};
+use untorn_support::daemon::{Daemon, binary, isolate_in};
 
 fn untorn(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));

@@ -1,15 +1,16 @@
 //! Connections behave like libpq's, against common server setups.
 
-use crate::support::daemon::{Daemon, isolate_in, source_of};
-use crate::support::postgres::{Postgres, execute};
-use crate::support::process::free_port;
 use std::fmt::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use untorn::postgres::Target;
+use untorn_pg_client::Target;
+use untorn_source::postgres::SourceSessions;
+use untorn_support::daemon::{Daemon, isolate_in, source_of};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::process::free_port;
 
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,10 +1,10 @@
 //! Compares the console's SQL with PostgreSQL's by running the same statements on the same rows.
 
-use crate::support::daemon::{Daemon, free_port, source_of};
-use crate::support::postgres::{Postgres, execute, program};
 use std::process::Command;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+use untorn_support::daemon::{Daemon, free_port, source_of};
+use untorn_support::postgres::{Postgres, execute, program};
 
 /// A source server and a daemon that replicates it.
 struct Both {

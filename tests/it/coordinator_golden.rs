@@ -1,11 +1,11 @@
 //! The encoding of a transaction log entry: every later build must be able to read an existing log.
 
 use std::fmt::Write;
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     ApplyingFact, CommitOrder, CopyState, Entry, Fact, Fence, InvolvedStream, Involvement, Item,
     JointCommitId, MappedTablet, Outcome, PublishedColumn, PublishedTable, Report, TabletMap,
 };
-use untorn::record::{
+use untorn_core::record::{
     BranchId, Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
     SourceTransactionId, TableId, TransactionId,
 };

@@ -5,11 +5,11 @@
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     ApplyingFact, CommitOrder, Coordinator, Fact, Fence, Involvement, Outcome, Report, Settings,
     invariants,
 };
-use untorn::record::{
+use untorn_core::record::{
     BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
 };
 

@@ -4,12 +4,12 @@
 
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, proptest};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     Applied, ApplyingFact, CommitOrder, Coordinator, Entry, Fact, Fence, InvolvedStream,
     Involvement, Item, Outcome, Output, Promise, ReadPoint, Refused, Report, Settings, Work,
     invariants,
 };
-use untorn::record::{
+use untorn_core::record::{
     BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
     SourceTransactionId, TransactionId,
 };

@@ -1,12 +1,12 @@
 //! `untorn verify` raises no false alarm under load, and identifies every damaged row.
 
-use crate::support::daemon::{Daemon, json_lines, source_of};
-use crate::support::postgres::{Postgres, execute};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, json_lines, source_of};
+use untorn_support::postgres::{Postgres, execute};
 
 const ROWS: i64 = 3000;
 

@@ -5,10 +5,6 @@
 //! `UNTORN_PICTURES=1` also draws the dashboards, as they looked during the faults, for the
 //! documentation.
 
-use crate::support::authority::{TestCa, write_atomically};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT, free_port, source_of, source_tablet};
-use crate::support::postgres::Postgres;
-use crate::support::prometheus::{Prometheus, Sample};
 use regex::Regex;
 use serde_json::Value;
 use std::cell::Cell;
@@ -16,7 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use untorn::metrics::METRICS;
+use untorn_api::metrics::METRICS;
+use untorn_support::authority::{TestCa, write_atomically};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, free_port, source_of, source_tablet};
+use untorn_support::postgres::Postgres;
+use untorn_support::prometheus::{Prometheus, Sample};
 
 fn chart() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("helm")

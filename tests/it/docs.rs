@@ -1,8 +1,8 @@
 //! The documentation agrees with the code.
 
 use std::path::PathBuf;
-use untorn::config::keys;
-use untorn::metrics;
+use untorn_api::metrics;
+use untorn_daemon::config::keys;
 
 /// Compares the text between `<!-- name -->` and `<!-- end -->` with what the code generates. With
 /// `UNTORN_BLESS` set, overwrites it instead.

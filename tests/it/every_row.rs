@@ -2,10 +2,10 @@
 //! inheritance, replica identities. A copied row and a streamed row print identically, and as
 //! PostgreSQL itself prints them.
 
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::Postgres;
 use futures::TryStreamExt;
 use serde_json::Value;
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::Postgres;
 
 /// A column of every type, with three rows of values: ordinary values, extreme values, and NULL or
 /// empty values.

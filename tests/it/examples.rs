@@ -1,8 +1,8 @@
 //! The examples run as written, and their output is what they promise.
 
-use super::support::daemon::binary_path;
-use super::support::process::free_ports;
 use std::process::Command;
+use untorn_support::daemon::binary_path;
+use untorn_support::process::free_ports;
 
 #[test]
 fn transfers_appear_atomically() {

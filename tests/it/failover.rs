@@ -1,8 +1,8 @@
 //! A source server dies, and its streaming standby is promoted.
 
-use crate::support::daemon::{Daemon, source_tablet};
-use crate::support::postgres::Postgres;
 use serde_json::Value;
+use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::postgres::Postgres;
 
 fn url_of(primary: &Postgres, standby: &Postgres) -> String {
     format!(

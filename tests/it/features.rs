@@ -5,12 +5,12 @@
 //! means that it is not achieved yet. Cases share a database, each in its own schema; `in:` moves
 //! cases that would interfere to another database.
 
-use crate::support::compare::Difference;
-use crate::support::ends::{Kind, ReplicaResult, ServerPair};
-use crate::support::script::{Action, Script};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
+use untorn_support::compare::Difference;
+use untorn_support::ends::{Kind, ReplicaResult, ServerPair};
+use untorn_support::script::{Action, Script};
 
 /// How long a ready replica may differ from the source, while an altered table is copied again.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);

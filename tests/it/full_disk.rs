@@ -1,10 +1,10 @@
 //! The data directory's disk fills up: the daemon exits with an error that names the directory, and
 //! resumes once there is space.
 
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::Postgres;
-use crate::support::small_disk::SmallDisk;
-use crate::support::tables::{noise, until_equal};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::Postgres;
+use untorn_support::small_disk::SmallDisk;
+use untorn_support::tables::{noise, until_equal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_stops_the_daemon_explicitly_and_loses_nothing_once_there_is_space() {

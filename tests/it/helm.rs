@@ -1,9 +1,9 @@
 //! The Helm chart and the Dockerfile, checked with their ecosystems' own tools.
 
-use crate::support::prometheus::promtool;
-use crate::support::python::python;
 use std::path::Path;
 use std::process::Command;
+use untorn_support::prometheus::promtool;
+use untorn_support::python::python;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

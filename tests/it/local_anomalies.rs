@@ -1,13 +1,13 @@
 //! Tests a daemon for the anomalies described by Adya and by Bailis et al. Snapshot isolation
 //! allows none of them except write skew.
 
-use crate::support::local::{columns, in_process, put, rows, started};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use untorn::applier::local::{AnyTable, LocalChange, LocalTables};
-use untorn::applier::{Host, ScanAt};
-use untorn::local::{LocalError, Reason};
+use untorn_applier::local::{AnyTable, LocalChange, LocalTables};
+use untorn_applier::{Host, ScanAt};
+use untorn_core::local::{LocalError, Reason};
+use untorn_support::local::{columns, in_process, put, rows, started};
 
 /// Each case starts with the rows 1=10 and 2=20, and each transaction begins at its first step. A
 /// step consists of the transaction's name, the operation and, after `>`, the expected result.

@@ -1,13 +1,12 @@
 //! Local tables alongside a source, under `kill -9`, and as the source of a downstream replica.
 
-use crate::support::daemon::{Daemon, postgres_replica, source_of};
-use crate::support::local::{client_of, columns, eventually, put, refused, rows, started};
-use crate::support::postgres::Postgres;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use untorn::admin::local::{LocalClient, RemoteTransaction};
-use untorn::applier::local::TransactionOutcome;
-use untorn::local::{LocalError, Reason};
+use untorn_core::local::{LocalError, Reason, TransactionOutcome};
+use untorn_daemon::admin::local::{LocalClient, RemoteTransaction};
+use untorn_support::daemon::{Daemon, postgres_replica, source_of};
+use untorn_support::local::{client_of, columns, eventually, put, refused, rows, started};
+use untorn_support::postgres::Postgres;
 
 const ACCOUNTS: u64 = 8;
 

@@ -1,16 +1,17 @@
 //! LocalService from a client's point of view: ranges, batches, transaction outcomes, garbage
 //! collection, and rejected requests.
 
-use crate::support::daemon::json_lines;
-use crate::support::local::{columns, eventually, in_process, put, refused, rows, started};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use untorn::admin::local::BatchOperation::{Delete, Get, Insert, Put};
-use untorn::applier::local::{AnyTable, LocalChange, TransactionOutcome};
-use untorn::applier::{Clock, Host, ScanAt};
-use untorn::limits::{LOCAL_KEY_BYTES_MAX, LOCAL_ROW_BYTES_MAX};
-use untorn::local::Reason::*;
-use untorn::record::HybridTime;
+use untorn_applier::local::{AnyTable, LocalChange};
+use untorn_applier::{Clock, Host, ScanAt};
+use untorn_core::limits::{LOCAL_KEY_BYTES_MAX, LOCAL_ROW_BYTES_MAX};
+use untorn_core::local::Reason::*;
+use untorn_core::local::TransactionOutcome;
+use untorn_core::record::HybridTime;
+use untorn_daemon::admin::local::BatchOperation::{Delete, Get, Insert, Put};
+use untorn_support::daemon::json_lines;
+use untorn_support::local::{columns, eventually, in_process, put, refused, rows, started};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ranges_follow_the_keys_types_over_all_tablets_and_pages() {

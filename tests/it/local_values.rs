@@ -1,9 +1,9 @@
 //! Values in local tables are printed, rejected and ordered as in PostgreSQL.
 
-use crate::support::local::{columns, put, started};
-use crate::support::postgres::Postgres;
 use proptest::prelude::*;
-use untorn::local::value::ColumnType;
+use untorn_core::local::value::ColumnType;
+use untorn_support::local::{columns, put, started};
+use untorn_support::postgres::Postgres;
 
 const NUMBERS: &str = "0|-0|+7| 12 \
      |007|-1|255|256|-256|-257|32767|32768|-32768|2147483648|-9223372036854775808|9223372036854775808|1.5|1.50|-.5|5.|0.005|-0.004|99.995|999.995|1e3|1.5E-3|1e15|123456789012345678|1e-5|0.0001|1234567|1e39|1e400|1e-400|4.9e-324|1e23|9e9|NaN|inf|-Infinity||1 \

@@ -1,18 +1,17 @@
 //! The transaction log on real servers.
 
-use crate::support::log_server::{LogKind, LogServer, log_config};
-use crate::support::process::free_port;
 use bytes::Bytes;
 use futures::future::join_all;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::cell::Cell;
 use std::time::Duration;
-use untorn::record::{Epoch, LogPosition};
-use untorn::txn_log::conformance::{CASES, Storage, Suite};
-use untorn::txn_log::{
-    EngineConfig, FaultRates, LogError, MemoryLog, Snapshot, TransactionLog, engine, watch,
-};
+use untorn_api::txn_log::{LogError, Snapshot, TransactionLog};
+use untorn_core::record::{Epoch, LogPosition};
+use untorn_support::log_server::{LogKind, LogServer, log_config};
+use untorn_support::process::free_port;
+use untorn_txn_log::conformance::{CASES, Storage, Suite};
+use untorn_txn_log::{EngineConfig, FaultRates, MemoryLog, engine, watch};
 
 struct Shared(EngineConfig);
 
@@ -36,7 +35,7 @@ async fn conforms(kind: LogKind) {
         let is_large =
             ["entries_of_any_size_come_back", "a_snapshot_replaces_the_one_before"].contains(name);
         for faults in [FaultRates::NONE, FaultRates::MANY] {
-            if !(is_large && server.is_mock()) {
+            if !(is_large && kind == LogKind::Kafka && server.is_mock()) {
                 println!("{name}, {faults:?}");
                 case(Suite { storage: &fresh(server).await, faults, seed: 37 }).await;
             }
@@ -252,14 +251,17 @@ async fn etcd_stays_below_its_quota_and_nospace_is_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bucket_stays_small_and_reports_errors() {
-    let server = LogServer::start(LogKind::S3).await;
-    let (section, objects) = (server.section("log"), server.dir.path().join("data/logs/log"));
+    let mut server = LogServer::start(LogKind::S3).await;
+    let section = server.section("log");
     fill(&section, 6, true).await.unwrap();
-    let count = |dir| std::fs::read_dir(objects.join(dir)).map_or(0, Iterator::count);
-    assert_eq!(["entry", "part", "root"].map(count), [0, 1, 4]);
+    let counts = ["log/entry", "log/part", "log/root"].map(|dir| server.count_objects(dir));
+    assert_eq!(counts, [0, 1, 4]);
     assert_refused(&section.replace("s3://logs", "s3://others"), "create the bucket").await;
-    std::fs::write(server.dir.path().join("password"), "wrong").unwrap();
-    assert_refused(&section, "check log.user and log.password_file").await;
+    // The mock server does not check signatures.
+    if !server.is_mock() {
+        std::fs::write(server.dir.path().join("password"), "wrong").unwrap();
+        assert_refused(&section, "check log.user and log.password_file").await;
+    }
 
     // An object store that lists nothing and accepts every PUT.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

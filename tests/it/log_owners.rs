@@ -5,22 +5,14 @@ use bytes::Bytes;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use untorn::record::Epoch;
-use untorn::txn_log::{EngineConfig, LogError, TransactionLog, engine};
+use untorn_api::txn_log::{LogError, TransactionLog};
+use untorn_core::record::Epoch;
+use untorn_support::embedded_log::log;
+use untorn_txn_log::{EngineConfig, engine};
 
 /// Environment variables for the child process that appends: the engine's name and its directory.
 const ENGINE: &str = "UNTORN_LOG_OWNER_ENGINE";
 const DIRECTORY: &str = "UNTORN_LOG_OWNER_FOLDER";
-
-/// Returns a transaction log of the engine `name` in `dir`.
-pub(super) fn log(name: &str, dir: &Path) -> Box<dyn TransactionLog> {
-    let config = match name {
-        "sled" => EngineConfig::Sled { dir: dir.join("log") },
-        "sqlite" => EngineConfig::Sqlite { file: dir.join("log.sqlite") },
-        other => panic!("no engine {other}"),
-    };
-    engine(config).unwrap()
-}
 
 /// The first owner, which appends until it is fenced. Not a test by itself.
 #[tokio::test]

@@ -1,10 +1,10 @@
 //! Marked transactions, for applications without two-phase commit, on real servers.
 
-use crate::support::daemon::{Daemon, json_lines, postgres_replica, source_of};
-use crate::support::postgres::{Postgres, execute};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, json_lines, postgres_replica, source_of};
+use untorn_support::postgres::{Postgres, execute};
 
 /// Starts two servers with the accounts 0 to 49 and 100 to 149, all with balance 0. Some notes are
 /// stored in TOAST, so updates omit them.

@@ -1,15 +1,15 @@
 //! Rows whose key changes while their large value stays in TOAST: the server does not send the
 //! value, and the new key may belong to another replica tablet.
 
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::{Postgres, execute};
-use crate::support::tables::until_equal;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::tables::until_equal;
 
 /// An SQL expression for 100 kB of incompressible text.
 const BODY: &str = "(SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 3200))";

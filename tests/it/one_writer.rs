@@ -1,9 +1,9 @@
 //! Two servers write the same key. Without a common clock the writes have no order, so the second
 //! stream stops with an explicit error.
 
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::Postgres;
-use crate::support::tables::until_equal;
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::Postgres;
+use untorn_support::tables::until_equal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_second_of_two_servers_that_write_one_key_stops_with_an_error() {

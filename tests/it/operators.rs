@@ -1,15 +1,15 @@
 //! Operating a running daemon: it shuts down in time under load, logs at the requested level, and
 //! writes an audit log.
 
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::Postgres;
-use crate::support::tables::until_equal;
 use rusqlite::Connection;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::Postgres;
+use untorn_support::tables::until_equal;
 
 const TABLE: &str =
     "CREATE TABLE t (id text PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";

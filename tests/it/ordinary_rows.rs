@@ -2,8 +2,8 @@
 //! replica identity, rows that arrive with an attached partition, renamed enum labels. An embedded
 //! replica must equal the source, and a stream that cannot continue must report a remedy.
 
-use crate::support::daemon::{Daemon, source_of, source_tablet};
-use crate::support::postgres::{Postgres, execute};
+use untorn_support::daemon::{Daemon, source_of, source_tablet};
+use untorn_support::postgres::{Postgres, execute};
 
 const TABLES: &str = "
     CREATE TYPE state AS ENUM ('ok', 'bad');

@@ -1,8 +1,8 @@
 //! Read-your-writes: `scan --after`, and `untorn.wait_for` on a PostgreSQL replica.
 
-use crate::support::daemon::{Daemon, postgres_replica, source_of};
-use crate::support::postgres::{Postgres, execute};
 use tokio_postgres::Client;
+use untorn_support::daemon::{Daemon, postgres_replica, source_of};
+use untorn_support::postgres::{Postgres, execute};
 
 /// Starts servers with one published row each, and a daemon, and waits until it is ready.
 async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {

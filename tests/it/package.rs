@@ -1,8 +1,8 @@
 //! The Debian package, built from this build's binary.
 
-use super::support::daemon::{binary_path, isolate_in};
 use std::path::Path;
 use std::process::Command;
+use untorn_support::daemon::{binary_path, isolate_in};
 
 fn run_ok(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));

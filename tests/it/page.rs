@@ -9,19 +9,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
-use untorn::admin::explain::{
+use untorn_core::problem::Problem;
+use untorn_core::record::{Epoch, HybridTime};
+use untorn_daemon::admin::explain::{
     Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor,
 };
-use untorn::admin::health::Health;
-use untorn::admin::scan::{Scan, ScanAt, ScanError};
-use untorn::admin::status::{
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::scan::{Scan, ScanAt, ScanError};
+use untorn_daemon::admin::status::{
     CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus,
     TransactionCounts,
 };
-use untorn::admin::verify::{Event, VerifyError};
-use untorn::admin::{Inspect, server};
-use untorn::problem::Problem;
-use untorn::record::{Epoch, HybridTime};
+use untorn_daemon::admin::verify::{Event, VerifyError};
+use untorn_daemon::admin::{Inspect, server};
 
 /// How long the browser may take. This only guards against a hang.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,8 +1,8 @@
 //! `untorn config --from pgdog.toml`. PgDog itself does not run: its gids are imitated.
 
-use crate::support::daemon::{Daemon, binary};
-use crate::support::postgres::Postgres;
-use untorn::config::{Configuration, PostgresTabletConfig, SourceConfig, Vars};
+use untorn_daemon::config::{Configuration, PostgresTabletConfig, SourceConfig, Vars};
+use untorn_support::daemon::{Daemon, binary};
+use untorn_support::postgres::Postgres;
 
 /// Runs the import, and returns the exit code, the generated configuration and standard error.
 fn import(pgdog: &str, users: Option<&str>, options: &[&str]) -> (i32, String, String) {

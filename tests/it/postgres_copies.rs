@@ -2,11 +2,6 @@
 //! a populated table is added to the publication, copied again, given a column and renamed, and
 //! while a third server joins. The daemon is killed in each step.
 
-use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::pace::throttle;
-use crate::support::postgres::{Postgres, execute};
-use crate::support::tables::until_equal;
 use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -15,6 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::Client;
+use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, audit, bank};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::pace::throttle;
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::tables::until_equal;
 
 async fn on_all(servers: &[Postgres], sql: &str) {
     for server in servers {

@@ -1,10 +1,10 @@
 //! A problem at a source server is reported in one clear line, and replication resumes once it is
 //! fixed. Everything that PostgreSQL can send arrives as the server stores it.
 
-use crate::support::daemon::{Daemon, source_of, source_tablet};
-use crate::support::postgres::{Postgres, execute};
-use crate::support::tables::until_equal;
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, source_of, source_tablet};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::tables::until_equal;
 
 const TABLE: &str =
     "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";

@@ -6,12 +6,12 @@
 
 use crate::damaged_rows::damage;
 use crate::every_row;
-use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
-use crate::support::daemon::{Daemon, json_lines, source_tablet};
-use crate::support::postgres::{Postgres, Running};
-use crate::support::tables::until_equal;
 use serde_json::Value;
 use std::time::Duration;
+use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, audit, bank};
+use untorn_support::daemon::{Daemon, json_lines, source_tablet};
+use untorn_support::postgres::{Postgres, Running};
+use untorn_support::tables::until_equal;
 
 /// The servers, the first server's standby, the daemon, and the load generators.
 struct Installation {

@@ -1,12 +1,12 @@
 //! Everything that waits reports what it waits for (rule "say why"). Each cause is provoked by
 //! injecting a fault into real servers and processes.
 
-use crate::loop_disk::LoopDisk;
-use crate::support::daemon::{Daemon, free_port, source_of};
-use crate::support::postgres::{Postgres, execute};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, free_port, source_of};
+use untorn_support::loop_disk::LoopDisk;
+use untorn_support::postgres::{Postgres, execute};
 
 const TABLE: &str =
     "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";

@@ -2,9 +2,6 @@
 //! sides, each killed at a random time. Readers must always see transactions atomically, and in the
 //! end everything must be present exactly once.
 
-use crate::support::constellation::Deployment;
-use crate::support::process::Process;
-use crate::support::upstream::{ACCOUNTS, History, TABLE, TOTAL, Transaction, home};
 use rand::Rng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +9,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-use untorn::admin::client::{AdminClient, ClientError};
-use untorn::admin::explain::Cause;
-use untorn::admin::scan::ScanAt;
-use untorn::admin::status::{Status, StreamCondition, StreamStatus};
-use untorn::limits::GRPC_KEEPALIVE_MS;
-use untorn::record::HybridTime;
+use untorn_api::limits::GRPC_KEEPALIVE_MS;
+use untorn_core::record::HybridTime;
+use untorn_daemon::admin::client::{AdminClient, ClientError};
+use untorn_daemon::admin::explain::Cause;
+use untorn_daemon::admin::scan::ScanAt;
+use untorn_daemon::admin::status::{Status, StreamCondition, StreamStatus};
+use untorn_support::constellation::Deployment;
+use untorn_support::process::Process;
+use untorn_support::upstream::{ACCOUNTS, History, TABLE, TOTAL, Transaction, home};
 
 /// Each account's balance and its commit time.
 type Balances = BTreeMap<usize, (i64, HybridTime)>;

@@ -1,4 +1,4 @@
-//! The code in `src/proto/generated` matches the `.proto` files.
+//! The code in `src/api/proto/generated` matches the `.proto` files.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ fn the_generated_code_is_that_of_the_protocol_files() {
         .out_dir(generated.path())
         .compile_fds(descriptors)
         .unwrap();
-    let committed = root.join("src/proto/generated");
+    let committed = root.join("src/api/proto/generated");
     let names = |dir: &PathBuf| {
         let mut names: Vec<_> =
             std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();

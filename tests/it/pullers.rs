@@ -12,20 +12,20 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::transport::server::TcpIncoming;
-use untorn::admin::Inspect;
-use untorn::admin::inspected::InspectedApplier;
-use untorn::admin::status::{DaemonRole, Status, StreamCondition};
-use untorn::applier::leader::grpc::{GrpcLeader, transaction_service};
-use untorn::applier::leader::{StreamState, TransactionLeader};
-use untorn::applier::{Applier, Components, Leadership, Tablets};
-use untorn::coordinator::{Coordinator, Settings};
-use untorn::proto::transport;
-use untorn::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
-use untorn::tablet::{
+use untorn_api::leader::{StreamState, TransactionLeader};
+use untorn_api::proto::transport;
+use untorn_api::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest,
     ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader,
     TabletStats,
 };
+use untorn_applier::leader::grpc::{GrpcLeader, transaction_service};
+use untorn_applier::{Applier, Components, Leadership, Tablets};
+use untorn_core::coordinator::{Coordinator, Settings};
+use untorn_core::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
+use untorn_daemon::admin::Inspect;
+use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_daemon::admin::status::{DaemonRole, Status, StreamCondition};
 
 /// How a tablet responds to decisions.
 #[derive(Clone, Copy, PartialEq)]
@@ -250,7 +250,7 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     let first_status = until(&first, "named who has its streams", yields).await;
     assert_eq!((first_status.role, first_status.epoch), (DaemonRole::Standby, Epoch(1)));
     let pullers = async || {
-        let pullers = |machine: &untorn::coordinator::Coordinator| {
+        let pullers = |machine: &untorn_core::coordinator::Coordinator| {
             machine.state().streams.iter().map(|stream| stream.puller).collect::<Vec<_>>()
         };
         leader.inspector().query(move |machine, _| pullers(machine)).await.unwrap()

@@ -1,8 +1,8 @@
 //! Runs all commands of `docs/quickstart.md` as one script.
 
-use crate::support::daemon::{binary_path, free_port};
-use crate::support::postgres::{as_server, chown_to_server};
 use std::process::Command;
+use untorn_support::daemon::{binary_path, free_port};
+use untorn_support::postgres::{as_server, chown_to_server};
 
 const PAGE: &str = include_str!("../../docs/quickstart.md");
 

@@ -1,9 +1,9 @@
 //! Data that a released version stored opens intact with the current code, without its source
 //! servers.
 
-use super::support::daemon::{Daemon, source_tablet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use untorn_support::daemon::{Daemon, source_tablet};
 
 /// Asserts that the replica has every row that the released version printed, in any order.
 async fn assert_has_every_row(daemon: &Daemon, dir: &Path, tables: &[&str]) {

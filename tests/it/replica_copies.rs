@@ -2,15 +2,15 @@
 //! replica. They never see a partial copy, nor a transaction that a copy has torn.
 
 use crate::postgres_copies::BlockedCopies;
-use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
-use crate::replica_postgres::{Auditor, empty_bank, into, until_equal};
-use crate::support::daemon::{Daemon, json_lines};
-use crate::support::pace::throttle;
-use crate::support::postgres::{Postgres, execute};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, bank};
+use untorn_support::daemon::{Daemon, json_lines};
+use untorn_support::pace::throttle;
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{Auditor, empty_bank, into, until_equal};
 
 /// A task that repeats one query on the replica, and asserts that every result is allowed.
 struct Watcher {

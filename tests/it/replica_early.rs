@@ -1,11 +1,11 @@
 //! Large transactions are written to a PostgreSQL replica while still in progress, and stay
 //! invisible until they commit.
 
-use crate::replica_postgres::{into, until_equal};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT};
-use crate::support::postgres::{Postgres, execute};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{into, until_equal};
 
 const TABLES: &str = "CREATE TABLE big (id int PRIMARY KEY, body text); CREATE TABLE small (id \
      int PRIMARY KEY, n int)";

@@ -1,14 +1,14 @@
 //! A PostgreSQL replica in operation: it is temporarily unreachable, temporarily read-only, and a
 //! second daemon is started on it.
 
-use crate::postgres_e2e::{ACCOUNTS, Tellers, bank};
-use crate::replica_postgres::{Auditor, empty_bank, into, until_equal, until_stream};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT, json_lines};
-use crate::support::postgres::{Postgres, execute};
-use crate::support::tables::noise;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use untorn::limits::{STORE_CACHE_BYTES, STORE_UNWRITTEN_BYTES_MAX};
+use untorn_store::limits::{STORE_CACHE_BYTES, STORE_UNWRITTEN_BYTES_MAX};
+use untorn_support::bank::{ACCOUNTS, Tellers, bank};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, json_lines};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{Auditor, empty_bank, into, until_equal, until_stream};
+use untorn_support::tables::noise;
 
 const MIB: u64 = 1 << 20;
 const BUDGET: &str = "memory_budget = \"64MiB\"

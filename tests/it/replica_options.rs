@@ -1,12 +1,12 @@
 //! What untorn does, depending on its configuration, when a PostgreSQL replica lacks, rejects or
 //! loses something.
 
-use crate::replica_postgres::{into, refused, until_equal, until_stream};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT, binary, isolate_in};
-use crate::support::postgres::{Postgres, execute};
-use crate::support::small_disk::SmallDisk;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, binary, isolate_in};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{into, refused, until_equal, until_stream};
+use untorn_support::small_disk::SmallDisk;
 
 const DOCUMENTS: &str = "CREATE TABLE documents (id int8 PRIMARY KEY, body text);
     INSERT INTO documents SELECT id, md5(id::text) FROM generate_series(1, 100) id;

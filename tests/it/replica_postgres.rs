@@ -1,161 +1,17 @@
 //! PostgreSQL as the replica: ordinary clients read it, and it is never torn, whichever process is
 //! killed.
 
-use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
-use crate::support::pace::{back_off, throttle};
-use crate::support::postgres::{Postgres, execute};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
-
-/// Returns the configuration sections that replicate `servers` into `replica`.
-pub fn into(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
-    let url = replica.url("postgres");
-    format!(
-        "{}[replica]\nkind = \"postgres\"\n{more}[[replica.tablets]]\nname = \"reports\"\nurl = \
-         \"{url}\"\n",
-        source_of(servers)
-    )
-}
-
-/// Starts a server with the bank's tables, empty.
-pub async fn empty_bank(settings: &[&str]) -> Postgres {
-    let replica = Postgres::start_with(settings).await;
-    replica
-        .execute(
-            "CREATE TABLE accounts (id int PRIMARY KEY, balance int8 NOT NULL);
-             CREATE TABLE legs (transfer text, server int, of int NOT NULL, PRIMARY KEY (transfer, server));
-             CREATE TABLE filler (id int PRIMARY KEY, body text)",
-        )
-        .await;
-    replica
-}
-
-/// A PostgreSQL client that repeatedly sums up all accounts and transfers, and asserts that no read
-/// is torn.
-pub struct Auditor {
-    stop: Arc<AtomicBool>,
-    seen: Arc<AtomicU64>,
-    task: tokio::task::JoinHandle<()>,
-}
-
-impl Auditor {
-    pub fn start(url: String, accounts: i64) -> Self {
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stopping, counting) = (Arc::clone(&stop), Arc::clone(&seen));
-        let task = tokio::spawn(async move {
-            let sums = "SELECT (SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts),
-                               (SELECT count(*) FROM (SELECT transfer FROM legs GROUP BY transfer
-                                                      HAVING count(*) <> max(of)) torn)";
-            let (none, complete) =
-                ("0,0|0".to_owned(), format!("{accounts},{}|0", accounts * BALANCE));
-            while !stopping.load(Ordering::Relaxed) {
-                let Ok((session, connection)) =
-                    tokio_postgres::connect(&url, tokio_postgres::NoTls).await
-                else {
-                    sleep(Duration::from_millis(50)).await;
-                    continue;
-                };
-                tokio::spawn(connection);
-                while !stopping.load(Ordering::Relaxed) {
-                    let polled_at = Instant::now();
-                    let Ok(rows) = session.simple_query(sums).await else { break };
-                    let row = rows.iter().find_map(|row| match row {
-                        tokio_postgres::SimpleQueryMessage::Row(row) => {
-                            Some(format!("{}|{}", row.get(0).unwrap(), row.get(1).unwrap()))
-                        }
-                        _ => None,
-                    });
-                    let row = row.expect("a row");
-                    let seen = counting.load(Ordering::Relaxed);
-                    assert!(row == complete || seen == 0 && row == none, "a torn read: {row}");
-                    if row == complete {
-                        counting.fetch_add(1, Ordering::Relaxed);
-                    }
-                    throttle(polled_at).await;
-                }
-            }
-        });
-        Self { stop, seen, task }
-    }
-
-    pub async fn stop(self) -> u64 {
-        self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("no read is torn");
-        self.seen.load(Ordering::Relaxed)
-    }
-}
-
-/// Returns a table's rows from all of `servers`, sorted.
-async fn rows(servers: &[&Postgres], table: &str) -> Vec<String> {
-    let mut rows = Vec::new();
-    for server in servers {
-        rows.extend(server.execute(&format!("SELECT t::text FROM {table} t")).await);
-    }
-    rows.sort_unstable();
-    rows
-}
-
-/// Returns a table's row count and the sum of its rows' hashes over all of `servers`. While two
-/// digests differ, there is no need to fetch the rows.
-async fn digest(servers: &[&Postgres], table: &str) -> (i64, i128) {
-    let sql =
-        format!("SELECT count(*), coalesce(sum(hashtextextended(t::text, 0)), 0) FROM {table} t");
-    let mut digest = (0, 0);
-    for server in servers {
-        let result = server.execute(&sql).await.remove(0);
-        let (count, sum) = result.split_once('|').unwrap();
-        digest =
-            (digest.0 + count.parse::<i64>().unwrap(), digest.1 + sum.parse::<i128>().unwrap());
-    }
-    digest
-}
-
-/// Waits until the replica's tables equal those of the source servers.
-pub async fn until_equal(
-    daemon: &Daemon,
-    replica: &Postgres,
-    servers: &[Postgres],
-    tables: &[&str],
-) {
-    until_equal_over(daemon, &[replica], servers, tables).await;
-}
-
-/// Like `until_equal`, for tables that are spread over several replica servers.
-pub async fn until_equal_over(
-    daemon: &Daemon,
-    replica: &[&Postgres],
-    servers: &[Postgres],
-    tables: &[&str],
-) {
-    let servers: Vec<&Postgres> = servers.iter().collect();
-    for table in tables {
-        let started_at = Instant::now();
-        let expected = digest(&servers, table).await;
-        loop {
-            let polled_at = Instant::now();
-            if digest(replica, table).await == expected
-                && rows(replica, table).await == rows(&servers, table).await
-            {
-                break;
-            }
-            if started_at.elapsed() > WAIT_TIMEOUT {
-                let (actual, expected) = (rows(replica, table).await, rows(&servers, table).await);
-                let differs = actual.iter().zip(&expected).find(|(held, wanted)| held != wanted);
-                let (actual, expected) = (actual.len(), expected.len());
-                panic!(
-                    "{table}: {actual} rows here, {expected} there, {differs:.200?}\n{}",
-                    daemon.log()
-                );
-            }
-            back_off(started_at, polled_at).await;
-        }
-    }
-}
+use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, bank};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
+use untorn_support::pace::{back_off, throttle};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{Auditor, empty_bank, into, refused, until_equal, until_stream};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_is_ready_only_once_the_first_cut_can_be_read() {
@@ -236,27 +92,6 @@ async fn readers_of_the_server_never_see_a_part_of_a_transaction() {
     eprintln!("{moved} transfers, {seen} reads");
     assert!(moved > 0 && seen > 0);
     assert!(daemon.terminate().success(), "{}", daemon.log());
-}
-
-/// Waits until the status lists a stream in `state` whose cause contains `cause`.
-pub async fn until_stream(daemon: &Daemon, state: &str, cause: &str) {
-    daemon
-        .until_status(&format!("a stream is {state}: {cause}"), |status| {
-            let streams = status["streams"].as_array().expect("streams");
-            let fits = |stream: &serde_json::Value| {
-                stream["cause"].as_str().is_some_and(|text| text.contains(cause))
-            };
-            streams.iter().any(|stream| stream["state"] == state && fits(stream))
-        })
-        .await;
-}
-
-/// Returns the ID of the transaction that the replica rejects.
-pub fn refused(daemon: &Daemon) -> String {
-    let status = daemon.status().expect("a status");
-    let cause = status["streams"][0]["cause"].as_str().expect("a cause");
-    let named = cause.split("transaction ").nth(1).and_then(|rest| rest.split([',', ':']).next());
-    named.expect("its id").to_owned()
 }
 
 const SHOP: &str = "CREATE TABLE items (id int8 PRIMARY KEY, name text UNIQUE, price numeric(10,2), body text);

@@ -1,9 +1,9 @@
 //! How a change finds its row at a PostgreSQL replica: keys that are equal but spelled differently,
 //! rows that were never sent, and text in a database without an encoding.
 
-use crate::replica_postgres::{into, until_equal};
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::{Postgres, execute};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{into, until_equal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
@@ -126,7 +126,7 @@ async fn texts_without_an_encoding_move_and_are_verified() {
         "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names",
     )
     .await;
-    let deadline = std::time::Instant::now() + crate::support::daemon::WAIT_TIMEOUT;
+    let deadline = std::time::Instant::now() + untorn_support::daemon::WAIT_TIMEOUT;
     while execute(
         &copy,
         "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names",

@@ -1,14 +1,14 @@
 //! Several PostgreSQL servers as one replica: changes become visible on all of them or on none,
 //! whichever process is killed, and no transaction is left prepared.
 
-use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
-use crate::replica_postgres::{Auditor, empty_bank, until_equal, until_equal_over, until_stream};
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
-use crate::support::postgres::{Postgres, execute};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, audit, bank};
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::{Auditor, empty_bank, until_equal, until_equal_over, until_stream};
 
 /// Returns the configuration sections that replicate `servers` into two replica servers: `legs` to
 /// the second, everything else to the first.

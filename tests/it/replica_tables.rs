@@ -2,11 +2,11 @@
 //! a meaning in SQL, types in other schemas. Each table must equal its source, and see each change
 //! once.
 
-use crate::replica_postgres::into;
-use crate::support::daemon::{Daemon, WAIT_TIMEOUT};
-use crate::support::postgres::{Postgres, execute};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replica::into;
 
 /// Waits until `query` returns `expected` at the replica.
 async fn until_returns(daemon: &Daemon, replica: &Postgres, query: &str, expected: &[&str]) {

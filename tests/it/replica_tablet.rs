@@ -1,24 +1,24 @@
 //! Feeds batches directly to a PostgreSQL replica's tablet, to test orders of events that a daemon
 //! hits only by chance.
 
-use super::support::postgres::Postgres;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use untorn::coordinator::{Decided, ReadPoint, TableSwitch, Work};
-use untorn::postgres::Target;
-use untorn::record::{
+use untorn_api::tablet::{
+    ApplyBatch, BranchWrites, CopyBatch, ProvisionalBatch, TabletError, TabletLeader,
+};
+use untorn_core::coordinator::{Decided, ReadPoint, TableSwitch, Work};
+use untorn_core::record::{
     BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
     SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp, XidSnapshot,
 };
-use untorn::tablet::engine::TabletOptions;
-use untorn::tablet::keys::KeyKind;
-use untorn::tablet::memory::{self, MemoryStore};
-use untorn::tablet::postgres::servers::{Placement, ServerTables, Servers};
-use untorn::tablet::postgres::{MissingPolicy, PostgresTablet, ReplicaOptions};
-use untorn::tablet::store::{Read, Space, Store, StoreBatch};
-use untorn::tablet::{
-    ApplyBatch, BranchWrites, CopyBatch, ProvisionalBatch, TabletError, TabletLeader,
-};
+use untorn_pg_client::Target;
+use untorn_replica::servers::{Placement, ServerTables, Servers};
+use untorn_replica::{MissingPolicy, PostgresReplica, ReplicaOptions};
+use untorn_store::engine::TabletOptions;
+use untorn_store::keys::KeyKind;
+use untorn_store::memory::{self, MemoryStore};
+use untorn_store::store::{Read, Space, Store, StoreBatch};
+use untorn_support::postgres::Postgres;
 
 const A: SourceTabletId = SourceTabletId(0);
 const B: SourceTabletId = SourceTabletId(1);
@@ -27,7 +27,7 @@ const TABLE: TableId = TableId(1);
 
 /// A tablet on a real server, and the positions of what has been sent to it.
 struct TabletRig {
-    tablet: PostgresTablet<MemoryStore>,
+    tablet: PostgresReplica<MemoryStore>,
     store: MemoryStore,
     server: Postgres,
     /// The position in the transaction log up to which the tablet has received decisions.
@@ -40,7 +40,7 @@ fn open(
     store: &MemoryStore,
     server: &Postgres,
     missing: MissingPolicy,
-) -> PostgresTablet<MemoryStore> {
+) -> PostgresReplica<MemoryStore> {
     let (staging, workers) = memory::open(store.clone(), TabletOptions::default()).unwrap();
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let target = Target::parse("reports", &server.url("postgres"), None).unwrap();
@@ -49,7 +49,7 @@ fn open(
         servers: vec![("reports".to_owned(), ServerTables::Rest)],
         sharded: Vec::new(),
     };
-    PostgresTablet::new(
+    PostgresReplica::new(
         staging,
         Servers::new(vec![target], placement),
         ReplicaOptions { missing, ..ReplicaOptions::default() },

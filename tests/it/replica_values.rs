@@ -1,9 +1,9 @@
 //! Values are sent to a PostgreSQL replica in binary format where that can be derived from their
 //! text. Each must arrive unchanged.
 
-use crate::replica_postgres::{into, until_equal};
-use crate::support::daemon::Daemon;
-use crate::support::postgres::Postgres;
+use untorn_support::daemon::Daemon;
+use untorn_support::postgres::Postgres;
+use untorn_support::replica::{into, until_equal};
 
 const TABLE: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE DOMAIN share AS numeric CHECK (VALUE <= 1);
     CREATE TABLE v (id int4 PRIMARY KEY, b bool, s int2, l int8, f float4, d float8, n numeric, p numeric(9, 3), u uuid, x bytea,

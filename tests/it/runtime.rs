@@ -9,23 +9,24 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use untorn::admin::Inspect;
-use untorn::admin::inspected::InspectedApplier;
-use untorn::applier::leader::StreamState;
-use untorn::applier::{
+use untorn_api::leader::StreamState;
+use untorn_api::source::Source;
+use untorn_api::tablet::{TabletError, TabletLeader, VersionedRow};
+use untorn_api::txn_log::TransactionLog;
+use untorn_applier::{
     Applier, Components, CopyOptions, ExitReason, Leadership, NamedTablet, Reader, Tablets,
 };
-use untorn::coordinator::{Coordinator, ReadPoint, Settings, Wait};
-use untorn::problem::{Kind, Problem};
-use untorn::record::{Cell, HybridTime, LogPosition, SourceTabletId};
-use untorn::source::Source;
-use untorn::tablet::engine::TabletOptions;
-use untorn::tablet::format::{AppliedThrough, encode};
-use untorn::tablet::keys::{self, KeyKind};
-use untorn::tablet::memory::{self, MemoryStore};
-use untorn::tablet::store::{Store, StoreBatch};
-use untorn::tablet::{TabletError, TabletLeader, VersionedRow};
-use untorn::txn_log::{FaultRates, MemoryLog, TransactionLog, Unreliable};
+use untorn_core::coordinator::{Coordinator, ReadPoint, Settings, Wait};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{Cell, HybridTime, LogPosition, SourceTabletId};
+use untorn_daemon::admin::Inspect;
+use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_store::engine::TabletOptions;
+use untorn_store::format::{AppliedThrough, encode};
+use untorn_store::keys::{self, KeyKind};
+use untorn_store::memory::{self, MemoryStore};
+use untorn_store::store::{Store, StoreBatch};
+use untorn_txn_log::{FaultRates, MemoryLog, Unreliable};
 
 /// How long a test waits for anything. This only guards against a hang.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

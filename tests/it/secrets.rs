@@ -1,14 +1,14 @@
 //! Passwords and row values appear in no output: not in a `trace` log, not in an error, and not in
 //! what a command prints about a daemon.
 
-use crate::replica_postgres::refused;
-use crate::support::daemon::{Daemon, source_tablet};
-use crate::support::postgres::Postgres;
-use crate::support::process::{Process, free_port};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::postgres::Postgres;
+use untorn_support::process::{Process, free_port};
+use untorn_support::replica::refused;
 
 /// How long a test waits for anything. This only guards against a hang.
 const TIMEOUT: Duration = Duration::from_secs(120);

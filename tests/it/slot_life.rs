@@ -1,11 +1,11 @@
 //! The lifecycle of a slot: the WAL that it retains is reported, a lost slot causes an explicit
 //! error, and no slot is leaked.
 
-use crate::support::daemon::{Daemon, json_lines, source_of};
-use crate::support::postgres::{Postgres, execute};
-use crate::support::tables::until_equal;
 use std::process::Command;
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, json_lines, source_of};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::tables::until_equal;
 
 const SLOTS: &str = "SELECT slot_name FROM pg_replication_slots ORDER BY 1";
 

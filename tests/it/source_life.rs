@@ -1,9 +1,9 @@
 //! What happens to an ordinary source server over time: a renamed database, an upgrade, a managed
 //! service, slots created by other tools.
 
-use crate::support::daemon::{Daemon, source_tablet};
-use crate::support::postgres::{Postgres, execute};
 use serde_json::Value;
+use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::postgres::{Postgres, execute};
 
 fn source(server: &Postgres, database: &str) -> String {
     format!("[source]\nkind = \"postgres\"\n{}", source_tablet("shard-a", &server.url(database)))

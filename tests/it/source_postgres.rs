@@ -1,14 +1,14 @@
 //! The PostgreSQL source against real servers.
 
-use crate::support::postgres::{Postgres, execute};
-use crate::support::replay::Replay;
 use std::sync::Arc;
 use std::time::Duration;
-use untorn::postgres::Target;
-use untorn::source::postgres::{
+use untorn_api::source::{Probe, Source, SourceError};
+use untorn_pg_client::Target;
+use untorn_source::postgres::{
     GidPattern, GidWatch, Pattern, PostgresSource, Rename, SourceOptions, TableRules,
 };
-use untorn::source::{Probe, Source, SourceError};
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::replay::Replay;
 
 fn options(url: String) -> SourceOptions {
     SourceOptions {
@@ -292,7 +292,7 @@ async fn a_copied_row_and_a_streamed_one_have_the_same_text() {
     ] {
         assert!(text.contains(part), "{part:?} in {text}");
     }
-    let schema = replay.catalog.newest(untorn::record::TableId(1));
+    let schema = replay.catalog.newest(untorn_core::record::TableId(1));
     let types: Vec<&str> = schema.columns.iter().map(|column| column.type_name.as_str()).collect();
     assert_eq!(types[..4], ["int8", "bool", "int2", "float4"]);
     assert_eq!(types[19..23], ["_int4", "_text", "mood", "pair"]);
@@ -804,7 +804,7 @@ async fn columns_that_change_come_as_a_new_version() {
         )
         .await;
     replay.until("2|2|x").await;
-    let table = untorn::record::TableId(1);
+    let table = untorn_core::record::TableId(1);
     assert_eq!(replay.catalog.newest(table).version, 2);
 }
 

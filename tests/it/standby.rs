@@ -1,13 +1,13 @@
 //! Several daemons on one transaction log, and moving a log to another engine.
 
 use crate::cdc_source::{balanced_rows, cause, output_text};
-use crate::support::daemon::{Daemon, binary, free_port, json_lines, source_of, source_tablet};
-use crate::support::log_server::{LogKind, LogServer};
-use crate::support::postgres::{Postgres, execute};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::task::{JoinSet, block_in_place};
-use untorn::limits::LOG_STALLED_AFTER;
+use untorn_applier::limits::LOG_STALLED_AFTER;
+use untorn_support::daemon::{Daemon, binary, free_port, json_lines, source_of, source_tablet};
+use untorn_support::log_server::{LogKind, LogServer};
+use untorn_support::postgres::{Postgres, execute};
 
 /// Runs the takeover benchmark. It checks the sum of every read from both daemons, and waits until
 /// the daemon that was frozen or disconnected is a standby again.

@@ -1,9 +1,6 @@
 //! Mutual TLS on every connection: who is authenticated, with which role, and that rotating
 //! certificates drops no call.
 
-use crate::support::authority::{TestCa, address, files, write_atomically};
-use crate::support::process::{Process, free_port};
-use crate::support::upstream::{TABLE, TABLETS, TOTAL, Upstream, name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -21,15 +18,18 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tonic::Code;
-use untorn::admin::client::AdminClient;
-use untorn::admin::scan::ScanAt;
-use untorn::admin::status::Status;
-use untorn::proto::cdc::cdc_service_client::CdcServiceClient;
-use untorn::proto::cdc::{GetCdcRecordsRequest, ListTabletsRequest};
-use untorn::proto::tablet::tablet_service_client::TabletServiceClient;
-use untorn::proto::tablet::{ReadRequest, StatsRequest, SyncRequest};
-use untorn::proto::transaction::transaction_service_client::TransactionServiceClient;
-use untorn::proto::transaction::{GetTransactionRecordRequest, OpenStreamRequest};
+use untorn_api::proto::cdc::cdc_service_client::CdcServiceClient;
+use untorn_api::proto::cdc::{GetCdcRecordsRequest, ListTabletsRequest};
+use untorn_api::proto::tablet::tablet_service_client::TabletServiceClient;
+use untorn_api::proto::tablet::{ReadRequest, StatsRequest, SyncRequest};
+use untorn_api::proto::transaction::transaction_service_client::TransactionServiceClient;
+use untorn_api::proto::transaction::{GetTransactionRecordRequest, OpenStreamRequest};
+use untorn_daemon::admin::client::AdminClient;
+use untorn_daemon::admin::scan::ScanAt;
+use untorn_daemon::admin::status::Status;
+use untorn_support::authority::{TestCa, address, files, write_atomically};
+use untorn_support::process::{Process, free_port};
+use untorn_support::upstream::{TABLE, TABLETS, TOTAL, Upstream, name};
 
 /// How long a test waits for anything. This only guards against a hang.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -349,7 +349,7 @@ async fn check_roles(world: &World) {
 /// Calls the tablet repeatedly until `stop` is set, over one connection or, with `reconnect`, a new
 /// one each time. Every call must succeed.
 async fn call(
-    tablet: untorn::access::Address,
+    tablet: untorn_api::access::Address,
     reconnect: bool,
     stop: Arc<AtomicBool>,
     calls: Arc<AtomicU64>,
@@ -361,7 +361,7 @@ async fn call(
         }
         let response = client.stats(StatsRequest { tablet: "replica-0".into() }).await;
         response.unwrap_or_else(|status| {
-            panic!("a call was dropped: {}", untorn::proto::transport::describe(&status))
+            panic!("a call was dropped: {}", untorn_api::proto::transport::describe(&status))
         });
         calls.fetch_add(1, Ordering::Relaxed);
         sleep(Duration::from_millis(1)).await;

@@ -4,10 +4,6 @@
 //! must be atomic. It must never return a wrong row, panic, or stall silently.
 
 use super::oracle::Oracle;
-use super::postgres_e2e::{Tellers, bank};
-use super::report::{Options, Report};
-use super::support::daemon::{Daemon, source_of};
-use super::support::tables::{has_visible_rows, source_rows, until_equal};
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -17,6 +13,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use untorn_report::{Options, Report};
+use untorn_support::bank::{Tellers, bank};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::tables::{has_visible_rows, source_rows, until_equal};
 
 /// The number of damaged directories in CI.
 const TRIALS: u64 = 300;
@@ -83,7 +83,7 @@ async fn run_seed(seed: u64, damages: u64, counts: &mut Counts) {
 /// has exited on return.
 async fn outcome(
     daemon: &mut Daemon,
-    bank: &[super::support::postgres::Postgres],
+    bank: &[untorn_support::postgres::Postgres],
     log_start: usize,
     description: &str,
     counts: &mut Counts,

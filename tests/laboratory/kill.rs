@@ -4,15 +4,15 @@
 //! source.
 
 use super::oracle::Oracle;
-use super::postgres_e2e::{Tellers, bank};
-use super::report::{Options, Report};
-use super::support::daemon::{Daemon, source_of};
-use super::support::tables::until_equal;
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
+use untorn_report::{Options, Report};
+use untorn_support::bank::{Tellers, bank};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::tables::until_equal;
 
 /// Kills in CI.
 const KILLS: u64 = 30;

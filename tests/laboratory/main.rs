@@ -20,33 +20,9 @@ mod syscalls;
 mod trial;
 mod upgrade;
 
-// Modules that are shared with the integration tests.
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-#[path = "../it/log_owners.rs"]
-mod log_owners;
-#[path = "../it/loop_disk.rs"]
-mod loop_disk;
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-#[path = "../it/postgres_e2e.rs"]
-mod postgres_e2e;
-#[allow(dead_code, reason = "the integration tests use the rest")]
-#[path = "../it/power_cut.rs"]
-mod power_cut;
-#[allow(dead_code, reason = "the integration tests use the rest")]
-#[path = "../it/power_cut_tablet.rs"]
-mod power_cut_tablet;
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-#[path = "../it/replica_postgres.rs"]
-mod replica_postgres;
-#[allow(dead_code, reason = "the deterministic campaigns use the rest")]
-#[path = "../campaigns/report.rs"]
-mod report;
-#[allow(dead_code, reason = "the integration tests use the rest")]
-#[path = "../it/support/mod.rs"]
-mod support;
-
-use report::Campaign;
 use std::process::ExitCode;
+use untorn_report::Campaign;
+use untorn_support::power_cut;
 
 const CAMPAIGNS: &[Campaign] = &[
     ("crashpoints", syscalls::crashpoints),
@@ -63,10 +39,10 @@ const CAMPAIGNS: &[Campaign] = &[
 fn main() -> ExitCode {
     // The program runs itself as a child when a campaign needs a process that dies in the power
     // cut.
-    if std::env::args().nth(1).as_deref() == Some(power_cut::APPENDER) {
-        tokio::runtime::Runtime::new().unwrap().block_on(power_cut::append());
+    if std::env::args().nth(1).as_deref() == Some(power_cut::log::APPENDER) {
+        tokio::runtime::Runtime::new().unwrap().block_on(power_cut::log::append());
         return ExitCode::SUCCESS;
     }
     trial::record_panics();
-    report::main(CAMPAIGNS)
+    untorn_report::main(CAMPAIGNS)
 }

@@ -3,11 +3,7 @@
 //! torn, and once the fault is healed the replica must catch up by itself.
 
 use super::oracle::Oracle;
-use super::postgres_e2e::{Tellers, bank};
 use super::proxy::{Fault, Proxy};
-use super::report::{Options, Report};
-use super::support::daemon::{Daemon, source_tablet};
-use super::support::tables::until_equal;
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -15,6 +11,10 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
+use untorn_report::{Options, Report};
+use untorn_support::bank::{Tellers, bank};
+use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::tables::until_equal;
 
 /// The kinds of faults.
 const KINDS: [&str; 8] = [

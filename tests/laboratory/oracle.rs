@@ -2,10 +2,10 @@
 //! money are there, transfers are atomic, and a read at an earlier time returns what it returned
 //! before.
 
-use super::postgres_e2e::audit;
-use super::support::daemon::Daemon;
 use super::trial::{Counts, count};
 use std::collections::BTreeMap;
+use untorn_support::bank::audit;
+use untorn_support::daemon::Daemon;
 
 /// The number of earlier states that are read again.
 const REMEMBERED: usize = 8;

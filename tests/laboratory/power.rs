@@ -3,18 +3,18 @@
 //! fifth of the daemon's cuts come right after a `kill -9`. Nothing that was acknowledged may be
 //! missing afterward.
 
-use super::loop_disk::{Cut, LoopDisk};
 use super::oracle::Oracle;
-use super::postgres_e2e::{Tellers, bank};
-use super::report::{Options, Report};
-use super::support::daemon::{Daemon, source_of};
-use super::support::tables::until_equal;
 use super::trial::{self, Counts, count};
-use super::{power_cut, power_cut_tablet};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
+use untorn_report::{Options, Report};
+use untorn_support::bank::{Tellers, bank};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::loop_disk::{Cut, LoopDisk};
+use untorn_support::power_cut;
+use untorn_support::tables::until_equal;
 
 /// The number of power cuts in CI.
 const CUTS: u64 = 40;
@@ -30,9 +30,9 @@ async fn run_seed(seed: u64, cuts: u64, counts: &mut Counts) {
     let counter = ["cuts_of_sled", "cuts_of_sqlite", "cuts_of_tablets", "cuts_of_the_daemon"]
         [(seed % 4) as usize];
     match seed % 4 {
-        0 => power_cut::cut_power("sled", seed, cuts).await,
-        1 => power_cut::cut_power("sqlite", seed, cuts).await,
-        2 => power_cut_tablet::cut_power(seed, cuts).await,
+        0 => power_cut::log::cut_power("sled", seed, cuts).await,
+        1 => power_cut::log::cut_power("sqlite", seed, cuts).await,
+        2 => power_cut::tablets::cut_power(seed, cuts).await,
         _ => cut_daemon_power(seed, cuts, counts).await,
     }
     *counts.entry(counter).or_default() += cuts;

@@ -4,16 +4,16 @@
 //! there. An I/O error must be fatal, and its message must name the directory.
 
 use super::oracle::Oracle;
-use super::postgres_e2e::bank;
-use super::report::{Options, Report};
-use super::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
-use super::support::postgres::Postgres;
-use super::support::tables::until_equal;
 use super::trial::{self, Counts, count};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use untorn_report::{Options, Report};
+use untorn_support::bank::bank;
+use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
+use untorn_support::postgres::Postgres;
+use untorn_support::tables::until_equal;
 
 /// The number of crash points in CI: every fifth of the load's calls.
 const CRASHES: u64 = 20;

@@ -1,9 +1,9 @@
 //! Runs the trials of a campaign and aggregates their results.
 
-use super::report::{Options, Report};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
+use untorn_report::{Options, Report};
 
 /// What was exercised: how often each thing happened.
 pub type Counts = BTreeMap<&'static str, u64>;

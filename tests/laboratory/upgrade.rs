@@ -3,16 +3,16 @@
 //! back in time, and in the end the replica must equal the source.
 
 use super::oracle::Oracle;
-use super::postgres_e2e::{ACCOUNTS, Tellers, bank};
-use super::replica_postgres::{Auditor, empty_bank, into};
-use super::report::{Options, Report};
-use super::support::daemon::{Daemon, source_of};
-use super::support::tables::until_equal;
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
+use untorn_report::{Options, Report};
+use untorn_support::bank::{ACCOUNTS, Tellers, bank};
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::replica::{Auditor, empty_bank, into};
+use untorn_support::tables::until_equal;
 
 /// The environment variable in which `tests/upgrade` passes the path of the older program.
 const OLD: &str = "UNTORN_OLD";

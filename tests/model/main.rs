@@ -13,19 +13,16 @@
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-#[allow(dead_code, reason = "the other campaigns use the rest")]
-#[path = "../campaigns/report.rs"]
-mod report;
 mod source;
 mod tablets;
 mod world;
 
-use report::{Options, Report};
 use serde_json::{Map, Value, json};
 use stateright::report::WriteReporter;
 use stateright::{Checker, HasDiscoveries, Model};
 use std::process::ExitCode;
-use untorn::planted::Bug;
+use untorn_core::planted::Bug;
+use untorn_report::{Options, Report};
 use world::Protocol;
 
 /// The number of leader crashes per history in CI.
@@ -43,7 +40,7 @@ const BUGS: [Bug; 7] = [
 ];
 
 fn main() -> ExitCode {
-    report::main(&[("model", run)])
+    untorn_report::main(&[("model", run)])
 }
 
 /// Runs the campaign. `--n` is how often the leader may crash in one history.

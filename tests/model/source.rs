@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
-use untorn::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement};
-use untorn::record::{
+use untorn_core::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement};
+use untorn_core::record::{
     BranchId, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
 };
 

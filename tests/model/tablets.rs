@@ -2,8 +2,8 @@
 
 use super::source::STREAMS;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn::coordinator::{Decided, Work};
-use untorn::record::{BranchId, Epoch, HybridTime, LogPosition};
+use untorn_core::coordinator::{Decided, Work};
+use untorn_core::record::{BranchId, Epoch, HybridTime, LogPosition};
 
 /// A tablet's contents. A crash reverts them to their durable state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]

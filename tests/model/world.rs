@@ -8,12 +8,12 @@ use super::tablets::Tablet;
 use stateright::{Model, Property};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     Applied, Coordinator, Decided, Fact, Item, Outcome, Output, ReadPoint, Report, Settings,
     invariants,
 };
-use untorn::planted::{Bug, plant};
-use untorn::record::{BranchId, Epoch, HybridTime, LogPosition, OpId, SourceTransactionId};
+use untorn_core::planted::{Bug, plant};
+use untorn_core::record::{BranchId, Epoch, HybridTime, LogPosition, OpId, SourceTransactionId};
 
 /// Returns the time after `waits` waits. The clock advances only when nothing else can happen,
 /// because only repeated queries depend on it.

@@ -25,6 +25,12 @@ use std::process::{Command, ExitCode, Stdio};
 /// problem.
 const MAX_BUILDS: usize = 40;
 
+/// The options of `tests/prove`, so that its dependencies are reused.
+const BUILD: [&str; 5] =
+    ["--quiet", "--locked", "--workspace", "--profile=test", "--features=full,planted-bugs"];
+/// The test programs that cover the mutated files.
+const TEST_TARGETS: [&str; 3] = ["untorn_core", "untorn_store", "it"];
+
 fn main() -> ExitCode {
     let args: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
     let [list, copy, manifest] = &args[..] else {
@@ -45,6 +51,13 @@ fn main() -> ExitCode {
         for (file, source) in &sources {
             let viable = listed.iter().filter(|m| m.file == *file && !refused.contains(&m.number));
             let (text, switches) = rewritten(source, viable.cloned().collect());
+            // Other crates import the switch from the core.
+            let in_core = file.starts_with("src/core/");
+            let text = if in_core {
+                text
+            } else {
+                text.replace("crate::planted::", "untorn_core::planted::")
+            };
             std::fs::write(copy.join(file), text).unwrap();
             placed.extend(switches);
         }
@@ -98,16 +111,9 @@ fn parse_list(text: &str) -> Vec<Mutant> {
 /// The build fails for another reason.
 fn build_campaigns(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
     let cargo = Command::new("cargo")
-        .args(["build", "--config", "tests/optimised.toml"])
-        .args([
-            "--quiet",
-            "--locked",
-            "--no-default-features",
-            "--features",
-            "planted-bugs",
-            "--example",
-            "campaigns",
-        ])
+        .arg("build")
+        .args(BUILD)
+        .args(["--config", "tests/optimized.toml", "--example", "campaigns"])
         .args(["--message-format", "json"])
         .current_dir(copy)
         .stdout(Stdio::piped())
@@ -149,17 +155,9 @@ fn build_campaigns(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
 /// executables.
 fn build_tests(copy: &Path) -> Vec<Value> {
     let cargo = Command::new("cargo")
-        .args([
-            "test",
-            "--quiet",
-            "--locked",
-            "--features",
-            "planted-bugs",
-            "--lib",
-            "--test",
-            "it",
-            "--no-run",
-        ])
+        .arg("test")
+        .args(BUILD)
+        .args(["--lib", "--test", "it", "--no-run"])
         .args(["--message-format", "json"])
         .current_dir(copy)
         .stderr(Stdio::null())
@@ -169,9 +167,13 @@ fn build_tests(copy: &Path) -> Vec<Value> {
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let programs = messages
         .filter(|line| line["profile"]["test"] == true)
+        .filter(|line| TEST_TARGETS.iter().any(|name| line["target"]["name"] == *name))
         .map(|line| line["executable"].clone());
     let programs: Vec<Value> = programs.filter(Value::is_string).collect();
-    assert!(cargo.status.success() && programs.len() == 2, "the copy's tests do not build");
+    assert!(
+        cargo.status.success() && programs.len() == TEST_TARGETS.len(),
+        "the copy's tests do not build"
+    );
     programs
 }
 

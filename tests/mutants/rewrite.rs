@@ -8,7 +8,7 @@ use syn::visit_mut::{self, VisitMut};
 use syn::{Arm, BinOp, Block, Expr, ReturnType, Signature, UnOp, parse_quote, parse_str};
 
 /// The text that precedes a mutant's number in every kind of switch.
-pub const SWITCH: &str = "crate::planted::mutant";
+pub const SWITCH: &str = "::planted::mutant";
 
 /// A mutant, as `cargo mutants` lists it.
 #[derive(Clone, Debug)]

@@ -1,21 +1,20 @@
 //! The commands and queries that this process's transaction leader accepts.
 
-use super::contract::{
+use crate::local::LocalCommand;
+use tokio::sync::{mpsc, oneshot};
+use untorn_api::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
     Reported, StreamOpened, StreamState,
 };
-use crate::applier::local::LocalCommand;
-use crate::coordinator::Promise;
-use crate::coordinator::{
-    Applied, Coordinator, Fence, JointCommitId, Notice, NoticeResult, PublishedTable, RelationInfo,
-    Report, SkipResult,
+use untorn_core::coordinator::{
+    Applied, Coordinator, Fence, JointCommitId, Notice, NoticeResult, Promise, PublishedTable,
+    RelationInfo, Report, SkipResult,
 };
-use crate::problem::Problem;
-use crate::record::{
+use untorn_core::problem::Problem;
+use untorn_core::record::{
     Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
     SourceTransactionId, TableId, TableSchema, TransactionId,
 };
-use tokio::sync::{mpsc, oneshot};
 
 /// Modifies the coordinator, and returns a promise of the function that sends the reply.
 type Update =
@@ -28,7 +27,7 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, LeaderError>>;
 pub(crate) type Query = Box<dyn FnOnce(&Coordinator, HybridTime) + Send>;
 
 /// A handle to this process's transaction leader. It implements
-/// [`crate::applier::leader::TransactionLeader`].
+/// [`untorn_api::leader::TransactionLeader`].
 #[derive(Clone)]
 pub struct LeaderHandle(pub(crate) mpsc::Sender<LeaderCommand>);
 

@@ -1,20 +1,20 @@
 //! Implements the transaction leader's trait for this process's leader by sending it commands.
 
-use super::contract::{
+use super::handle::{LeaderCommand, LeaderHandle};
+use async_trait::async_trait;
+use std::collections::BTreeSet;
+use untorn_api::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
     Reported, StreamOpened, StreamState, TransactionLeader,
 };
-use super::handle::{LeaderCommand, LeaderHandle};
-use crate::coordinator::{
-    Coordinator, Notice, NoticeResult, Outcome, PublishedTable, Refused, RelationInfo, Report,
+use untorn_api::proto::transaction::{self as pb, TransactionRecord};
+use untorn_core::coordinator::{
+    Coordinator, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report,
     TransactionStatus,
 };
-use crate::proto::transaction::{self as pb, TransactionRecord};
-use crate::record::{
+use untorn_core::record::{
     Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
 };
-use async_trait::async_trait;
-use std::collections::BTreeSet;
 
 #[async_trait]
 impl TransactionLeader for LeaderHandle {
@@ -127,31 +127,4 @@ fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRec
         tablets_received_applying_record: applying.into_iter().map(name).collect(),
         commit_hybrid_time: time.map(HybridTime::to_u64),
     })
-}
-
-impl From<TransactionStatus> for pb::TransactionStatus {
-    fn from(status: TransactionStatus) -> Self {
-        match status {
-            TransactionStatus::Created => Self::Created,
-            TransactionStatus::Pending => Self::Pending,
-            TransactionStatus::WaitingToCommit => Self::WaitingToCommit,
-            TransactionStatus::Committed => Self::Committed,
-            TransactionStatus::Applied => Self::Applied,
-            TransactionStatus::Aborted => Self::Aborted,
-        }
-    }
-}
-
-impl From<Refused> for LeaderError {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::OutOfOrder { held, follows } => Self::OutOfOrder { held, follows },
-            Refused::Fenced { .. } => Self::Fenced(refused.to_string()),
-            Refused::Inconsistent(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
-            Refused::ForeignSlot(_) => Self::Refused(refused.to_string().into()),
-            Refused::UnknownStream(_)
-            | Refused::CopyRequestedAgain(_)
-            | Refused::CopyInProgress(_) => Self::Unavailable(refused.to_string()),
-        }
-    }
 }

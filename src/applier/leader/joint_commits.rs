@@ -1,11 +1,11 @@
 //! Lets the replica tablets of this process decide joint commits in the transaction log.
 
-use super::contract::LeaderError;
 use super::handle::{LeaderCommand, LeaderHandle};
-use crate::coordinator::JointCommitId;
-use crate::record::{LogPosition, ReplicaTabletId};
-use crate::tablet::{JointCommitLog, TabletError};
 use async_trait::async_trait;
+use untorn_api::leader::LeaderError;
+use untorn_api::tablet::{JointCommitLog, TabletError};
+use untorn_core::coordinator::JointCommitId;
+use untorn_core::record::{LogPosition, ReplicaTabletId};
 
 #[async_trait]
 impl JointCommitLog for LeaderHandle {

@@ -1,13 +1,13 @@
 //! Connects the lock table of local transactions to the transaction log.
 
 use super::task::LeaderTask;
-use crate::applier::local::{Commit, LocalCommand, LocalReply, TransactionOutcome};
-use crate::coordinator::{CreateTableError, LocalOutcome, Promise, ReadPoint};
-use crate::limits::LOCAL_TABLES_MAX;
-use crate::local::{LocalError, LocalLayout, Reason};
-use crate::planted::{Bug, planted};
-use crate::record::{LocalColumn, LocalTransactionId, LogPosition};
+use crate::local::{Commit, LocalCommand, LocalReply};
 use std::sync::Arc;
+use untorn_core::coordinator::{CreateTableError, LocalOutcome, Promise, ReadPoint};
+use untorn_core::limits::LOCAL_TABLES_MAX;
+use untorn_core::local::{LocalError, LocalLayout, Reason, TransactionOutcome};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{LocalColumn, LocalTransactionId, LogPosition};
 
 impl LeaderTask {
     pub(super) fn tick_local(&mut self) {

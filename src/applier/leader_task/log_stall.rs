@@ -2,10 +2,10 @@
 //! of the transaction log, so it cannot detect a stall.
 
 use crate::limits::LOG_STALLED_AFTER;
-use crate::txn_log::LogError;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
+use untorn_api::txn_log::LogError;
 
 #[derive(Default)]
 pub(crate) struct LogStall(Mutex<Option<PendingWrite>>);

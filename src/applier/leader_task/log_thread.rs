@@ -2,20 +2,21 @@
 //! time.
 
 use super::log_stall::LogStall;
-use crate::applier::exit::ExitReason;
-use crate::flow::Backoff;
-use crate::limits::{RETRY_FIRST_MS, RETRY_LAST_MS};
-use crate::metrics::{
-    LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE,
-};
-use crate::planted::{Bug, planted};
-use crate::record::{Epoch, LogPosition};
-use crate::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
+use crate::exit::ExitReason;
+use crate::limits::RETRY_LAST_MS;
 use ::metrics::{counter, histogram};
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tracing::warn;
+use untorn_api::limits::RETRY_FIRST_MS;
+use untorn_api::metrics::{
+    LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE,
+};
+use untorn_api::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
+use untorn_core::flow::Backoff;
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{Epoch, LogPosition};
 
 /// A command for the log thread. Commands run in order.
 #[derive(Debug)]

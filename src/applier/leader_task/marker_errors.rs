@@ -1,11 +1,11 @@
 //! Counts marker errors and writes them to the daemon's log, with a rate limit.
 
-use crate::coordinator::MarkerError;
 use crate::limits::MARKER_ERRORS_LOGGED;
-use crate::metrics::{CAUSE, MARKER_FAULTS};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
+use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
+use untorn_core::coordinator::MarkerError;
 
 /// For each kind of marker error: when its current minute started, and the count since then.
 #[derive(Default)]

@@ -19,9 +19,8 @@ mod task;
 mod wait_meter;
 
 pub(crate) use log_stall::LogStall;
-pub use recovery::Succession;
+pub use moved_entry::MovedEntry;
+pub use recovery::{Succession, recover};
 pub use replay::{RecoveryError, ReplayedLog};
 pub(crate) use start::LocalLeader;
 pub use start::StartError;
-#[cfg(feature = "surfaces")]
-pub(crate) use {moved_entry::MovedEntry, recovery::recover};

@@ -1,8 +1,8 @@
 //! The last entry of a transaction log that has moved to another location.
 
-use crate::record::Epoch;
-use crate::record::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
+use untorn_core::record::Epoch;
+use untorn_core::record::codec::{self, CodecError};
 
 /// The entry's version byte. An older program that does not know this entry treats it as a newer
 /// format, and so also rejects the log.
@@ -11,15 +11,15 @@ const MOVED_VERSION: u8 = u8::MAX;
 /// Permanently ends a log. It does not affect the replayed state, because the new log has a
 /// different entry at its position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct MovedEntry {
+pub struct MovedEntry {
     /// The human-readable location of the new log.
-    pub(crate) to: String,
+    pub to: String,
     /// The epoch of the owner that moved the log. No tablet has seen a higher one.
-    pub(crate) epoch: Epoch,
+    pub epoch: Epoch,
 }
 
 impl MovedEntry {
-    pub(crate) fn encode(&self) -> Result<Vec<u8>, CodecError> {
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         codec::encode(MOVED_VERSION, self)
     }
 

@@ -1,9 +1,9 @@
 //! Builds the response to a puller that opens its stream.
 
-use crate::applier::leader::StreamOpened;
-use crate::coordinator::{CommitOrder, StreamOpening, TabletMap};
-use crate::record::{Epoch, SourceTabletId};
-use crate::source::{OpenBranch, Resume};
+use untorn_api::leader::StreamOpened;
+use untorn_api::source::{OpenBranch, Resume};
+use untorn_core::coordinator::{CommitOrder, StreamOpening, TabletMap};
+use untorn_core::record::{Epoch, SourceTabletId};
 
 /// The part of the response that is the same for every stream.
 pub(crate) struct OpenContext {

@@ -1,14 +1,14 @@
 //! The transaction leader's queries to the source servers.
 
-use crate::applier::leader::{LeaderCommand, LeaderHandle};
-use crate::applier::pull::{StreamContext, probe_source, with_probe_timeout};
-use crate::coordinator::{Fence, Output, State};
-use crate::record::{LogPosition, OpId, SourceTabletId, SourceTransactionId};
+use crate::leader::{LeaderCommand, LeaderHandle};
+use crate::pull::{StreamContext, probe_source, with_probe_timeout};
 use futures::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tracing::debug;
+use untorn_core::coordinator::{Fence, Output, State};
+use untorn_core::record::{LogPosition, OpId, SourceTabletId, SourceTransactionId};
 
 /// Runs probes in the background. The coordinator requests one round and one fence at a time, so
 /// few run concurrently.

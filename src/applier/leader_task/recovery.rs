@@ -1,9 +1,9 @@
 //! Takes over a transaction log: opens it, then replays it.
 
 use super::replay::{RecoveryError, ReplayedLog};
-use crate::coordinator::Settings;
-use crate::record::Epoch;
-use crate::txn_log::TransactionLog;
+use untorn_api::txn_log::TransactionLog;
+use untorn_core::coordinator::Settings;
+use untorn_core::record::Epoch;
 
 /// What a standby knows about the log that it takes over.
 pub struct Succession {
@@ -15,7 +15,7 @@ pub struct Succession {
 }
 
 /// Opens the log, which fences all earlier owners, and replays it.
-pub(crate) async fn recover(
+pub async fn recover(
     log: &mut dyn TransactionLog,
     owner: &str,
     settings: Settings,

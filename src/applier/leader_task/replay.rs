@@ -1,11 +1,11 @@
 //! Reads and replays a transaction log, regardless of who owns it.
 
 use super::moved_entry::MovedEntry;
-use crate::coordinator::{Coordinator, Entry, Settings};
-use crate::limits::ENTRY_BYTES;
-use crate::record::LogPosition;
-use crate::record::codec::CodecError;
-use crate::txn_log::{LogError, LogRecord, Opened, TransactionLog};
+use untorn_api::txn_log::{LogError, LogRecord, Opened, TransactionLog};
+use untorn_core::coordinator::{Coordinator, Entry, Settings};
+use untorn_core::limits::ENTRY_BYTES;
+use untorn_core::record::LogPosition;
+use untorn_core::record::codec::CodecError;
 
 /// Why a transaction log could not be read or taken over.
 #[derive(Debug, thiserror::Error)]
@@ -33,24 +33,24 @@ pub enum RecoveryError {
 
 /// The state of a transaction log, as far as it has been replayed.
 pub struct ReplayedLog {
-    pub(crate) coordinator: Coordinator,
+    pub coordinator: Coordinator,
     /// The log's ID, highest epoch and last position when it was last queried.
-    pub(crate) opened: Opened,
+    pub opened: Opened,
     /// The position of the snapshot that the replay started from; 0 if there was none.
-    pub(crate) base: LogPosition,
+    pub base: LogPosition,
     /// The size of that snapshot. Together with `bytes`, the size of the entries after it, it
     /// determines when the next snapshot is due.
     pub(crate) snapshot_bytes: usize,
     pub(crate) bytes: usize,
     /// The entry that ended the log, if it has moved. Later entries are ignored.
-    pub(crate) moved: Option<MovedEntry>,
+    pub moved: Option<MovedEntry>,
     last: Option<LogRecord>,
 }
 
 impl ReplayedLog {
     /// Replays the log to its end. An earlier replay of the same log avoids reading that part
     /// again.
-    pub(crate) async fn replay(
+    pub async fn replay(
         log: &mut dyn TransactionLog,
         opened: Opened,
         settings: &Settings,
@@ -70,7 +70,7 @@ impl ReplayedLog {
     }
 
     /// Restores the log's newest snapshot, without the entries after it.
-    pub(crate) async fn from_snapshot(
+    pub async fn from_snapshot(
         log: &mut dyn TransactionLog,
         opened: Opened,
         settings: &Settings,
@@ -85,18 +85,18 @@ impl ReplayedLog {
     }
 
     /// The last position that has been replayed.
-    pub(crate) fn position(&self) -> LogPosition {
+    pub fn position(&self) -> LogPosition {
         self.coordinator.state().position
     }
 
     /// Whether the log has had a replica. Tablets are bound to a log before any slot is created.
-    pub(crate) fn has_replica(&self) -> bool {
+    pub fn has_replica(&self) -> bool {
         self.coordinator.state().streams.iter().any(|stream| stream.slot.is_some())
     }
 
     /// Replays up to the log's end or the entry that says it has moved, and passes each entry to
     /// `each` with the resulting state.
-    pub(crate) async fn replay_remaining<E: From<RecoveryError>>(
+    pub async fn replay_remaining<E: From<RecoveryError>>(
         &mut self,
         log: &mut dyn TransactionLog,
         mut each: impl FnMut(&LogRecord, &Entry, &Coordinator) -> Result<(), E>,
@@ -123,7 +123,7 @@ impl ReplayedLog {
     }
 
     /// Returns `self`, or an error if the log has moved.
-    pub(crate) fn check_not_moved(self) -> Result<Self, RecoveryError> {
+    pub fn check_not_moved(self) -> Result<Self, RecoveryError> {
         match self.moved {
             Some(moved) => Err(RecoveryError::Moved(moved.to)),
             None => Ok(self),
@@ -156,9 +156,10 @@ impl ReplayedLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::Item;
-    use crate::record::{Epoch, HybridTime, SourceTabletId};
-    use crate::txn_log::{MemoryLog, Snapshot};
+    use untorn_api::txn_log::Snapshot;
+    use untorn_core::coordinator::Item;
+    use untorn_core::record::{Epoch, HybridTime, SourceTabletId};
+    use untorn_txn_log::MemoryLog;
 
     /// Appends an entry in which a stream joins.
     async fn join(log: &mut MemoryLog, name: &str) {

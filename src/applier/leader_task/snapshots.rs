@@ -1,7 +1,7 @@
 //! Decides when a snapshot of the coordinator is due.
 
 use super::replay::ReplayedLog;
-use crate::txn_log::Snapshot;
+use untorn_api::txn_log::Snapshot;
 
 /// Tracks when the next snapshot is due, and the one that is being stored.
 pub(crate) struct SnapshotSchedule {
@@ -9,7 +9,7 @@ pub(crate) struct SnapshotSchedule {
     after_bytes: usize,
     /// Bytes appended since the last snapshot.
     appended: usize,
-    /// See [`crate::txn_log::TransactionLog::entry_overhead`].
+    /// See [`untorn_api::txn_log::TransactionLog::entry_overhead`].
     entry_overhead: usize,
     /// The size of the last snapshot. The next is due once the entries after it are larger.
     last_size: usize,

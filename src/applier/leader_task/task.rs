@@ -6,27 +6,13 @@ use super::open_context::OpenContext;
 use super::probes::Probes;
 use super::snapshots::SnapshotSchedule;
 use super::wait_meter::WaitMeter;
-use crate::applier::exit::ExitReason;
-use crate::applier::host::Clock;
-use crate::applier::leader::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
-    Reported, StreamOpened, StreamState,
-};
-use crate::applier::leader::{LeaderCommand, Reply};
-use crate::applier::local::LocalShared;
-use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
-use crate::applier::tablets::ApplyQueue;
-use crate::coordinator::{
-    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, Refused, Report, Work,
-};
+use crate::exit::ExitReason;
+use crate::host::Clock;
+use crate::leader::{LeaderCommand, Reply};
 use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
-use crate::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
-use crate::planted::{Bug, planted};
-use crate::problem::Problem;
-use crate::record::{
-    Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId,
-};
-use crate::txn_log::Snapshot;
+use crate::local::LocalShared;
+use crate::read_state::{FinishedCounts, PullerStates, ReadState};
+use crate::tablets::ApplyQueue;
 use ::metrics::counter;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -36,6 +22,20 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
+use untorn_api::leader::{
+    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
+    Reported, StreamOpened, StreamState,
+};
+use untorn_api::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
+use untorn_api::txn_log::Snapshot;
+use untorn_core::coordinator::{
+    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, Refused, Report, Work,
+};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::problem::Problem;
+use untorn_core::record::{
+    Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+};
 
 /// The task that owns the coordinator. It drains inputs, appends one entry at a time, replies once
 /// entries are durable, and executes outputs. Facts accumulate while an append is in flight, which

@@ -2,21 +2,21 @@
 
 use super::shared::{LocalCatalog, LocalCommand, LocalReply, LocalShared};
 use super::table::AnyTable;
-use crate::applier::leader::{LeaderCommand, LeaderHandle};
-use crate::applier::reader::{NotReady, READ_RETRY_DELAY, Reader};
-use crate::applier::tablets::Tablet;
-use crate::coordinator::ReadPoint;
+use crate::leader::{LeaderCommand, LeaderHandle};
 use crate::limits::LOCAL_STORE_TIMEOUT;
-use crate::local::{LocalError, Reason};
-use crate::postgres::timestamp;
-use crate::record::{HybridTime, LogPosition, TableId, table_name};
-use crate::router::Router;
-use crate::tablet::change_log::ChangeLog;
-use crate::tablet::{LocalRead, LocalRows, TabletError};
+use crate::reader::{NotReady, READ_RETRY_DELAY, Reader};
+use crate::tablets::Tablet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
+use untorn_api::tablet::change_log::ChangeLog;
+use untorn_api::tablet::{LocalRead, LocalRows, TabletError};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::local::{LocalError, Reason};
+use untorn_core::pg_text::timestamp;
+use untorn_core::record::{HybridTime, LogPosition, TableId, table_name};
+use untorn_core::router::Router;
 
 /// The handles through which local transactions access the leader and the tablets.
 pub(super) struct LocalContext {

@@ -8,17 +8,9 @@
 use super::context::LocalContext;
 use super::table::{AnyTable, convert_cells};
 use super::transaction::LocalTransaction;
-use crate::applier::ScanAt;
-use crate::applier::reader::READ_RETRY_DELAY;
-use crate::limits::{FEED_BYTES_MAX, READ_RETRY_TIMEOUT_MS, SCAN_PAGE_BYTES};
-use crate::local::{LocalError, Reason, Values};
-use crate::proto::cdc::cdc_record::Record;
-use crate::proto::cdc::write::Operation;
-use crate::proto::cdc::{self, GetRowsRequest, KeyedRow};
-use crate::record::{HybridTime, Key, OpId, PackedCells, Row};
-use crate::tablet::change_log::{
-    ChangeLog, ChangeLogError, ChangePage, ReadChanges, TRANSIENT_READER_PREFIX,
-};
+use crate::ScanAt;
+use crate::limits::{FEED_BYTES_MAX, READ_RETRY_TIMEOUT_MS};
+use crate::reader::READ_RETRY_DELAY;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use prost::Message;
@@ -26,6 +18,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use untorn_api::limits::SCAN_PAGE_BYTES;
+use untorn_api::proto::cdc::cdc_record::Record;
+use untorn_api::proto::cdc::write::Operation;
+use untorn_api::proto::cdc::{self, GetRowsRequest, KeyedRow};
+use untorn_api::tablet::change_log::{
+    ChangeLog, ChangeLogError, ChangePage, ReadChanges, TRANSIENT_READER_PREFIX,
+};
+use untorn_core::local::{LocalError, Reason, Values};
+use untorn_core::record::{HybridTime, Key, OpId, PackedCells, Row};
 
 /// How long a read waits for an idle tablet, and thus how often an idle subscriber receives a
 /// progress event.

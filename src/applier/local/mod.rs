@@ -1,5 +1,5 @@
 //! Transactions over the tablets. They write local tables, and read all tables in one snapshot.
-//! [`crate::local`] describes the protocol.
+//! [`untorn_core::local`] describes the protocol.
 //!
 //! | what | file |
 //! |---|---|
@@ -20,25 +20,25 @@ mod writing;
 
 pub use feed::{Feed, FeedChange, FeedEvent};
 pub use scan::RowScan;
-pub use shared::TransactionOutcome;
 pub(crate) use shared::{Commit, LocalCommand, LocalReply, LocalShared};
 pub use table::AnyTable;
 pub use transaction::LocalTransaction;
+pub use untorn_core::local::TransactionOutcome;
 pub use writing::{LocalChange, already_committed};
 
 use super::leader::LeaderHandle;
 use super::tablets::Tablet;
 use super::{Reader, ScanAt};
-use crate::coordinator::LocalSettings;
-use crate::local::{LocalError, LocalLayout, Reason};
-use crate::metrics::{LOCAL_OPEN, LOCAL_WRITE_BYTES};
-use crate::record::{HybridTime, LocalColumn, split_table_name, table_name};
-use crate::router::Router;
-use crate::tablet::change_log::ChangeLog;
-use crate::tablet::{TrimStep, Trimmed};
 use ::metrics::gauge;
 use context::LocalContext;
 use std::sync::Arc;
+use untorn_api::metrics::{LOCAL_OPEN, LOCAL_WRITE_BYTES};
+use untorn_api::tablet::change_log::ChangeLog;
+use untorn_api::tablet::{TrimStep, Trimmed};
+use untorn_core::coordinator::LocalSettings;
+use untorn_core::local::{LocalError, LocalLayout, Reason};
+use untorn_core::record::{HybridTime, LocalColumn, split_table_name, table_name};
+use untorn_core::router::Router;
 
 /// The tables of a running leader. Clones are cheap.
 #[derive(Clone)]

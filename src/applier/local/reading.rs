@@ -4,18 +4,19 @@ use super::context::{LocalContext, retry_tablet_call, tablet_error};
 use super::scan::{PageReader, RowScan};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
-use crate::coordinator::ReadPoint;
-use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_RETRY_TIMEOUT_MS, SCAN_PAGE_BYTES};
-use crate::local::{LocalError, Lookup, Reason};
-use crate::planted::{Bug, planted};
-use crate::record::{Key, LogPosition, PackedRow, PackedRows, TableId};
-use crate::tablet::{KeyRange, LocalRead, LocalRows, ReadRequest};
+use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_RETRY_TIMEOUT_MS};
 use bytes::Bytes;
 use byteview::ByteView;
 use futures::FutureExt;
 use futures::future::{try_join, try_join_all};
 use std::sync::Arc;
 use std::time::Duration;
+use untorn_api::limits::SCAN_PAGE_BYTES;
+use untorn_api::tablet::{KeyRange, LocalRead, LocalRows, ReadRequest};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::local::{LocalError, Lookup, Reason};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{Key, LogPosition, PackedRow, PackedRows, TableId};
 
 impl LocalTransaction {
     /// Returns the packed row of a key; see [`AnyTable::values`].
@@ -227,7 +228,7 @@ impl LocalTransaction {
     }
 
     /// Returns the read point from the transaction's start, or a slightly later one; see
-    /// [`crate::applier::leader::LeaderHandle::readable_point`].
+    /// [`crate::leader::LeaderHandle::readable_point`].
     async fn first_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
         let LocalContext { leader, reader, .. } = &*self.context;
         let at = leader

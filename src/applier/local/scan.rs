@@ -1,15 +1,15 @@
 //! Merges the pages of all tablets and a transaction's own writes in key order.
 
-use crate::limits::{SCAN_PAGE_BYTES, SCAN_THREADS};
-use crate::local::{LocalError, TableWrites};
-use crate::record::{HybridTime, Key, PackedRow, PackedRows};
-use crate::tablet::KeyRange;
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done, ready};
 use futures::{FutureExt, poll};
 use std::ops::Bound;
 use std::pin::Pin;
 use std::sync::Arc;
+use untorn_api::limits::{SCAN_PAGE_BYTES, SCAN_THREADS};
+use untorn_api::tablet::KeyRange;
+use untorn_core::local::{LocalError, TableWrites};
+use untorn_core::record::{HybridTime, Key, PackedRow, PackedRows};
 
 type Page = BoxFuture<'static, Result<PackedRows, LocalError>>;
 

@@ -1,12 +1,7 @@
 //! The state that the leader's task shares with local transactions, and the commands that they send
 //! to it.
 
-use crate::applier::host::Clock;
-use crate::coordinator::{LocalSettings, State};
-use crate::local::{ClockReading, LocalError, LocalLayout, LockTable, Reason, Ticket, Writes};
-use crate::record::{
-    Epoch, HybridTime, LocalColumn, LocalTransactionId, LogPosition, ReplicaTabletId, TableId,
-};
+use crate::host::Clock;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -14,6 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use untorn_core::coordinator::{LocalSettings, State};
+use untorn_core::local::{
+    ClockReading, LocalError, LocalLayout, LockTable, Reason, Ticket, TransactionOutcome, Writes,
+};
+use untorn_core::record::{
+    Epoch, HybridTime, LocalColumn, LocalTransactionId, LogPosition, ReplicaTabletId, TableId,
+};
 
 /// The local tables by qualified name.
 pub(super) type LocalCatalog = Arc<BTreeMap<Arc<str>, Arc<LocalLayout>>>;
@@ -43,14 +45,6 @@ pub(crate) struct Commit {
     pub(crate) records: Vec<(ReplicaTabletId, u32)>,
     /// The writes, for the lock table to cache. Empty for a large transaction.
     pub(crate) writes: Writes,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TransactionOutcome {
-    Open,
-    Committed(HybridTime),
-    Aborted,
-    TooLongAgo,
 }
 
 /// The state that the leader's task shares with local transactions.

@@ -1,10 +1,10 @@
 //! A local or replicated table, and the conversion of its rows to its newest columns.
 
-use crate::local::{LocalError, LocalLayout, Reason, Values};
-use crate::record::{Column, Key, PackedCells, TableId, TableSchema};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
+use untorn_core::local::{LocalError, LocalLayout, Reason, Values};
+use untorn_core::record::{Column, Key, PackedCells, TableId, TableSchema};
 
 #[derive(Clone, Debug)]
 pub enum AnyTable {

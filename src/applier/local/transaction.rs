@@ -3,14 +3,14 @@
 use super::context::LocalContext;
 use super::shared::{LocalCatalog, LocalCommand};
 use super::table::AnyTable;
-use crate::applier::{NotReady, ScanAt};
-use crate::coordinator::ReadPoint;
-use crate::local::{LocalError, Reason, Ticket, Writes};
-use crate::metrics::{LOCAL_TRANSACTIONS, STATUS};
-use crate::record::{HybridTime, LocalTransactionId, TableId};
+use crate::{NotReady, ScanAt};
 use ::metrics::counter;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use untorn_api::metrics::{LOCAL_TRANSACTIONS, STATUS};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::local::{LocalError, Reason, Ticket, Writes};
+use untorn_core::record::{HybridTime, LocalTransactionId, TableId};
 
 /// A snapshot of all tables, overlaid with the transaction's own writes. Dropping it rolls it back.
 pub struct LocalTransaction {

@@ -4,20 +4,20 @@ use super::context::{retry_tablet_call, tablet_error};
 use super::shared::{Commit, LocalCommand};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
-use crate::coordinator::ReadPoint;
 use crate::limits::{LOCAL_KEYS_AT_ONCE, LOCAL_STORE_TIMEOUT};
-use crate::local::{
-    KeyHash, LocalError, LocalLayout, Reason, Savepoint, Values, WriteConflict, Writes,
-};
-use crate::metrics::LOCAL_COMMIT_SECONDS;
-use crate::record::{
-    HybridTime, LocalBatch, LocalTransactionId, LocalWrite, LogPosition, PackedRow, ReplicaTabletId,
-};
 use ::metrics::histogram;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
+use untorn_api::metrics::LOCAL_COMMIT_SECONDS;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::local::{
+    KeyHash, LocalError, LocalLayout, Reason, Savepoint, Values, WriteConflict, Writes,
+};
+use untorn_core::record::{
+    HybridTime, LocalBatch, LocalTransactionId, LocalWrite, LogPosition, PackedRow, ReplicaTabletId,
+};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalChange {

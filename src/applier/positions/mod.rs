@@ -8,9 +8,9 @@ mod wait;
 pub(super) use publish::publish;
 
 use super::leader::LeaderHandle;
-use crate::coordinator::{ReadPoint, SourcePositions};
 use crate::limits::{POSITIONS_PAUSE_PER_UNDECIDED, POSITIONS_POLL_INTERVAL};
 use std::time::Duration;
+use untorn_core::coordinator::{ReadPoint, SourcePositions};
 
 /// Returns the leader's source positions, and how long to wait before polling again.
 async fn poll_positions(

@@ -2,16 +2,12 @@
 //! a reader is waiting, otherwise rarely.
 
 use super::poll_positions;
-use crate::applier::leader::LeaderHandle;
-use crate::applier::pull::StreamContext;
-use crate::coordinator::{ReadPoint, SourcePositions};
+use crate::leader::LeaderHandle;
 use crate::limits::{
     POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX,
     POSITIONS_WRITE_EVERY,
 };
-use crate::source::wal::Wal;
-use crate::tablet::TabletLeader;
-use crate::tablet::positions::PositionTable;
+use crate::pull::StreamContext;
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -19,9 +15,13 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
+use untorn_api::source::wal::Wal;
+use untorn_api::tablet::TabletLeader;
+use untorn_api::tablet::positions::PositionTable;
+use untorn_core::coordinator::{ReadPoint, SourcePositions};
 
 /// Runs for as long as it is polled.
-pub(in crate::applier) async fn publish(
+pub(crate) async fn publish(
     tablet: Arc<dyn TabletLeader>,
     leader: LeaderHandle,
     streams: Vec<Arc<StreamContext>>,

@@ -1,14 +1,14 @@
 //! Waits for a source position on behalf of a reader that asks the daemon.
 
 use super::poll_positions;
-use crate::applier::Inspector;
-use crate::applier::inspector::LeaderView;
-use crate::applier::pull::StreamContext;
+use crate::Inspector;
+use crate::inspector::LeaderView;
 use crate::limits::{POSITIONS_FLUSH_AFTER, POSITIONS_POLL_INTERVAL, POSITIONS_WRITE_EVERY};
-use crate::source::postgres::decoding::frame::lsn;
-use crate::source::wal::Wal;
+use crate::pull::StreamContext;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, sleep_until};
+use untorn_api::source::wal::Wal;
+use untorn_core::pg_text::lsn::lsn;
 
 impl Inspector {
     /// Waits until reads at `safe` and `latest` see every commit of a server up to a position. The

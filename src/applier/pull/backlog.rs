@@ -6,8 +6,8 @@
 //! decisions throttles nothing: its records take disk space, and the source need not retain its
 //! WAL.
 
-use crate::applier::tablets::ApplyQueue;
 use crate::limits::DECISIONS_AHEAD;
+use crate::tablets::ApplyQueue;
 use std::sync::Arc;
 
 /// A puller's view of the replica tablets' queues. Empty if another process leads.

@@ -1,9 +1,9 @@
 //! The byte budget that all streams share.
 
-use crate::flow::Budget;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use untorn_core::flow::Budget;
 
 #[derive(Debug)]
 pub(crate) struct SharedBudget {

@@ -1,12 +1,12 @@
 //! The table catalog that a stream queries, which is the transaction leader's.
 
-use crate::applier::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
-use crate::coordinator::RelationInfo;
-use crate::problem::Problem;
-use crate::record::{Column, OpId, TableSchema};
-use crate::source::{Catalog, SourceError};
 use async_trait::async_trait;
 use std::sync::Arc;
+use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
+use untorn_api::source::{Catalog, SourceError};
+use untorn_core::coordinator::RelationInfo;
+use untorn_core::problem::Problem;
+use untorn_core::record::{Column, OpId, TableSchema};
 
 /// The leader's catalog, as seen by one stream.
 pub(crate) struct LeaderCatalog {

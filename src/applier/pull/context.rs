@@ -1,15 +1,15 @@
 //! The per-stream state that the applier's tasks share.
 
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
-use crate::applier::leader::{Directives, LeaderError, StreamOpened, StreamState};
-use crate::coordinator::{StreamPhase, StreamTerms};
-use crate::record::{Epoch, HybridTime, OpId, SourceTabletId, SourceTransactionId};
-use crate::source::{Source, SourceSnapshot};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, watch};
+use untorn_api::leader::{Directives, LeaderError, StreamOpened, StreamState};
+use untorn_api::source::{Source, SourceSnapshot};
+use untorn_core::coordinator::{StreamPhase, StreamTerms};
+use untorn_core::record::{Epoch, HybridTime, OpId, SourceTabletId, SourceTransactionId};
 
 /// The shared state of one stream, configured or adopted.
 pub(crate) struct StreamContext {
@@ -45,7 +45,7 @@ struct LeaderReply {
 
 impl StreamContext {
     pub(crate) fn new(source: Arc<dyn Source>) -> Self {
-        crate::metrics::init_stream(source.name());
+        untorn_api::metrics::init_stream(source.name());
         Self {
             name: source.name().to_owned(),
             source,

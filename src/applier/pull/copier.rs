@@ -5,25 +5,10 @@
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
 use super::puller::{Puller, drain_requested};
-use crate::applier::exit::{ExitReason, SessionError};
-use crate::applier::host::Clock;
-use crate::applier::leader::{
-    CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader,
-};
-use crate::applier::tablets::{Tablet, Tablets};
-use crate::coordinator::{CommitOrder, Notice, StreamPhase, StreamTerms};
-use crate::flow::{Backoff, RateLimiter};
-use crate::limits::{
-    COPY_PAGE_BYTES, COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, RETRY_FIRST_MS, RETRY_LAST_MS,
-    STOPPED_RETRY_MS,
-};
-use crate::metrics::{STREAM, STREAM_COPIED_ROWS};
-use crate::planted::{Bug, planted};
-use crate::problem::Problem;
-use crate::record::{HybridTime, Key, OpId, Row, SourceTabletId, TableSchema};
-use crate::router::Router;
-use crate::source::{CopyReader, SourceError, SourceSnapshot};
-use crate::tablet::{CopyBatch, TabletError};
+use crate::exit::{ExitReason, SessionError};
+use crate::host::Clock;
+use crate::limits::{COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, RETRY_LAST_MS, STOPPED_RETRY_MS};
+use crate::tablets::{Tablet, Tablets};
 use ::metrics::counter;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use futures::stream::{self, StreamExt};
@@ -34,6 +19,17 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
+use untorn_api::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
+use untorn_api::limits::{COPY_PAGE_BYTES, RETRY_FIRST_MS};
+use untorn_api::metrics::{STREAM, STREAM_COPIED_ROWS};
+use untorn_api::source::{CopyReader, SourceError, SourceSnapshot};
+use untorn_api::tablet::{CopyBatch, TabletError};
+use untorn_core::coordinator::{CommitOrder, Notice, StreamPhase, StreamTerms};
+use untorn_core::flow::{Backoff, RateLimiter};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::problem::Problem;
+use untorn_core::record::{HybridTime, Key, OpId, Row, SourceTabletId, TableSchema};
+use untorn_core::router::Router;
 
 /// How copies are read.
 #[derive(Clone, Copy, Debug)]

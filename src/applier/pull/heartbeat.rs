@@ -2,12 +2,12 @@
 
 use super::context::StreamContext;
 use super::source_queries::check_running;
-use crate::applier::leader::{LeaderError, TransactionLeader};
 use crate::limits::{PULLER_HEARTBEAT_MS, PULLER_SILENT_MS};
 use futures::future::{BoxFuture, OptionFuture};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use untorn_api::leader::{LeaderError, TransactionLeader};
 
 /// Periodically sends the puller's state to the leader, because a silent puller counts as dead and
 /// a restarted leader needs the state. Records the leader's directives, and checks with the source

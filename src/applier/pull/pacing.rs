@@ -1,11 +1,11 @@
 //! The timing of a pull: when it stores a run, when it is throttled, and when it reports although
 //! it is idle.
 
-use crate::flow::{Linger, RateLimiter};
 use crate::limits::{AHEAD_BYTES_PER_SECOND, REPORT_IDLE_MS};
-use crate::record::{OpId, SourceBatch};
 use std::time::Duration;
 use tokio::time::Instant;
+use untorn_core::flow::{Linger, RateLimiter};
+use untorn_core::record::{OpId, SourceBatch};
 
 /// Lets a run accumulate briefly before it is stored, and throttles a stream that is far ahead.
 pub(crate) struct Pacing {

@@ -1,12 +1,12 @@
 //! The progress of a stream in this process, and of the copies of its tables.
 
-use crate::applier::leader::StreamState;
 use crate::limits::COPY_PROGRESS_LOG_MS;
-use crate::problem::Problem;
-use crate::record::{Epoch, HybridTime, OpId, SourceBatch};
 use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use untorn_api::leader::StreamState;
+use untorn_core::problem::Problem;
+use untorn_core::record::{Epoch, HybridTime, OpId, SourceBatch};
 
 /// The progress of a stream in this process.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

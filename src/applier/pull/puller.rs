@@ -4,12 +4,12 @@
 use super::backlog::ApplyBacklog;
 use super::budget::SharedBudget;
 use super::context::StreamContext;
-use crate::applier::host::Clock;
-use crate::applier::leader::{LeaderError, StreamState, TransactionLeader};
-use crate::applier::tablets::Tablets;
-use crate::record::{Epoch, SourceTabletId};
+use crate::host::Clock;
+use crate::tablets::Tablets;
 use std::sync::Arc;
 use tokio::sync::watch;
+use untorn_api::leader::{LeaderError, StreamState, TransactionLeader};
+use untorn_core::record::{Epoch, SourceTabletId};
 
 #[derive(Clone)]
 pub(crate) struct Puller {

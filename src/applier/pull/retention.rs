@@ -2,14 +2,14 @@
 //! the slot is lost or the disk fills up.
 
 use super::context::StreamContext;
-use crate::flow::{Forecast, Warning};
 use crate::limits::RETENTION_EVERY;
-use crate::metrics::{
-    SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM, WITHDRAWN,
-};
 use ::metrics::gauge;
 use tokio::time::Instant;
 use tracing::warn;
+use untorn_api::metrics::{
+    SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM, WITHDRAWN,
+};
+use untorn_core::flow::{Forecast, Warning};
 
 /// A stream's gauges, which are withdrawn when its server does not respond or its puller exits.
 struct RetentionGauges<'a>(&'a str);

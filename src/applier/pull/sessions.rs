@@ -7,22 +7,11 @@ use super::heartbeat::send_heartbeats;
 use super::puller::{Puller, SessionEnd, drain_requested};
 use super::retention;
 use super::stream::Pull;
-use crate::applier::exit::{ExitReason, SessionError};
-use crate::applier::leader::{
-    CreatedSlot, LeaderError, OpenStreamRequest, PullerId, StreamOpened, StreamState,
-};
-use crate::applier::tablets::Tablet;
-use crate::coordinator::{CommitOrder, StreamPhase};
-use crate::flow::{Backoff, BatchRouter, Opening};
+use crate::exit::{ExitReason, SessionError};
 use crate::limits::{
-    PULLER_HEARTBEAT_MS, RETRY_FIRST_MS, RETRY_LAST_MS, RETRY_RESET_AFTER_MS, STOPPED_RETRY_MS,
-    TICK_MS,
+    PULLER_HEARTBEAT_MS, RETRY_LAST_MS, RETRY_RESET_AFTER_MS, STOPPED_RETRY_MS, TICK_MS,
 };
-use crate::metrics::{STREAM, STREAM_RECONNECTS};
-use crate::problem::Kind;
-use crate::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
-use crate::source::postgres::decoding::frame::lsn;
-use crate::source::{NewSlot, Resume, SlotCreationGuard, SlotSession, SourceError};
+use crate::tablets::Tablet;
 use ::metrics::counter;
 use futures::future::{FutureExt, try_join_all};
 use std::convert::Infallible;
@@ -32,6 +21,17 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
+use untorn_api::leader::{
+    CreatedSlot, LeaderError, OpenStreamRequest, PullerId, StreamOpened, StreamState,
+};
+use untorn_api::limits::RETRY_FIRST_MS;
+use untorn_api::metrics::{STREAM, STREAM_RECONNECTS};
+use untorn_api::source::{NewSlot, Resume, SlotCreationGuard, SlotSession, SourceError};
+use untorn_core::coordinator::{CommitOrder, StreamPhase};
+use untorn_core::flow::{Backoff, BatchRouter, Opening};
+use untorn_core::pg_text::lsn::lsn;
+use untorn_core::problem::Kind;
+use untorn_core::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
 
 impl Puller {
     /// Runs until a drain is requested or the applier must exit. Concurrently, sends heartbeats to

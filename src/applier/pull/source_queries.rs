@@ -2,13 +2,13 @@
 
 use super::context::StreamContext;
 use crate::limits::PROBE_DEADLINE_MS;
-use crate::record::SourceTransactionId;
-use crate::source::SourceError;
 use futures::future::BoxFuture;
 use std::future::Future;
 use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
+use untorn_api::source::SourceError;
+use untorn_core::record::SourceTransactionId;
 
 /// Waits for a server's response, with a timeout.
 pub(crate) async fn with_probe_timeout<T>(

@@ -4,20 +4,21 @@
 use super::pacing::{IdleReports, Pacing};
 use super::puller::{Puller, SessionEnd, drain_requested};
 use super::work::{ReservedBytes, Staging, Storing, ToStage, store};
-use crate::applier::exit::SessionError;
-use crate::applier::leader::{LeaderError, PullerId, Reported, StreamOpened, StreamState};
-use crate::applier::tablets::Tablet;
-use crate::coordinator::{CommitOrder, Notice};
-use crate::flow::{BatchRouter, RoutedRun, Window};
-use crate::limits::{BATCH_BYTES, REPORTS_IN_FLIGHT};
-use crate::metrics::{STREAM, STREAM_BATCHES, STREAM_BYTES, STREAM_RECORDS};
-use crate::planted::{Bug, planted};
-use crate::source::{SourceError, Stream, StreamEvent};
+use crate::exit::SessionError;
+use crate::limits::REPORTS_IN_FLIGHT;
+use crate::tablets::Tablet;
 use ::metrics::counter;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
 use tokio::time::sleep_until;
 use tracing::info;
+use untorn_api::leader::{LeaderError, PullerId, Reported, StreamOpened, StreamState};
+use untorn_api::limits::BATCH_BYTES;
+use untorn_api::metrics::{STREAM, STREAM_BATCHES, STREAM_BYTES, STREAM_RECORDS};
+use untorn_api::source::{SourceError, Stream, StreamEvent};
+use untorn_core::coordinator::{CommitOrder, Notice};
+use untorn_core::flow::{BatchRouter, RoutedRun, Window};
+use untorn_core::planted::{Bug, planted};
 
 /// An open stream that is being pulled.
 ///

@@ -3,15 +3,15 @@
 
 use super::pacing::after_ms;
 use super::puller::Puller;
-use crate::applier::exit::SessionError;
-use crate::applier::tablets::Tablet;
-use crate::flow::{RoutedChunk, RoutedRun};
+use crate::exit::SessionError;
 use crate::limits::STALL_REPORTED_AFTER_MS;
-use crate::planted::{Bug, planted};
-use crate::record::ReplicaTabletId;
-use crate::tablet::{DropChunks, Stored};
+use crate::tablets::Tablet;
 use futures::future::{BoxFuture, OptionFuture, try_join_all};
 use tokio::time::{Instant, sleep_until};
+use untorn_api::tablet::{DropChunks, Stored};
+use untorn_core::flow::{RoutedChunk, RoutedRun};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::ReplicaTabletId;
 
 /// The run that is being stored.
 #[derive(Default)]

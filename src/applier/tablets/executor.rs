@@ -1,25 +1,24 @@
 //! Delivers decisions to one replica tablet.
 
 use super::{ApplyQueue, QueuedDecisions, Tablet};
-use crate::applier::exit::{ExitReason, SessionError};
-use crate::applier::host::{Clock, Host};
-use crate::applier::leader::{LeaderCommand, LeaderHandle};
-use crate::coordinator::{CommitOrder, Coordinator, Decided, Work};
-use crate::flow::Backoff;
-use crate::limits::{
-    ANNOUNCE_AGAIN_MS, RETRY_FIRST_MS, RETRY_LAST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS,
-};
-use crate::metrics::COMMIT_TO_VISIBLE;
-use crate::planted::{Bug, planted};
-use crate::problem::{Problem, Server};
-use crate::record::{Epoch, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
-use crate::tablet::{Applied, ApplyBatch, TabletError};
+use crate::exit::{ExitReason, SessionError};
+use crate::host::{Clock, Host};
+use crate::leader::{LeaderCommand, LeaderHandle};
+use crate::limits::{ANNOUNCE_AGAIN_MS, RETRY_LAST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
 use ::metrics::histogram;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
+use untorn_api::limits::RETRY_FIRST_MS;
+use untorn_api::metrics::COMMIT_TO_VISIBLE;
+use untorn_api::tablet::{Applied, ApplyBatch, TabletError};
+use untorn_core::coordinator::{CommitOrder, Coordinator, Decided, Work};
+use untorn_core::flow::Backoff;
+use untorn_core::planted::{Bug, planted};
+use untorn_core::problem::{Problem, Server};
+use untorn_core::record::{Epoch, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
 
 /// Sends every decision to one replica tablet in log order, one batch at a time, while the next
 /// batch accumulates.
@@ -434,9 +433,9 @@ fn batch(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::ReadPoint;
-    use crate::limits::APPLY_BATCH_DECISIONS;
-    use crate::record::HybridTime;
+    use untorn_api::limits::APPLY_BATCH_DECISIONS;
+    use untorn_core::coordinator::ReadPoint;
+    use untorn_core::record::HybridTime;
 
     #[test]
     fn a_truncated_batch_carries_no_safe_time() {

@@ -1,12 +1,12 @@
 //! The queue of decisions from the transaction leader to one replica tablet.
 
-use crate::coordinator::{Decided, ReadPoint};
-use crate::problem::Problem;
-use crate::record::LogPosition;
-use crate::tablet::RefusedWrite;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use tokio::sync::{Notify, watch};
+use untorn_api::tablet::RefusedWrite;
+use untorn_core::coordinator::{Decided, ReadPoint};
+use untorn_core::problem::Problem;
+use untorn_core::record::LogPosition;
 
 /// The decisions queued for one replica tablet. The coordinator's apply window bounds their number.
 #[derive(Debug, Default)]

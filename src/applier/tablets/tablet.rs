@@ -1,11 +1,11 @@
 //! The configured replica tablets, and those in the transaction log's map.
 
-use crate::applier::exit::SessionError;
-use crate::coordinator::TabletMap;
-use crate::problem::{Kind, Problem, Server};
-use crate::record::{OpId, ReplicaTabletId, SourceTabletId};
-use crate::tablet::{TabletError, TabletLeader};
+use crate::exit::SessionError;
 use std::sync::Arc;
+use untorn_api::tablet::{TabletError, TabletLeader};
+use untorn_core::coordinator::TabletMap;
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_core::record::{OpId, ReplicaTabletId, SourceTabletId};
 
 /// A configured replica tablet.
 #[derive(Clone)]
@@ -44,17 +44,17 @@ impl Tablets {
     }
 
     /// Whether the tablets run in this process rather than on tablet servers.
-    pub(crate) fn are_in_process(&self) -> bool {
+    pub fn are_in_process(&self) -> bool {
         self.in_process
     }
 
-    pub(crate) fn named(&self) -> &[NamedTablet] {
+    pub fn named(&self) -> &[NamedTablet] {
         &self.named
     }
 
     /// Returns the map that the configuration specifies: the names, and the first keys if it is
     /// partitioned by range.
-    pub(crate) fn partitioning(&self) -> Vec<(String, Option<Vec<u8>>)> {
+    pub fn partitioning(&self) -> Vec<(String, Option<Vec<u8>>)> {
         self.named.iter().map(|tablet| (tablet.name.clone(), tablet.from_key.clone())).collect()
     }
 

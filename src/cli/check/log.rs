@@ -1,16 +1,16 @@
 //! Reads the state of a data directory's transaction log. Opening a log takes it over, so a copy is
 //! read instead.
 
-use crate::applier::recover;
 use crate::cli::components::{log_engine, settings};
-use crate::config::DaemonConfig;
-use crate::coordinator::Coordinator;
-use crate::txn_log::EngineConfig;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use untorn_applier::recover;
+use untorn_core::coordinator::Coordinator;
+use untorn_daemon::config::DaemonConfig;
+use untorn_txn_log::EngineConfig;
 
 /// Why the transaction log could not be read.
 pub(super) enum LogReadError {

@@ -2,10 +2,10 @@
 
 use crate::cli::data_dir::DataDirOwner;
 use crate::cli::run;
-use crate::config::{ConfigErrors, Configuration, ConsoleConfig, LeaderConfig};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use tokio::net::TcpSocket;
+use untorn_daemon::config::{ConfigErrors, Configuration, ConsoleConfig, LeaderConfig};
 
 /// Returns every listen address with its configuration key.
 fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {

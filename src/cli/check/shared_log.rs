@@ -1,13 +1,13 @@
 //! Checks what `run` would encounter with a transaction log that is stored on a server. The log is
 //! only read, not taken over.
 
-use crate::access::Keyring;
 use crate::cli::components::{settings, tablets};
-use crate::config::{ConfigErrors, DaemonConfig, ReplicaConfig};
-use crate::coordinator::Coordinator;
-use crate::limits::LOG_LOST_AFTER;
-use crate::standby::{FollowError, Follower, Mismatch, running_daemons};
-use crate::txn_log::EngineConfig;
+use untorn_api::access::Keyring;
+use untorn_applier::limits::LOG_LOST_AFTER;
+use untorn_core::coordinator::Coordinator;
+use untorn_daemon::config::{ConfigErrors, DaemonConfig, ReplicaConfig};
+use untorn_daemon::standby::{FollowError, Follower, Mismatch, running_daemons};
+use untorn_txn_log::EngineConfig;
 
 /// Returns the state of the transaction log. `is_running` is whether this configuration's daemon is
 /// running.

@@ -1,9 +1,9 @@
 //! The files of a cut. A restore needs only these files and PostgreSQL's own tools.
 
-use crate::postgres::literal;
-use crate::proto::admin::ServerCut;
-use crate::source::postgres::decoding::frame::lsn;
 use serde_json::{Value, json};
+use untorn_api::proto::admin::ServerCut;
+use untorn_core::pg_text::lsn::lsn;
+use untorn_pg_client::literal;
 
 /// Returns the contents of `cut.json`.
 pub(super) fn summary(time: &str, archived: bool, servers: &[ServerCut]) -> Value {

@@ -2,13 +2,14 @@
 //! new location) before the new one exists, so the two never accept appends at the same time.
 
 use super::ConfiguredLog;
-use crate::access::audit;
-use crate::applier::{MovedEntry, ReplayedLog, Succession, recover};
 use crate::cli::CommandError;
-use crate::txn_log::{self, Snapshot};
 use clap::Args;
 use std::io::Write;
 use std::path::PathBuf;
+use untorn_api::access::audit;
+use untorn_api::txn_log::{LogError, Snapshot};
+use untorn_applier::{MovedEntry, ReplayedLog, Succession, recover};
+use untorn_txn_log as txn_log;
 
 const OWNER: &str = "untorn-log-copy";
 
@@ -76,7 +77,7 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
 
 /// Tests write access to the destination, so that missing privileges are detected while the old log
 /// still works.
-async fn try_writing(to: &ConfiguredLog) -> Result<(), txn_log::LogError> {
+async fn try_writing(to: &ConfiguredLog) -> Result<(), LogError> {
     let Some(mut heartbeats) = txn_log::watch(&to.location)? else { return Ok(()) };
     heartbeats.put_heartbeat(OWNER, "{}".into()).await?;
     heartbeats.remove_heartbeat(OWNER).await

@@ -2,12 +2,12 @@
 //! queries.
 
 use super::{CommandError, bind_address};
-use crate::access::Keyring;
-use crate::admin::Inspect;
-use crate::config::ConsoleConfig;
-use crate::console::{Authenticator, Console, Listeners};
 use std::io;
 use std::sync::Arc;
+use untorn_api::access::Keyring;
+use untorn_console::{Authenticator, Console, Listeners};
+use untorn_daemon::admin::Inspect;
+use untorn_daemon::config::ConsoleConfig;
 
 pub(super) struct BoundConsole(Option<(ConsoleConfig, Authenticator, Listeners)>);
 

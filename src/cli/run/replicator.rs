@@ -1,22 +1,22 @@
 //! The replicating part of a daemon: a single applier or, on a shared transaction log, a candidate
 //! that runs one while it is the leader.
 
-use crate::access::Keyring;
-use crate::admin::Inspect;
-use crate::admin::elected::ElectedDaemon;
-use crate::admin::inspected::InspectedApplier;
-use crate::applier::leader::grpc::CurrentLeader;
-use crate::applier::{Applier, ExitReason, StartError};
 use crate::cli::CommandError;
 use crate::cli::components::{candidacy, components};
-use crate::config::{DaemonConfig, LeaderConfig};
-use crate::standby::Candidate;
-use crate::tablet::engine::Worker;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use std::io;
 use std::sync::Arc;
 use tokio::sync::watch;
+use untorn_api::access::Keyring;
+use untorn_applier::leader::grpc::CurrentLeader;
+use untorn_applier::{Applier, ExitReason, StartError};
+use untorn_daemon::admin::Inspect;
+use untorn_daemon::admin::elected::ElectedDaemon;
+use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_daemon::config::{DaemonConfig, LeaderConfig};
+use untorn_daemon::standby::Candidate;
+use untorn_store::engine::Worker;
 
 pub(super) enum Replicator {
     Standalone(Box<Applier>),

@@ -1,11 +1,9 @@
 //! Origin checks and authentication of HTTP requests.
 
 use super::json;
-use crate::access::Peer;
-use crate::config::value::is_loopback;
-use crate::console::Console;
-use crate::console::error::{Result, SqlError};
-use crate::console::session::Login;
+use crate::Console;
+use crate::error::{Result, SqlError};
+use crate::session::Login;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -14,6 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use untorn_api::access::Peer;
+use untorn_daemon::config::value::is_loopback;
 
 /// The per-connection state that request handlers receive.
 #[derive(Clone)]

@@ -1,11 +1,11 @@
 //! JSON encoding of results. Values are formatted as `untorn scan` formats them.
 
-use crate::admin::scan::{self, JsonForm};
-use crate::console::database::Values;
-use crate::console::engine::Field;
-use crate::console::error::SqlError;
-use crate::console::values::types::Type;
+use crate::database::Values;
+use crate::engine::Field;
+use crate::error::SqlError;
+use crate::values::types::Type;
 use serde_json::{Value, json};
+use untorn_daemon::admin::scan::{self, JsonForm};
 
 /// Encodes the rows of one statement.
 #[derive(Default)]

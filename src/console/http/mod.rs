@@ -7,7 +7,7 @@ pub mod request;
 mod socket;
 
 use super::Console;
-use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, GRPC_HEADER_BYTES_MAX};
+use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX};
 use auth::Caller;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
+use untorn_api::limits::GRPC_HEADER_BYTES_MAX;
 
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
     let is_loopback = tcp.local_addr().is_ok_and(|local| local.ip().to_canonical().is_loopback());

@@ -3,9 +3,9 @@
 use super::auth::{self, Caller};
 use super::json::{self, Columns};
 use super::request::{Request, malformed};
-use crate::console::error::{Result, SqlError};
-use crate::console::session::{Client, Protocol, Reply, Session};
+use crate::error::{Result, SqlError};
 use crate::limits::{CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_RESPONSE_BYTES_MAX, CONSOLE_STALL_TIMEOUT};
+use crate::session::{Client, Protocol, Reply, Session};
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;

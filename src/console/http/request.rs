@@ -1,9 +1,9 @@
 //! A client's JSON request.
 
-use crate::console::database::Values;
-use crate::console::error::{Result, SqlError};
-use crate::console::session::{Client, Session};
-use crate::console::values::utf8;
+use crate::database::Values;
+use crate::error::{Result, SqlError};
+use crate::session::{Client, Session};
+use crate::values::utf8;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -3,12 +3,12 @@
 use super::auth::{self, Caller, Credentials};
 use super::json::{self, Columns};
 use super::request::{Request, malformed};
-use crate::console::error::{Result, SqlError};
-use crate::console::session::{Cancel, Client, Protocol, Reply, Session};
+use crate::error::{Result, SqlError};
 use crate::limits::{
     CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN_TIMEOUT,
     CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT,
 };
+use crate::session::{Cancel, Client, Protocol, Reply, Session};
 use async_trait::async_trait;
 use axum::extract::State;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};

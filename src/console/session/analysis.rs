@@ -2,12 +2,12 @@
 
 use super::machine::{Event, Kind};
 use super::{Client, Session, subscribe};
-use crate::console::database::{Table, Values};
-use crate::console::engine::{Access, Context, Field, Prepared};
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::{Query, Statement};
-use crate::console::values::types::{self, Type, field};
-use crate::console::{settings, views};
+use crate::database::{Table, Values};
+use crate::engine::{Access, Context, Field, Prepared};
+use crate::error::{Result, SqlError};
+use crate::statement::{Query, Statement};
+use crate::values::types::{self, Type, field};
+use crate::{settings, views};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! The replies that a session sends to its client, independent of the protocol.
 
-use crate::console::database::Values;
-use crate::console::engine::Field;
-use crate::console::error::{Result, SqlError};
-use crate::console::values::Formats;
+use crate::database::Values;
+use crate::engine::Field;
+use crate::error::{Result, SqlError};
+use crate::values::Formats;
 use async_trait::async_trait;
 use bytes::Bytes;
 

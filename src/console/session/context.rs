@@ -1,14 +1,14 @@
 //! The state that a session shares with its statements: the user, the settings and the transaction.
 
-use crate::access::{Peer, Role};
-use crate::console::Console;
-use crate::console::database::{Database, Transaction};
-use crate::console::engine::{Context, View};
-use crate::console::error::{Result, SqlError};
-use crate::console::settings::{Changes, Settings};
+use crate::Console;
+use crate::database::{Database, Transaction};
+use crate::engine::{Context, View};
+use crate::error::{Result, SqlError};
+use crate::settings::{Changes, Settings};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use untorn_api::access::{Peer, Role};
 
 /// An authenticated client.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ impl Shared {
     }
 
     pub fn record_start_time(&self) {
-        self.started_at_micros.store(crate::console::now_micros(), Ordering::Relaxed);
+        self.started_at_micros.store(crate::now_micros(), Ordering::Relaxed);
     }
 
     pub fn has_transaction(&self) -> bool {

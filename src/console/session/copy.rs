@@ -4,17 +4,17 @@ use super::analysis::Analysis;
 use super::extended::to_text_format;
 use super::rows::{SendLimit, Sink};
 use super::{Client, Protocol, Reply, Session};
-use crate::console::database::Values;
-use crate::console::engine::Prepared;
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::{CopyFormat, CopyFrom, Query};
-use crate::console::values::Formats;
-use crate::console::values::copy::CopyWriter;
-use crate::console::values::copy_in::CopyReader;
+use crate::database::Values;
+use crate::engine::Prepared;
+use crate::error::{Result, SqlError};
 use crate::limits::CONSOLE_COPY_BATCH;
-use crate::postgres::quote;
+use crate::statement::{CopyFormat, CopyFrom, Query};
+use crate::values::Formats;
+use crate::values::copy::CopyWriter;
+use crate::values::copy_in::CopyReader;
 use bytes::Bytes;
 use std::sync::Arc;
+use untorn_pg_client::quote;
 
 /// Rows that are waiting to be written to a table. They are written with `INSERT` statements, so
 /// defaults, types and errors behave the same.

@@ -5,10 +5,10 @@ use super::machine::Status;
 use super::portal::{Portal, Progress};
 use super::rows::{SendLimit, Sink, Wait};
 use super::{Client, Demand, Reply, Session};
-use crate::console::database::Values;
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::Fetch;
-use crate::console::values::Formats;
+use crate::database::Values;
+use crate::error::{Result, SqlError};
+use crate::statement::Fetch;
+use crate::values::Formats;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -4,12 +4,12 @@
 use super::machine::Status;
 use super::portal::{Portal, Progress};
 use super::{Client, Demand, Reply, Session};
-use crate::console::database::Values;
-use crate::console::engine::Field;
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::{self, Statement};
-use crate::console::values::{Formats, binary, utf8};
+use crate::database::Values;
+use crate::engine::Field;
+use crate::error::{Result, SqlError};
 use crate::limits::CONSOLE_RETAINED_BYTES_MAX;
+use crate::statement::{self, Statement};
+use crate::values::{Formats, binary, utf8};
 use std::sync::Arc;
 
 type Fields = Option<Arc<[Field]>>;

@@ -1,6 +1,6 @@
 //! Interruption of a statement by a cancel request, its timeout, or daemon shutdown.
 
-use crate::console::error::{Result, SqlError};
+use crate::error::{Result, SqlError};
 use crate::limits::CONSOLE_ORPHAN_TIMEOUT;
 use std::convert::Infallible;
 use std::sync::Arc;

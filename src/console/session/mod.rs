@@ -26,7 +26,6 @@ use super::error::{Result, SqlError};
 use super::registry::Registration;
 use super::statement::{self, Assignment, Statement};
 use super::values::Formats;
-use crate::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
 use analysis::Analysis;
 use context::Shared;
 use interrupt::Interrupts;
@@ -36,6 +35,7 @@ use savepoints::Savepoint;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::time::Instant;
+use untorn_api::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
 
 /// One client's session. Dropping it rolls back its transaction.
 pub struct Session {

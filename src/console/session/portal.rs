@@ -5,11 +5,11 @@ use super::Session;
 use super::analysis::{self, Analysis, Subject};
 use super::machine::Status;
 use super::rows::Rows;
-use crate::console::database::Values;
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::Statement;
-use crate::console::values::Formats;
+use crate::database::Values;
+use crate::error::{Result, SqlError};
 use crate::limits::{CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX, CONSOLE_RETAINED_BYTES_MAX};
+use crate::statement::Statement;
+use crate::values::Formats;
 use std::sync::Arc;
 
 pub(super) struct Portal {

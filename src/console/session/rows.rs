@@ -2,10 +2,10 @@
 
 use super::interrupt::{Interrupts, until};
 use super::{Client, Reply};
-use crate::console::database::Values;
-use crate::console::error::Result;
-use crate::console::values::RowEncoder;
-use crate::console::values::copy::CopyWriter;
+use crate::database::Values;
+use crate::error::Result;
+use crate::values::RowEncoder;
+use crate::values::copy::CopyWriter;
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, Fuse, StreamExt, TryStreamExt};
 use tokio::time::Instant;

@@ -5,12 +5,12 @@ use super::machine::{Effect, Event, Kind, Rule, Status};
 use super::portal::{Portal, Progress};
 use super::rows::{Rows, SendLimit, Sink};
 use super::{Client, Protocol, Reply, Session, subscribe};
-use crate::console::database::Values;
-use crate::console::engine::{Field, Prepared, QueryResult};
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::{Assignment, Statement};
-use crate::console::values::{Formats, RowEncoder};
-use crate::console::{settings, views};
+use crate::database::Values;
+use crate::engine::{Field, Prepared, QueryResult};
+use crate::error::{Result, SqlError};
+use crate::statement::{Assignment, Statement};
+use crate::values::{Formats, RowEncoder};
+use crate::{settings, views};
 use std::sync::Arc;
 
 /// What a client requests from a portal.

@@ -2,10 +2,10 @@
 
 use super::machine::{Event, Operation, Status};
 use super::{Client, Session};
-use crate::console::database;
-use crate::console::error::{Result, SqlError};
-use crate::console::settings::Changes;
+use crate::database;
+use crate::error::{Result, SqlError};
 use crate::limits::CONSOLE_SAVEPOINTS_MAX;
+use crate::settings::Changes;
 
 pub(super) struct Savepoint {
     name: String,

@@ -5,12 +5,12 @@ use super::machine::{Effect, Event, Kind, Rule};
 use super::portal::{Portal, Progress};
 use super::run::used_parameters;
 use super::{Client, Session};
-use crate::access::{Role, audit};
-use crate::console::engine::Access;
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::Statement;
+use crate::engine::Access;
+use crate::error::{Result, SqlError};
+use crate::statement::Statement;
 use futures::TryStreamExt;
 use std::sync::Arc;
+use untorn_api::access::{Role, audit};
 
 impl Analysis {
     /// Returns the command tag of a [`Kind::Single`] statement.

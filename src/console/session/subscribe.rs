@@ -1,16 +1,16 @@
 //! `SUBSCRIBE`: a table's updates as rows.
 
 use super::rows::Batch;
-use crate::console::database::{RowChange, Table, Update, Values};
-use crate::console::engine::{Context, Field};
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::lexer::{Class, Lexer};
-use crate::console::statement::{Subscribe, TableName};
-use crate::console::values::types::{self, Type, field};
-use crate::record::HybridTime;
+use crate::database::{RowChange, Table, Update, Values};
+use crate::engine::{Context, Field};
+use crate::error::{Result, SqlError};
+use crate::statement::lexer::{Class, Lexer};
+use crate::statement::{Subscribe, TableName};
+use crate::values::types::{self, Type, field};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use std::sync::Arc;
+use untorn_core::record::HybridTime;
 
 /// Resolves a table name as a query does.
 pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>> {

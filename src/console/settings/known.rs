@@ -1,9 +1,9 @@
 //! All settings, and the values that each supports. Any other value is rejected.
 
 use super::read;
-use crate::admin::scan::ScanAt;
-use crate::console::error::{Result, SqlError};
-use crate::console::values::Zone;
+use crate::error::{Result, SqlError};
+use crate::values::Zone;
+use untorn_daemon::admin::scan::ScanAt;
 
 /// The PostgreSQL version that the console emulates. Tools choose their queries by it.
 pub const SERVER_VERSION: &str = concat!("15.0 (untorn ", env!("CARGO_PKG_VERSION"), ")");

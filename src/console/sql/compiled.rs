@@ -10,9 +10,9 @@ use super::syntax::{Definition, Name, Parsed, Term, parse_statement};
 use super::types::zone::Zone;
 use super::types::{TEXT, Type, UNKNOWN};
 use super::{SqlEngine, try_inline};
-use crate::console::database::Table;
-use crate::console::engine::{Access, Context, Description, Field};
-use crate::console::error::Result;
+use crate::database::Table;
+use crate::engine::{Access, Context, Description, Field};
+use crate::error::Result;
 use crate::limits::SQL_DEPTH_MAX;
 use std::sync::Arc;
 

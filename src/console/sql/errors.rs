@@ -1,6 +1,6 @@
 //! Errors that are raised throughout the engine.
 
-use crate::console::error::{Result, SqlError};
+use crate::error::{Result, SqlError};
 use std::fmt::Display;
 
 pub const TOO_COMPLEX: &str = "54001";

@@ -6,16 +6,16 @@
 
 use super::errors::{fail, internal};
 use super::syntax::keywords::quoted;
-use crate::applier::ScanAt;
-use crate::console::database::{Change, Database, SEQUENCES, Table, TableColumn};
-use crate::console::error::Result;
+use crate::database::{Change, Database, SEQUENCES, Table, TableColumn};
+use crate::error::Result;
 use crate::limits::SQL_SEQUENCE_RESERVED;
-use crate::postgres::literal;
-use crate::record::TableId;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use untorn_applier::ScanAt;
+use untorn_core::record::TableId;
+use untorn_pg_client::literal;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Numbering {

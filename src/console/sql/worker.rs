@@ -6,7 +6,7 @@
 //! that it had to wait for a CPU.
 
 use super::errors::{fail, internal};
-use crate::console::error::{Result, SqlError};
+use crate::error::{Result, SqlError};
 use crate::limits::{SQL_REST_MS, SQL_SLICE_MS, SQL_STACK_BYTES, SQL_THREADS_MAX, SQL_UNPACED_MS};
 use parking_lot::Mutex;
 use std::sync::Arc;

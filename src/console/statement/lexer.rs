@@ -1,6 +1,6 @@
 //! The SQL lexer.
 
-use crate::console::error::{Result, SqlError};
+use crate::error::{Result, SqlError};
 use std::ops::RangeInclusive;
 
 /// The maximum length of an operator, as in PostgreSQL.

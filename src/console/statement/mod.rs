@@ -13,10 +13,10 @@ mod tests;
 
 use super::error::{Result, SqlError};
 use crate::limits::{CONSOLE_STATEMENT_BYTES_MAX, CONSOLE_STATEMENTS_MAX};
-use crate::postgres::quote;
 use lexer::Lexer;
 use parser::Parser;
 use std::time::Duration;
+use untorn_pg_client::quote;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Statement {

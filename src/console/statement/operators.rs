@@ -3,7 +3,7 @@
 use super::lexer::Class;
 use super::parser::Parser;
 use super::{Command, Statement, TableName};
-use crate::console::error::Result;
+use crate::error::Result;
 
 pub fn explain(parser: &mut Parser<'_>) -> Result<Statement> {
     transaction(parser).map(Statement::ExplainTransaction)

@@ -2,7 +2,7 @@
 
 use super::lexer::{Class, Lexer, Token};
 use super::{Query, TableName};
-use crate::console::error::{Result, SqlError};
+use crate::error::{Result, SqlError};
 
 pub struct Parser<'a> {
     text: &'a str,

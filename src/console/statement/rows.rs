@@ -6,9 +6,9 @@ use super::{
     CopyFormat, CopyFrom, Fetch, Query, Quoting, Statement, Subscribe, TableName, inner,
     unsupported,
 };
-use crate::console::error::{Result, SqlError};
-use crate::console::settings::read;
-use crate::postgres::quote;
+use crate::error::{Result, SqlError};
+use crate::settings::read;
+use untorn_pg_client::quote;
 
 const FORWARD: &str = "A cursor goes forward, within its transaction, in text.";
 

@@ -3,7 +3,7 @@
 use super::lexer::Class;
 use super::parser::Parser;
 use super::{Assignment, Query, Statement, inner, quoted, unsupported};
-use crate::console::error::Result;
+use crate::error::Result;
 
 /// The names that `SHOW` treats as views in the schema `untorn`.
 const VIEWS: [&str; 7] =

@@ -1,7 +1,7 @@
 //! The binary format of arrays.
 
 use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
-use crate::pg_text::array::{DIMENSIONS_MAX, TextArray};
+use untorn_core::pg_text::array::{DIMENSIONS_MAX, TextArray};
 
 pub fn to_binary(text: &str, element: u32, write: fn(&str) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let TextArray { dimensions, elements } = TextArray::parse(text, usize::MAX).ok()?;

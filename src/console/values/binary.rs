@@ -2,10 +2,10 @@
 
 use super::types::{self, Type};
 use super::{array, numeric, time, utf8};
-use crate::admin::status::Position;
-use crate::console::error::{Result, SqlError};
-use crate::pg_text::{float, scalar};
+use crate::error::{Result, SqlError};
 use std::net::IpAddr;
+use untorn_core::pg_text::{float, scalar};
+use untorn_daemon::admin::status::Position;
 
 /// The conversions from text to binary, and back. They return `None` for a value that is not valid
 /// for the type.

@@ -1,7 +1,7 @@
 //! Encodes rows for `COPY … TO STDOUT`.
 
-use crate::console::engine::Field;
-use crate::console::statement::{CopyFormat, Quoting};
+use crate::engine::Field;
+use crate::statement::{CopyFormat, Quoting};
 use bytes::{BufMut, Bytes};
 
 pub(super) const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";

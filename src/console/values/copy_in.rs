@@ -1,11 +1,11 @@
 //! Parses the rows of `COPY … FROM STDIN`, which arrive in fragments of any size.
 
 use super::copy::SIGNATURE;
-use crate::console::database::Values;
-use crate::console::error::{Result, SqlError};
-use crate::console::statement::lexer::digits;
-use crate::console::statement::{CopyFormat, Quoting};
+use crate::database::Values;
+use crate::error::{Result, SqlError};
 use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
+use crate::statement::lexer::digits;
+use crate::statement::{CopyFormat, Quoting};
 use bytes::{Buf, Bytes, BytesMut};
 
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";

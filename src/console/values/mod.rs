@@ -17,9 +17,9 @@ pub use zone::Zone;
 use super::database::Values;
 use super::engine::Field;
 use super::error::{Result, SqlError};
-use crate::pg_text::array::TextArray;
 use bytes::Bytes;
 use types::Type;
+use untorn_core::pg_text::array::TextArray;
 
 /// Which values are binary: no flags (all text), one flag for all values, or one flag per value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

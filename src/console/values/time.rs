@@ -1,8 +1,8 @@
 //! The binary formats of dates, times and intervals: days and microseconds since 2000.
 
 use super::Zone;
-use crate::pg_text::calendar::{self, DAY, SECOND, is_infinite};
-use crate::pg_text::interval::Interval;
+use untorn_core::pg_text::calendar::{self, DAY, SECOND, is_infinite};
+use untorn_core::pg_text::interval::Interval;
 
 pub fn date_to_binary(text: &str) -> Option<Vec<u8>> {
     let days = calendar::date(text).ok()?.clamp(i32::MIN.into(), i32::MAX.into());

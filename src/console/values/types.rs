@@ -1,6 +1,6 @@
 //! PostgreSQL's built-in types, by OID and by name.
 
-use crate::console::engine::Field;
+use crate::engine::Field;
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;
 use tokio_postgres::types::Kind;

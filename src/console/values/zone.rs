@@ -1,9 +1,9 @@
 //! A session's time zone.
 
-use crate::pg_text::calendar::{SECOND, print_offset};
-use crate::postgres::timestamp::{self, DAYS_TO_2000, civil_from_days, days};
 use chrono::{DateTime, Offset, TimeZone};
 use chrono_tz::{TZ_VARIANTS, Tz};
+use untorn_core::pg_text::calendar::{SECOND, print_offset};
+use untorn_core::pg_text::timestamp::{self, DAYS_TO_2000, civil_from_days, days};
 
 /// Seconds from 1970 to 2000.
 const EPOCH: i64 = 946_684_800;

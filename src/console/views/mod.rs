@@ -10,12 +10,12 @@ use super::database::Values;
 use super::engine::{Field, View};
 use super::error::Result;
 use super::values::types::{Type, field};
-use crate::postgres::timestamp;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use untorn_core::pg_text::timestamp;
 
 type Columns = &'static [(&'static str, Type)];
 type Read = for<'a> fn(&'a Daemon) -> BoxFuture<'a, Result<Vec<Values>>>;
@@ -111,7 +111,7 @@ fn commands(daemon: &Daemon) -> Vec<Values> {
 /// Lists the keys that are set, then the default of each other key that is not inside an array.
 fn config(daemon: &Daemon) -> Vec<Values> {
     let set = daemon.keys.iter().map(|(key, value)| vec![cell(key), cell(value), flag(false)]);
-    let others = crate::config::keys::KEYS.iter().filter(|key| {
+    let others = untorn_daemon::config::keys::KEYS.iter().filter(|key| {
         let is_daemon_key = !key.path.contains("[]") && !key.path.starts_with("tablet.");
         is_daemon_key
             && !key.default.starts_with("required")

@@ -1,11 +1,11 @@
 //! `untorn.log`, `untorn.tablets` and `untorn.tables`.
 
 use super::{Columns, cell, flag, seconds, timestamp_cell};
-use crate::console::daemon::Daemon;
-use crate::console::database::Values;
-use crate::console::error::Result;
-use crate::console::values::types::Type;
-use crate::record::HybridTime;
+use crate::daemon::Daemon;
+use crate::database::Values;
+use crate::error::Result;
+use crate::values::types::Type;
+use untorn_core::record::HybridTime;
 
 pub const LOG: Columns = &[
     ("role", Type::TEXT),

@@ -1,11 +1,11 @@
 //! `untorn.streams`.
 
 use super::{Columns, cell, seconds};
-use crate::admin::status::{CopyPhase, StreamStatus};
-use crate::console::daemon::Daemon;
-use crate::console::database::Values;
-use crate::console::error::Result;
-use crate::console::values::types::Type;
+use crate::daemon::Daemon;
+use crate::database::Values;
+use crate::error::Result;
+use crate::values::types::Type;
+use untorn_daemon::admin::status::{CopyPhase, StreamStatus};
 
 pub const COLUMNS: Columns = &[
     ("name", Type::TEXT),

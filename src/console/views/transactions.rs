@@ -1,12 +1,12 @@
 //! `untorn.transactions` and `EXPLAIN TRANSACTION`.
 
 use super::{Columns, cell, flag, seconds};
-use crate::admin::explain::Explanation;
-use crate::console::daemon::Daemon;
-use crate::console::database::Values;
-use crate::console::engine::Field;
-use crate::console::error::{Result, SqlError};
-use crate::console::values::types::Type;
+use crate::daemon::Daemon;
+use crate::database::Values;
+use crate::engine::Field;
+use crate::error::{Result, SqlError};
+use crate::values::types::Type;
+use untorn_daemon::admin::explain::Explanation;
 
 pub(super) const COLUMNS: Columns = &[
     ("transaction", Type::TEXT),

@@ -1,8 +1,8 @@
 //! Decodes a client's bytes into messages.
 
-use crate::console::error::{Result, SqlError};
-use crate::console::values::utf8;
+use crate::error::{Result, SqlError};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
+use crate::values::utf8;
 use bytes::{Buf, BytesMut};
 use pgwire::messages::{DecodeContext, PgWireFrontendMessage};
 use tokio::io::{AsyncRead, AsyncReadExt};

@@ -10,7 +10,6 @@ use super::Console;
 use super::error::{Result, SqlError};
 use super::session::{Cancel, Client, Demand, Session};
 use super::values::Formats;
-use crate::access::Peer;
 use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN_TIMEOUT};
 use input::{Frame, Input, protocol_violation};
 use output::{Output, Writer};
@@ -24,6 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
+use untorn_api::access::Peer;
 
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
     // Boxed, so that a session's future does not retain the space that the handshake needed.

@@ -1,11 +1,11 @@
 //! Encodes a session's replies as protocol messages.
 
 use super::input::{Frame, protocol_violation};
-use crate::console::engine::Field;
-use crate::console::error::{Result, SqlError};
-use crate::console::session::{Client, Protocol, Reply};
-use crate::console::values::{Formats, copy, types};
+use crate::engine::Field;
+use crate::error::{Result, SqlError};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
+use crate::session::{Client, Protocol, Reply};
+use crate::values::{Formats, copy, types};
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 use pgwire::messages::copy::{CopyData, CopyDone, CopyInResponse, CopyOutResponse};

@@ -2,13 +2,12 @@
 
 use super::input::{Input, protocol_violation};
 use super::output::{Output, Writer};
-use crate::access::{Peer, Verifier};
-use crate::console::Console;
-use crate::console::auth::{Authenticator, Connection};
-use crate::console::error::{Result, SqlError};
-use crate::console::session::{Client, Login, Reply, Session};
-use crate::console::values::utf8;
+use crate::Console;
+use crate::auth::{Authenticator, Connection};
+use crate::error::{Result, SqlError};
 use crate::limits::CONSOLE_STARTUP_BYTES_MAX;
+use crate::session::{Client, Login, Reply, Session};
+use crate::values::utf8;
 use bytes::{Buf, BufMut, BytesMut};
 use pgwire::api::auth::sasl::scram::{ScramSecret, ScramServerAuth};
 use pgwire::messages::startup::{
@@ -20,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use untorn_api::access::{Peer, Verifier};
 
 /// The code that a cancel request has in place of the protocol version.
 const CANCEL: i32 = 80_877_102;
@@ -102,9 +102,7 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     let user = take("user")
         .ok_or_else(|| SqlError::new("28000", "no user name specified in startup packet"))?;
     let database = take("database").unwrap_or_else(|| user.clone());
-    if take("replication")
-        .is_some_and(|value| crate::console::settings::read::flag(&value) != Some(false))
-    {
+    if take("replication").is_some_and(|value| crate::settings::read::flag(&value) != Some(false)) {
         return Err(SqlError::new("0A000", "replication connections are not supported")
             .with_hint("Use SUBSCRIBE."));
     }

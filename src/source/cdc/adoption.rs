@@ -5,16 +5,16 @@ use super::client::TabletClient;
 use super::decode::CdcDecoder;
 use super::entry::ServiceNames;
 use super::history::Identity;
-use crate::coordinator::{NewTablets, Notice};
 use crate::limits::{CDC_LIST_EVERY_MS, CDC_NAME_BYTES_MAX};
-use crate::proto::cdc as pb;
-use crate::proto::cdc::cdc_record::Record;
-use crate::record::{HybridTime, OpId};
-use crate::source::{Resume, SourceError};
 use rustc_hash::FxHashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::cdc::cdc_record::Record;
+use untorn_api::source::{Resume, SourceError};
+use untorn_core::coordinator::{NewTablets, Notice};
+use untorn_core::record::{HybridTime, OpId};
 
 pub(super) struct Adopter {
     client: Arc<TabletClient>,

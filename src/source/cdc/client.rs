@@ -6,12 +6,7 @@
 use super::entry::CdcTablet;
 use super::error::ServiceErrors;
 use super::history::Identity;
-use crate::access::{Address, BadAddress, ClientKeys};
-use crate::limits::{CALL_MS, CDC_SILENT_MS, GRPC_MESSAGE_BYTES_MAX, LONG_POLL_MS, STREAMS_MAX};
-use crate::proto::cdc as pb;
-use crate::proto::cdc::cdc_service_client::CdcServiceClient;
-use crate::proto::transport::complete_response;
-use crate::source::SourceError;
+use crate::limits::{CDC_SILENT_MS, LONG_POLL_MS};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -20,6 +15,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tracing::info;
+use untorn_api::access::{Address, BadAddress, ClientKeys};
+use untorn_api::limits::{CALL_MS, GRPC_MESSAGE_BYTES_MAX};
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::cdc::cdc_service_client::CdcServiceClient;
+use untorn_api::proto::transport::complete_response;
+use untorn_api::source::SourceError;
+use untorn_core::limits::STREAMS_MAX;
 
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(CDC_SILENT_MS);
 /// The delay before searching again for a tablet that no server lists.

@@ -3,17 +3,17 @@
 use super::client::TabletClient;
 use super::error::RecordError;
 use super::tables::{AnnouncedTables, key_of};
-use crate::coordinator::PublishedTable;
-use crate::limits::COPY_PAGE_BYTES;
-use crate::proto::cdc as pb;
-use crate::proto::wire::required;
-use crate::record::{HybridTime, Key, OpId, Row, TableSchema, XidSnapshot};
-use crate::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use async_trait::async_trait;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Code, Status};
+use untorn_api::limits::COPY_PAGE_BYTES;
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::convert::required;
+use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
+use untorn_core::coordinator::PublishedTable;
+use untorn_core::record::{HybridTime, Key, OpId, Row, TableSchema, XidSnapshot};
 
 pub(super) struct CdcSnapshot {
     client: Arc<TabletClient>,

@@ -3,18 +3,18 @@
 use super::entry::ServiceNames;
 use super::error::{RecordError, ServiceErrors};
 use super::tables::{AnnouncedTables, key_of};
-use crate::coordinator::StreamTerms;
 use crate::limits::{CDC_AHEAD_SECONDS_MAX, CDC_RECORD_BYTES_MAX, SOURCE_TRANSACTION_ID_BYTES_MAX};
-use crate::proto::cdc as pb;
-use crate::proto::cdc::cdc_record::Record as PbRecord;
-use crate::proto::wire::{Malformed, op_id, required};
-use crate::record::{
+use prost::Message;
+use std::sync::Arc;
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::cdc::cdc_record::Record as PbRecord;
+use untorn_api::proto::convert::{Malformed, op_id, required};
+use untorn_api::source::{Catalog, SourceError};
+use untorn_core::coordinator::StreamTerms;
+use untorn_core::record::{
     HybridTime, Involved, InvolvedTablet, OpId, Record, SourceBatch, SourceTransactionId,
     TableSchema, Write, WriteOp,
 };
-use crate::source::{Catalog, SourceError};
-use prost::Message;
-use std::sync::Arc;
 
 /// Decodes the responses of one stream, in order.
 pub struct CdcDecoder {

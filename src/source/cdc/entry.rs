@@ -1,8 +1,8 @@
 //! The configuration of a CDC service's tablets.
 
-use crate::access::ClientKeys;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use untorn_api::access::ClientKeys;
 
 /// Maps the service's tablet names, which Commit and Split records use, to stream names.
 pub type ServiceNames = BTreeMap<String, String>;

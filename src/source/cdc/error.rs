@@ -1,13 +1,13 @@
 //! Errors of a CDC service. Their messages name the stream, the position, the rule and the remedy.
 
-use crate::coordinator::dispute_remedies;
-use crate::problem::{Kind, Problem};
-use crate::proto::transport::describe;
-use crate::proto::wire::Malformed;
-use crate::record::{OpId, SourceTransactionId};
-use crate::source::SourceError;
 use std::fmt::Display;
 use tonic::{Code, Status};
+use untorn_api::proto::convert::Malformed;
+use untorn_api::proto::transport::describe;
+use untorn_api::source::SourceError;
+use untorn_core::coordinator::dispute_remedies;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{OpId, SourceTransactionId};
 
 /// Why a record or a row is rejected.
 pub(super) enum RecordError {

@@ -2,8 +2,8 @@
 //! tablet's log.
 
 use crate::limits::CDC_NAME_BYTES_MAX;
-use crate::record::OpId;
 use std::fmt;
+use untorn_core::record::OpId;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Identity {

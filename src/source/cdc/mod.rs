@@ -26,16 +26,6 @@ mod tests;
 
 pub use entry::{CdcTablet, ServiceNames};
 
-use super::{
-    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, SourceSnapshot, Stream,
-};
-use crate::access::BadAddress;
-use crate::coordinator::{Notice, Subscription};
-use crate::limits::CHECK_TRANSACTIONS_MAX;
-use crate::problem::{Kind, Problem};
-use crate::proto::cdc as pb;
-use crate::proto::wire::op_id;
-use crate::record::{HybridTime, OpId, SourceTransactionId};
 use adoption::Adopter;
 use async_trait::async_trait;
 use client::{PollTimer, TabletClient};
@@ -48,6 +38,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use stream::Poller;
 use tonic::Code;
+use untorn_api::access::BadAddress;
+use untorn_api::limits::CHECK_TRANSACTIONS_MAX;
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::convert::op_id;
+use untorn_api::source::{
+    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, SourceSnapshot, Stream,
+};
+use untorn_core::coordinator::{Notice, Subscription};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 
 /// One source tablet served by a CDC service.
 pub struct CdcSource {

@@ -4,12 +4,7 @@
 use super::adoption::Adopter;
 use super::client::{PollTimer, TabletClient};
 use super::decode::CdcDecoder;
-use crate::coordinator::{Notice, StreamPhase};
-use crate::limits::{BATCH_BYTES, EMPTY_POLL_PAUSE_MS, EMPTY_POLL_PAUSE_MS_MAX, LONG_POLL_MS};
-use crate::proto::cdc as pb;
-use crate::proto::cdc::cdc_record::Record;
-use crate::record::{HybridTime, OpId, SourceBatch};
-use crate::source::{ConnectionTask, Resume, SourceError, Stream, StreamEvent};
+use crate::limits::{EMPTY_POLL_PAUSE_MS, EMPTY_POLL_PAUSE_MS_MAX, LONG_POLL_MS};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -17,6 +12,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
+use untorn_api::limits::BATCH_BYTES;
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::cdc::cdc_record::Record;
+use untorn_api::source::{ConnectionTask, Resume, SourceError, Stream, StreamEvent};
+use untorn_core::coordinator::{Notice, StreamPhase};
+use untorn_core::record::{HybridTime, OpId, SourceBatch};
 
 /// The consumer's half of the stream.
 struct CdcStream {

@@ -1,14 +1,14 @@
 //! A service's tables, and the translation of its rows to the catalog's IDs and versions.
 
 use super::error::RecordError;
-use crate::coordinator::RelationInfo;
-use crate::proto::cdc as pb;
-use crate::proto::wire::Malformed;
-use crate::record::{Column, Key, Row, TableId, TableSchema};
-use crate::source::Catalog;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::convert::Malformed;
+use untorn_api::source::Catalog;
+use untorn_core::coordinator::RelationInfo;
+use untorn_core::record::{Column, Key, Row, TableId, TableSchema};
 
 /// The tables whose Schema records have arrived.
 pub(super) struct AnnouncedTables {

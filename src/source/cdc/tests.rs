@@ -4,17 +4,7 @@
 use super::decode::CdcDecoder;
 use super::error::ServiceErrors;
 use super::{CdcSource, CdcTablet, ServiceNames};
-use crate::coordinator::{Notice, RelationInfo, StreamTerms};
 use crate::limits::{CDC_RECORD_BYTES_MAX, SOURCE_TRANSACTION_ID_BYTES_MAX};
-use crate::proto::cdc as pb;
-use crate::proto::cdc::cdc_record::Record as PbRecord;
-use crate::proto::cdc::cdc_service_server::{CdcService, CdcServiceServer};
-use crate::proto::cdc::write::Operation;
-use crate::record::{
-    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch,
-    SourceTransactionId, TableId, TableSchema, Write, WriteOp,
-};
-use crate::source::{Catalog, Probe, Resume, Source, SourceError, Stream, StreamEvent};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -29,6 +19,16 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
+use untorn_api::proto::cdc as pb;
+use untorn_api::proto::cdc::cdc_record::Record as PbRecord;
+use untorn_api::proto::cdc::cdc_service_server::{CdcService, CdcServiceServer};
+use untorn_api::proto::cdc::write::Operation;
+use untorn_api::source::{Catalog, Probe, Resume, Source, SourceError, Stream, StreamEvent};
+use untorn_core::coordinator::{Notice, RelationInfo, StreamTerms};
+use untorn_core::record::{
+    Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch,
+    SourceTransactionId, TableId, TableSchema, Write, WriteOp,
+};
 
 /// The position that streams are opened after.
 const AFTER: OpId = OpId::new(1, 5);
@@ -70,7 +70,7 @@ struct ScriptedService {
 }
 
 #[tonic::async_trait]
-impl CdcService for Arc<ScriptedService> {
+impl CdcService for ScriptedService {
     async fn list_tablets(
         &self,
         _: Request<pb::ListTabletsRequest>,
@@ -136,7 +136,9 @@ async fn scripted(pages: Vec<Result<Page, Status>>) -> (CdcSource, Arc<ScriptedS
         Arc::new(ScriptedService { pages: Mutex::new(pages.into()), ..ScriptedService::default() });
     let (listener, url) = listen().await;
     let server = tonic::transport::Server::builder()
-        .add_service(CdcServiceServer::new(service.clone()).max_encoding_message_size(usize::MAX))
+        .add_service(
+            CdcServiceServer::from_arc(service.clone()).max_encoding_message_size(usize::MAX),
+        )
         .serve_with_incoming(TcpIncoming::from(listener));
     tokio::spawn(server);
     (source_at(&url), service)

@@ -8,11 +8,13 @@ use super::server::upgrade::{self, Evidence, UpgradeHistory};
 use super::server::wire::ReplicationSession;
 use super::server::{citus, history};
 use super::source::PostgresSource;
-use crate::postgres::{Failure, Sql};
-use crate::problem::{Kind, Problem};
-use crate::record::{LastCommit, OpId};
-use crate::source::{Resume, SourceError};
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::session::SourceSessions;
 use std::ops::Range;
+use untorn_api::source::{Resume, SourceError};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{LastCommit, OpId};
+use untorn_pg_client::{Failure, Sql};
 
 impl PostgresSource {
     /// Decodes the WAL between the slot and the checkpoint again, and compares it with the logged

@@ -4,9 +4,9 @@ use super::server::citus;
 use super::source::{PostgresSource, SourceOptions};
 use super::stream::citus::CitusStream;
 use super::tables::relation::PublishedRelation;
-use crate::postgres::Sql;
-use crate::problem::Kind;
-use crate::source::{Catalog, SourceError};
+use untorn_api::source::{Catalog, SourceError};
+use untorn_core::problem::Kind;
+use untorn_pg_client::Sql;
 
 impl PostgresSource {
     /// Returns the replicated distributed tables.

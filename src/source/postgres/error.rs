@@ -1,17 +1,24 @@
 //! Classifies a source server's errors as transient or fatal for its stream.
 
-use crate::postgres::Failure;
-use crate::problem::{Kind, Server};
-use crate::source::SourceError;
-use crate::source::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
-use crate::source::postgres::server::consistency::STREAM_GAP;
+use crate::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
+use crate::postgres::server::consistency::STREAM_GAP;
+use untorn_api::source::SourceError;
+use untorn_core::problem::{Kind, Server};
+use untorn_pg_client::Failure;
 
-impl Failure {
+/// How a source interprets a [`Failure`].
+pub(super) trait SourceFailure {
     /// Converts an error that occurred while the server decoded its WAL. Decoding uses the catalog
     /// as of the time of each write, so changes written while the publication did not exist can
     /// never be decoded, even if it is created later.
-    #[must_use]
-    pub fn while_decoding(&self, server: &Server) -> SourceError {
+    fn while_decoding(&self, server: &Server) -> SourceError;
+
+    /// Converts the error into the one that this server's stream reports.
+    fn to_source_error(&self, server: &Server) -> SourceError;
+}
+
+impl SourceFailure for Failure {
+    fn while_decoding(&self, server: &Server) -> SourceError {
         let message = match &*self.code {
             _ if is_unencodable(self) => format!("{}; {ENCODING_REMEDY}", self.message),
             STREAM_GAP => self.message.clone(),
@@ -27,9 +34,7 @@ impl Failure {
         SourceError::Stop(server.problem(Kind::SlotLost, message))
     }
 
-    /// Converts the error into the one that this server's stream reports.
-    #[must_use]
-    pub fn to_source_error(&self, server: &Server) -> SourceError {
+    fn to_source_error(&self, server: &Server) -> SourceError {
         let message = &self.message;
         let unavailable = |message: String| server.problem(Kind::SourceUnavailable, message);
         let transient = unavailable(message.clone());

@@ -27,5 +27,6 @@ pub use check::{CitusMember, ServerClock, SourceCheck};
 pub use decoding::gid::GidPattern;
 pub use decoding::gid_watch::GidWatch;
 pub use retention::DropOutcome;
+pub use server::session::SourceSessions;
 pub use source::{PostgresSource, SourceOptions};
 pub use tables::rules::{Pattern, Rename, TableRules};

@@ -1,15 +1,16 @@
 //! Reports the WAL that a slot retains, and drops slots.
 
 use super::source::PostgresSource;
-use crate::flow::Retention;
-use crate::postgres::Failure;
-use crate::postgres::Sql;
-use crate::problem::Kind;
-use crate::source::SourceError;
-use crate::source::postgres::server::inspect::{self, Slot};
-use crate::source::postgres::server::slot;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::inspect::{self, Slot};
+use crate::postgres::server::session::SourceSessions;
+use crate::postgres::server::slot;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use untorn_api::source::SourceError;
+use untorn_core::flow::Retention;
+use untorn_core::problem::Kind;
+use untorn_pg_client::{Failure, Sql};
 
 /// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or
 /// reconnect immediately.
@@ -60,7 +61,7 @@ impl PostgresSource {
                     "slot {name:?} was not created by untorn for this database (plugin \
                      {plugin:?}, database {database:?}); if nobody needs it: SELECT \
                      pg_drop_replication_slot({});",
-                    crate::postgres::literal(name)
+                    untorn_pg_client::literal(name)
                 ));
             }
             match active_pid {

@@ -1,16 +1,17 @@
 //! Reads a published table's current rows, for comparison with the replica.
 
 use super::source::PostgresSource;
-use crate::coordinator::RelationInfo;
-use crate::postgres::Failure;
-use crate::postgres::{Sql, key_condition, quote, settings};
-use crate::problem::Kind;
-use crate::record::{Column, Key, TableId, TableSchema};
-use crate::source::postgres::tables::copy::TableReader;
-use crate::source::postgres::tables::relation::{self, PublishedRelation};
-use crate::source::{Catalog, CopyReader, SourceError};
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::session::SourceSessions;
+use crate::postgres::tables::copy::TableReader;
+use crate::postgres::tables::relation::{self, PublishedRelation};
 use async_trait::async_trait;
 use std::sync::Arc;
+use untorn_api::source::{Catalog, CopyReader, SourceError};
+use untorn_core::coordinator::RelationInfo;
+use untorn_core::problem::Kind;
+use untorn_core::record::{Column, Key, TableId, TableSchema};
+use untorn_pg_client::{Failure, Sql, key_condition, quote, settings};
 
 /// Builds schemas without the transaction log, which a read-only comparison must not change.
 struct UnloggedCatalog;

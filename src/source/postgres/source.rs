@@ -3,7 +3,6 @@
 use super::decoding::assemble::TransactionAssembler;
 use super::decoding::charset::Charset;
 use super::decoding::commit_watch::CommitWatch;
-use super::decoding::frame;
 use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
@@ -17,19 +16,9 @@ use super::tables::copy::PostgresSnapshot;
 use super::tables::publication_watch::{Publication, PublicationError, PublicationWatch};
 use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::unpublished;
-use crate::coordinator::PublishedTable;
-use crate::flow::Retention;
-use crate::limits;
-use crate::postgres::definition::TableDefinition;
-use crate::postgres::{Failure, Sql, Target, quote};
-use crate::problem::{Kind, Problem};
-use crate::record::{HybridTime, Key, OpId, SourceTransactionId};
-use crate::source::tables::{Absence, SourceTables};
-use crate::source::wal::Wal;
-use crate::source::{
-    Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SlotCreationGuard,
-    SlotSession, Source, SourceError, SourceSnapshot, Stream,
-};
+use crate::limits::FRAME_GROUPS;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
@@ -39,6 +28,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use untorn_api::source::tables::{Absence, SourceTables};
+use untorn_api::source::wal::Wal;
+use untorn_api::source::{
+    Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SlotCreationGuard,
+    SlotSession, Source, SourceError, SourceSnapshot, Stream,
+};
+use untorn_core::coordinator::PublishedTable;
+use untorn_core::definition::TableDefinition;
+use untorn_core::flow::Retention;
+use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// One `[[source.tablets]]` of a `postgres` source.
 #[derive(Clone, Debug)]
@@ -60,7 +63,7 @@ pub struct SourceOptions {
     /// Tracks the gids that this source's servers prepare.
     pub gid_watch: GidWatch,
     /// How long slot creation initially waits for any one transaction. Always
-    /// [`limits::SLOT_LOCK_TIMEOUT`], except in tests.
+    /// [`crate::limits::SLOT_LOCK_TIMEOUT`], except in tests.
     pub slot_lock_timeout: Duration,
 }
 
@@ -161,7 +164,7 @@ impl PostgresSource {
                 (sql, identity)
             }
         };
-        let result = tokio::time::timeout(limits::CONNECT_TIMEOUT, run(&mut sql)).await;
+        let result = tokio::time::timeout(CONNECT_TIMEOUT, run(&mut sql)).await;
         let result =
             result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
         // Do not cache a standby's session: it outlives a promotion, and would then match any
@@ -262,10 +265,8 @@ impl Source for PostgresSource {
         let end = self
             .query(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await)
             .await?;
-        self.successor_lsn.store(
-            end.as_deref().and_then(frame::parse_lsn).unwrap_or_default(),
-            Ordering::Relaxed,
-        );
+        self.successor_lsn
+            .store(end.as_deref().and_then(parse_lsn).unwrap_or_default(), Ordering::Relaxed);
         self.query(async |sql| slot_sessions::find(sql, &self.options.slot).await).await
     }
 
@@ -339,7 +340,7 @@ impl Source for PostgresSource {
         let horizon = self.query_followed(async |sql| sql.query(horizon, &[]).await).await?;
         if let Some(row) = horizon.first()
             && let (Ok(xmin), Some(wal_end)) =
-                (row.get::<_, &str>(0).parse(), frame::parse_lsn(row.get(1)))
+                (row.get::<_, &str>(0).parse(), parse_lsn(row.get(1)))
         {
             self.server_tracker.observe_xmin(xmin, wal_end);
         }
@@ -398,7 +399,7 @@ impl Source for PostgresSource {
         session.watch_after(resumed_at).await.map_err(|failure| self.source_error(&failure))?;
         let positions = Arc::new(Positions::default());
         positions.set_reached(resumed_at);
-        let (sender, groups) = mpsc::channel(limits::FRAME_GROUPS);
+        let (sender, groups) = mpsc::channel(FRAME_GROUPS);
         let mut connection = Connection {
             target: self.target.clone(),
             identity: identity.clone(),
@@ -518,7 +519,7 @@ impl Probe for PostgresSource {
             sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await
         });
         let text = query.await?;
-        let position = text.as_deref().and_then(frame::parse_lsn).unwrap_or_default();
+        let position = text.as_deref().and_then(parse_lsn).unwrap_or_default();
         self.note_flushed(position);
         Ok(Some(OpId::end_of_term(position)))
     }

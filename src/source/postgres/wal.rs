@@ -1,15 +1,15 @@
 //! Writes points into a server's WAL, and waits for them to be archived.
 
 use super::PostgresSource;
-use super::decoding::frame::{lsn, parse_lsn};
 use super::server::failover::ServerIdentity;
 use crate::limits::{ARCHIVE_POLL_INTERVAL, ARCHIVE_SWITCH_AGAIN};
-use crate::postgres::{Failure, Sql, quote};
-use crate::problem::Kind;
-use crate::source::SourceError;
-use crate::source::wal::{Wal, WalPoint};
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
+use untorn_api::source::SourceError;
+use untorn_api::source::wal::{Wal, WalPoint};
+use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_core::problem::Kind;
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
 pub(super) const EMIT_MESSAGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;

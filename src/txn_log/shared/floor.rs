@@ -2,30 +2,31 @@
 
 use super::format::{Blob, BlobOwner, Manifest};
 use super::store::{LogStore, contended};
-use crate::record::LogPosition;
-use crate::txn_log::{LogError, SharedConfig};
+use crate::SharedConfig;
 use bytes::Bytes;
+use untorn_api::txn_log::LogError;
+use untorn_core::record::LogPosition;
 
 /// Writes raw bytes that are not valid entries. The log is unusable afterward.
-pub(crate) struct Floor {
+pub struct Floor {
     store: Box<dyn LogStore>,
     manifest: Manifest,
     parts: usize,
 }
 
 impl Floor {
-    pub(crate) fn new(config: &SharedConfig) -> Result<Self, LogError> {
+    pub fn new(config: &SharedConfig) -> Result<Self, LogError> {
         Ok(Self { store: super::store(config)?, manifest: Manifest::empty(), parts: 0 })
     }
 
     /// Loads the current state, so that no timed request has to.
-    pub(crate) async fn catch_up(&mut self) -> Result<(), LogError> {
+    pub async fn catch_up(&mut self) -> Result<(), LogError> {
         self.manifest = self.store.load().await?.0.ok_or_else(contended)?;
         Ok(())
     }
 
     /// Sends the requests that a fenced append needs.
-    pub(crate) async fn fenced_write(
+    pub async fn fenced_write(
         &mut self,
         position: LogPosition,
         bytes: Bytes,
@@ -38,7 +39,7 @@ impl Floor {
     }
 
     /// Performs one unconditional durable write, which the next trim removes.
-    pub(crate) async fn plain_write(&mut self, bytes: Bytes) -> Result<(), LogError> {
+    pub async fn plain_write(&mut self, bytes: Bytes) -> Result<(), LogError> {
         self.parts += 1;
         let blob = Blob { owner: BlobOwner::Entry(0), digest: 0, parts: self.parts };
         self.store.put_part(&blob.part_name(self.parts), bytes).await

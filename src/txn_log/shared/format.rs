@@ -1,15 +1,14 @@
 //! The storage format of a shared log, common to all engines. Every value has a magic prefix, a
 //! version byte and a checksum.
 
-use crate::record::codec;
-use crate::record::{Epoch, LogPosition};
-use crate::txn_log::LogError;
-use crate::txn_log::head::Head;
+use crate::head::Head;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
+use untorn_api::txn_log::LogError;
+use untorn_core::record::{Epoch, LogPosition, codec};
 
 /// Distinguishes foreign data from data written by a newer version.
 const MAGIC: &[u8] = b"unto";

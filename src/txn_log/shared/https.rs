@@ -1,12 +1,12 @@
 //! Connectors for HTTP and gRPC clients that use untorn's single TLS provider.
 
 use super::store::unavailable;
-use crate::access::ThirdPartyTls;
-use crate::limits::GRPC_CONNECT_MS;
-use crate::txn_log::LogError;
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::connect::HttpConnector;
 use std::time::Duration;
+use untorn_api::access::ThirdPartyTls;
+use untorn_api::limits::GRPC_CONNECT_MS;
+use untorn_api::txn_log::LogError;
 
 pub(super) type WebConnector = HttpsConnector<HttpConnector>;
 

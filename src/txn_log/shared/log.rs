@@ -6,19 +6,21 @@
 
 use super::format::{Blob, BlobOwner, EntryBody, Manifest, StoredEntry, decode, digest, encode};
 use super::store::{LogStore, contended};
+use crate::head::{Head, Page};
 use crate::limits::{LOG_OBJECTS_AT_ONCE, LOG_RACE_ATTEMPTS, LOG_READ_ENTRIES};
-use crate::record::{Epoch, LogPosition};
-use crate::txn_log::head::{Head, Page};
-use crate::txn_log::{LogError, LogRecord, LogWatch, Opened, Snapshot, TransactionLog, WatchState};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use untorn_api::txn_log::{
+    LogError, LogRecord, LogWatch, Opened, Snapshot, TransactionLog, WatchState,
+};
+use untorn_core::record::{Epoch, LogPosition};
 
 const RESTORE_REMEDY: &str =
     "bring back the server's newest data, or begin anew with an empty log and an empty replica";
 
-pub(in crate::txn_log) struct SharedLog {
+pub(crate) struct SharedLog {
     store: Box<dyn LogStore>,
     /// The log's location, for messages.
     location: String,

@@ -7,7 +7,7 @@
 
 #[cfg(feature = "etcd")]
 mod etcd;
-pub(crate) mod floor;
+pub mod floor;
 mod format;
 #[cfg(any(feature = "etcd", feature = "object-store"))]
 mod https;
@@ -20,9 +20,10 @@ mod objects;
 mod postgres;
 mod store;
 
-use super::{LogError, SharedConfig};
+use super::SharedConfig;
 use log::SharedLog;
 use store::LogStore;
+use untorn_api::txn_log::LogError;
 
 pub(super) fn log(config: &SharedConfig) -> Result<SharedLog, LogError> {
     Ok(SharedLog::new(store(config)?, config.to_string()))

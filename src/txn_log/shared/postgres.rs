@@ -7,16 +7,17 @@
 
 use super::format::{Manifest, decode, encode, not_a_log};
 use super::store::{CHECK_ADDRESS, LogStore, unavailable, with_timeout};
+use crate::PostgresLogConfig;
 use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MS};
-use crate::postgres::{Failure, Sql, Target, quote};
-use crate::record::LogPosition;
-use crate::txn_log::{LogError, LogWatch, PostgresLogConfig, WatchState};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::RangeInclusive;
 use tokio_postgres::types::{FromSql, ToSql};
 use tokio_postgres::{Row, Statement};
+use untorn_api::txn_log::{LogError, LogWatch, WatchState};
+use untorn_core::record::LogPosition;
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for
 /// minutes, so compression is not worthwhile.

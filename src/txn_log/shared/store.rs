@@ -2,13 +2,13 @@
 
 use super::format::Manifest;
 use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES, LOG_REQUEST_MS};
-use crate::record::LogPosition;
-use crate::txn_log::{LogError, LogWatch};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+use untorn_api::txn_log::{LogError, LogWatch};
+use untorn_core::record::LogPosition;
 
 /// One engine's requests. Each call connects if necessary. Every transient failure is
 /// [`LogError::Unavailable`] here, including a write whose outcome is unknown.
@@ -48,7 +48,7 @@ pub(super) trait LogStore: LogWatch {
         LOG_PART_BYTES
     }
 
-    /// See [`crate::txn_log::TransactionLog::entry_overhead`].
+    /// See [`untorn_api::txn_log::TransactionLog::entry_overhead`].
     fn entry_overhead(&self) -> usize {
         LOG_ENTRY_OVERHEAD_BYTES
     }

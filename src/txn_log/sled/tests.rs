@@ -1,6 +1,6 @@
 use super::*;
-use crate::txn_log::FaultRates;
-use crate::txn_log::conformance::{self, Storage};
+use crate::FaultRates;
+use crate::conformance::{self, Storage};
 
 struct TempStorage(tempfile::TempDir);
 

@@ -150,8 +150,7 @@ pub fn exemption(name: &str) -> Option<&'static str> {
 }
 
 /// Name filters that select the tests of the core.
-const TESTS: [&str; 6] =
-    ["coordinator", "flow", "mvcc", "scripts", "tablet::engine", "tablet::memory"];
+const TESTS: [&str; 6] = ["coordinator", "flow::", "mvcc", "scripts", "engine::", "memory::"];
 /// The timeout for these tests, in seconds. Without a mutant they take a few seconds.
 const TEST_TIMEOUT: &str = "180";
 

@@ -12,7 +12,6 @@
 mod judges;
 pub mod survey;
 
-use super::report::{Options, Report, on_all_cores};
 use super::sim;
 use super::universe::{self, RunConfig};
 use rand::SeedableRng;
@@ -23,7 +22,8 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use untorn::planted::mutate;
+use untorn_core::planted::mutate;
+use untorn_report::{Options, Report, on_all_cores};
 
 /// The default number of mutants to sample.
 const DEFAULT_SAMPLE: u64 = 100;

@@ -2,13 +2,13 @@
 //! whether its mutant would make a difference.
 
 use super::{sim, universe};
-use crate::report::{Options, Report, on_all_cores};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use untorn::planted::take_effective;
+use untorn_core::planted::take_effective;
+use untorn_report::{Options, Report, on_all_cores};
 
 /// The number of runs that are surveyed.
 pub const SURVEY_RUNS: u64 = 960;

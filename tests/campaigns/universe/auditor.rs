@@ -11,10 +11,10 @@ use super::world::World;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use untorn::applier::Reader;
-use untorn::coordinator::{CommitOrder, ReadPoint};
-use untorn::record::HybridTime;
-use untorn::tablet::{ReadRequest, TabletError};
+use untorn_api::tablet::{ReadRequest, TabletError};
+use untorn_applier::Reader;
+use untorn_core::coordinator::{CommitOrder, ReadPoint};
+use untorn_core::record::HybridTime;
 
 /// Every this many reads (about once per run), the auditor tests that the properties would detect a
 /// corrupted result.

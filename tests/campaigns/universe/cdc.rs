@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
-use untorn::record::{
+use untorn_api::source::{
+    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent,
+};
+use untorn_core::record::{
     Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch,
     SourceTransactionId, TableSchema, Write, WriteOp,
-};
-use untorn::source::{
-    Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent,
 };
 
 /// An entry in a tablet's WAL. Writes get the transaction log's table IDs only when they are sent.

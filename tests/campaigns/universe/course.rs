@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use untorn::applier::Inspector;
-use untorn::coordinator::{CommitOrder, invariants};
-use untorn::record::HybridTime;
-use untorn::tablet::TabletLeader;
+use untorn_api::tablet::TabletLeader;
+use untorn_applier::Inspector;
+use untorn_core::coordinator::{CommitOrder, invariants};
+use untorn_core::record::HybridTime;
 
 /// Seconds after healing within which the replica must converge.
 const CONVERGES_WITHIN: u64 = 300;
@@ -283,7 +283,7 @@ impl Universe {
         let known = tokio::time::timeout(Duration::from_secs(5), known).await;
         let streams: Vec<String> = (known.ok().and_then(Result::ok).into_iter().flatten())
             .map(|(id, name)| (inspector.stream_state(id, &name), name))
-            .filter(|(state, _)| *state != untorn::applier::leader::StreamState::Running)
+            .filter(|(state, _)| *state != untorn_api::leader::StreamState::Running)
             .map(|(state, name)| format!("{name} {state:?}"))
             .collect();
         // The leader may no longer respond.

@@ -2,7 +2,7 @@
 
 use super::cdc::home;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn::record::HybridTime;
+use untorn_core::record::HybridTime;
 
 /// A transaction's number in the history.
 pub type TxnNumber = u32;

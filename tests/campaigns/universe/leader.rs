@@ -6,14 +6,16 @@ use super::process::Node;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex};
-use untorn::applier::leader::grpc::ReportOrder;
-use untorn::applier::leader::{
+use untorn_api::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported,
     StreamOpened, StreamState, TransactionLeader,
 };
-use untorn::coordinator::{PublishedTable, RelationInfo, Report};
-use untorn::proto::transaction::TransactionRecord;
-use untorn::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableSchema, TransactionId};
+use untorn_api::proto::transaction::TransactionRecord;
+use untorn_applier::leader::grpc::ReportOrder;
+use untorn_core::coordinator::{PublishedTable, RelationInfo, Report};
+use untorn_core::record::{
+    Column, Epoch, HybridTime, OpId, SourceTabletId, TableSchema, TransactionId,
+};
 
 /// The server side of a leader.
 #[derive(Clone)]

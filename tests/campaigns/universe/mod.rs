@@ -49,15 +49,15 @@ use tablets::{TabletClient, TabletProcess};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use txn_log::SimLog;
-use untorn::applier::{
+use untorn_api::source::Source;
+use untorn_api::tablet::TabletLeader;
+use untorn_applier::{
     Applier, Clock, Components, CopyOptions, ExitReason, Host, Inspector, Leadership, NamedTablet,
     Reader, StartError, Tablets,
 };
-use untorn::coordinator::{CommitOrder, Settings, invariants};
-use untorn::record::HybridTime;
-use untorn::source::Source;
-use untorn::tablet::TabletLeader;
-use untorn::txn_log::MemoryLog;
+use untorn_core::coordinator::{CommitOrder, Settings, invariants};
+use untorn_core::record::HybridTime;
+use untorn_txn_log::MemoryLog;
 use workload::{Database, Workload};
 use world::World;
 

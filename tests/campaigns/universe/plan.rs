@@ -2,9 +2,10 @@
 
 use super::chance::SimRng;
 use std::time::Duration;
-use untorn::coordinator::CommitOrder;
-use untorn::limits::{APPLY_BATCH_DECISIONS, APPLY_WINDOW, TRANSACTIONS_HELD};
-use untorn::tablet::engine::TabletOptions;
+use untorn_api::limits::APPLY_BATCH_DECISIONS;
+use untorn_core::coordinator::CommitOrder;
+use untorn_core::limits::{APPLY_WINDOW, TRANSACTIONS_HELD};
+use untorn_store::engine::TabletOptions;
 
 /// The topology and parameters of a universe.
 #[derive(Clone, Debug)]

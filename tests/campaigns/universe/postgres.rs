@@ -17,18 +17,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
-use untorn::coordinator::{PublishedTable, RelationInfo, Scope};
-use untorn::record::{
-    Cell, HybridTime, Key, OpId, Row, SourceTransactionId, TableSchema, XidSnapshot,
-};
-use untorn::source::postgres::GidPattern;
-use untorn::source::postgres::decoding::assemble::{Change as From, TransactionAssembler};
-use untorn::source::postgres::decoding::confirm::ConfirmTracker;
-use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
-use untorn::source::{
+use untorn_api::source::{
     Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SnapshotTable, Source,
     SourceError, SourceSnapshot, Stream, StreamEvent,
 };
+use untorn_core::coordinator::{PublishedTable, RelationInfo, Scope};
+use untorn_core::record::{
+    Cell, HybridTime, Key, OpId, Row, SourceTransactionId, TableSchema, XidSnapshot,
+};
+use untorn_source::postgres::GidPattern;
+use untorn_source::postgres::decoding::assemble::{Change as From, TransactionAssembler};
+use untorn_source::postgres::decoding::confirm::ConfirmTracker;
+use untorn_source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 
 /// The time from 1970 to PostgreSQL's epoch, in microseconds.
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;

@@ -8,7 +8,7 @@ use super::server::Server;
 use super::world::World;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
-use untorn::record::OpId;
+use untorn_core::record::OpId;
 
 /// One incarnation of an applier process, from its start until it dies.
 pub struct Node {

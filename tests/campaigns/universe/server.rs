@@ -10,7 +10,7 @@ use super::world::World;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
-use untorn::record::{HybridTime, XidSnapshot};
+use untorn_core::record::{HybridTime, XidSnapshot};
 
 /// What a statement did to a row.
 #[derive(Clone, Debug)]

@@ -2,8 +2,8 @@
 //! stay.
 
 use super::history::{ENTRIES, Value};
-use untorn::coordinator::PublishedColumn;
-use untorn::record::Column;
+use untorn_core::coordinator::PublishedColumn;
+use untorn_core::record::Column;
 
 /// The columns of each layout. `was` is dropped; `empty` is added, NULL in existing rows, and
 /// dropped again; `new` has a default.

@@ -5,7 +5,7 @@ use super::world::World;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use untorn::source::SourceError;
+use untorn_api::source::SourceError;
 
 /// The time until which a connection is stalled. A wait may be canceled, and the next call resumes
 /// it.

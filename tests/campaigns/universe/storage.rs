@@ -7,8 +7,8 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
-use untorn::tablet::keys::KeyKind as Kept;
-use untorn::tablet::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
+use untorn_store::keys::KeyKind as Kept;
+use untorn_store::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 
 type UndoLog = Vec<(Space, Vec<u8>, Option<Bytes>)>;
 

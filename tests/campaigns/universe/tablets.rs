@@ -16,18 +16,18 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use untorn::coordinator::{Decided, Work};
-use untorn::record::{
-    Epoch, HybridTime, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId,
-};
-use untorn::tablet::engine::{Engine, TabletOptions, start};
-use untorn::tablet::keys::KeyKind as Kept;
-use untorn::tablet::store::Read;
-use untorn::tablet::{
+use untorn_api::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead,
     ProvisionalBatch, ReadPage, ReadRequest, RefusedWrite, Stored, StreamWatermark, TabletError,
     TabletLeader, TabletStats, TrimStep, Trimmed,
 };
+use untorn_core::coordinator::{Decided, Work};
+use untorn_core::record::{
+    Epoch, HybridTime, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId,
+};
+use untorn_store::engine::{Engine, TabletOptions, start};
+use untorn_store::keys::KeyKind as Kept;
+use untorn_store::store::Read;
 
 struct Running {
     engine: Engine<SimStore>,

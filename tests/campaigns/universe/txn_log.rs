@@ -8,9 +8,10 @@ use super::world::World;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex};
-use untorn::coordinator::Entry;
-use untorn::record::{Epoch, LogPosition};
-use untorn::txn_log::{LogError, LogRecord, MemoryLog, Opened, Snapshot, TransactionLog};
+use untorn_api::txn_log::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
+use untorn_core::coordinator::Entry;
+use untorn_core::record::{Epoch, LogPosition};
+use untorn_txn_log::MemoryLog;
 
 /// One node's handle to the log.
 #[derive(Clone)]

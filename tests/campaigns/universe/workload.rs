@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
-use untorn::record::{HybridTime, Record, SourceTransactionId};
+use untorn_core::record::{HybridTime, Record, SourceTransactionId};
 
 /// The source database.
 #[derive(Clone)]

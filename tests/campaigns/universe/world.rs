@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use untorn::record::HybridTime;
+use untorn_core::record::HybridTime;
 
 /// The wall clock at the start of every run, in microseconds.
 const EPOCH_MICROS: u64 = 1_700_000_000_000_000;

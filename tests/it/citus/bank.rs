@@ -1,8 +1,8 @@
 //! Checks on a daemon that the Citus tests share.
 
 use super::cluster::IDS;
-use crate::support::daemon::Daemon;
 use std::process::Output;
+use untorn_support::daemon::Daemon;
 
 /// Returns how many times untorn is killed under load (`UNTORN_KILLS`).
 pub fn kills() -> usize {

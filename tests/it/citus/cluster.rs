@@ -1,12 +1,12 @@
 //! A real or imitated Citus cluster of three nodes. The first is the coordinator. A node's index is
 //! its group ID.
 
-use crate::support::postgres::{Postgres, execute};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::sync::RwLock;
 use tokio_postgres::Client;
+use untorn_support::postgres::{Postgres, execute};
 
 pub const NODES: usize = 3;
 /// The number of rows in a table. Their IDs are less than this.

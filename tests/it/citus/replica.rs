@@ -6,9 +6,9 @@ use super::bank::{
     until_verified, watch,
 };
 use super::cluster::{Cluster, IDS};
-use crate::support::daemon::{Daemon, source_of};
-use crate::support::postgres::{Postgres, execute};
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, source_of};
+use untorn_support::postgres::{Postgres, execute};
 
 const TABLES: [&str; 3] = [
     "CREATE TABLE kinds (id int PRIMARY KEY, name text UNIQUE)",

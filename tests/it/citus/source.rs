@@ -5,13 +5,13 @@ use super::bank::{
     until_verified, watch,
 };
 use super::cluster::{Cluster, IDS, NODES};
-use crate::support::daemon::{Daemon, source_tablet};
-use crate::support::postgres::{Postgres, execute};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::postgres::{Postgres, execute};
 
 async fn bank(publishes: &str) -> Arc<Cluster> {
     let cluster = Cluster::start().await;

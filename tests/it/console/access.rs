@@ -2,11 +2,11 @@
 
 use super::http::post;
 use super::{Console, code};
-use crate::support::authority::{TestCa, write_atomically};
-use crate::support::daemon::Daemon;
 use postgres_protocol::password::scram_sha_256;
 use serde_json::json;
 use std::path::Path;
+use untorn_support::authority::{TestCa, write_atomically};
+use untorn_support::daemon::Daemon;
 
 const ACCESS: &str =
     "access = [{ identity = 'vera', role = 'viewer' }, { identity = 'otto', role = 'operator' },
@@ -120,7 +120,7 @@ async fn check_names_what_is_wrong_with_the_section() {
         assert!(errors.contains(&format!("console.{key}")), "{errors}");
     }
     assert!(!errors.contains("hunter2"), "{errors}");
-    let port = crate::support::daemon::free_port();
+    let port = untorn_support::daemon::free_port();
     let errors = errors_for(&format!("listen = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{port}'"));
     assert!(errors.contains("is console.listen's address, too"), "{errors}");
 }

@@ -4,7 +4,9 @@
 use super::Console;
 use super::raw::{Raw, bind, execute, message, packet, parse, query, run, startup, sync};
 use std::net::Shutdown;
-use untorn::limits::{CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX};
+use untorn_console::limits::{
+    CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX,
+};
 
 const STILL_USABLE: &[(&str, &str)] = &[("SELECT 1", "T (1) SELECT 1 <I>")];
 

@@ -2,12 +2,12 @@
 //! the daemon is killed.
 
 use super::Console;
-use crate::support::daemon::source_of;
-use crate::support::local::eventually;
-use crate::support::postgres::{Postgres, execute};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage};
+use untorn_support::daemon::source_of;
+use untorn_support::local::eventually;
+use untorn_support::postgres::{Postgres, execute};
 
 const ACCOUNTS: u64 = 20;
 

@@ -13,11 +13,11 @@ mod subscribe;
 mod tables;
 mod values;
 
-use crate::support::daemon::{Daemon, free_port};
-use crate::support::postgres::program;
 use raw::Raw;
 use std::process::Command;
 use tokio_postgres::{Client, NoTls};
+use untorn_support::daemon::{Daemon, free_port};
+use untorn_support::postgres::program;
 
 struct Console {
     daemon: Daemon,

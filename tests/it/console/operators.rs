@@ -1,9 +1,9 @@
 //! The views of the daemon's state, and the operator commands.
 
 use super::{Console, code};
-use crate::support::daemon::{Daemon, source_tablet};
-use crate::support::log_server::{LogKind, LogServer};
-use crate::support::postgres::{Postgres, execute};
+use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::log_server::{LogKind, LogServer};
+use untorn_support::postgres::{Postgres, execute};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again() {

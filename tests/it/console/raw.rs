@@ -1,9 +1,9 @@
 //! A wire-level client that sends arbitrary bytes and renders each received message as a short
 //! token.
 
-use crate::support::daemon::WAIT_TIMEOUT;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use untorn_support::daemon::WAIT_TIMEOUT;
 
 pub struct Raw {
     pub tcp: TcpStream,

@@ -2,7 +2,7 @@
 
 use super::Console;
 use super::raw::{bind, execute, message, parse, query, run};
-use crate::support::postgres::Postgres;
+use untorn_support::postgres::Postgres;
 
 /// Simple queries and their responses, which are the same as PostgreSQL's.
 const SIMPLE: &[(&str, &str)] = &[

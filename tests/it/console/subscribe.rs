@@ -3,9 +3,9 @@
 use super::Console;
 use super::http::{Socket, post};
 use super::raw::{Raw, query, run, sync};
-use crate::support::daemon::source_of;
-use crate::support::postgres::Postgres;
 use serde_json::json;
+use untorn_support::daemon::source_of;
+use untorn_support::postgres::Postgres;
 
 async fn replicating() -> (Console, Postgres) {
     let server = Postgres::start().await;

@@ -2,7 +2,7 @@
 
 use super::raw::{execute, message, query, run};
 use super::{Console, Raw, code};
-use crate::support::postgres::Postgres;
+use untorn_support::postgres::Postgres;
 
 const CREATE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 

@@ -1,8 +1,8 @@
 //! Compares binary formats and time zones with those of a PostgreSQL server.
 
-use crate::support::postgres::{Postgres, execute};
 use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
-use untorn::console::values::{Formats, RowEncoder, Style, Zone, binary, types};
+use untorn_console::values::{Formats, RowEncoder, Style, Zone, binary, types};
+use untorn_support::postgres::{Postgres, execute};
 
 const VALUES: &[(&str, &[&str])] = &[
     ("bool", &["t", "f"]),

@@ -2,10 +2,10 @@
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
-use crate::support::daemon::{binary, free_port};
-use crate::support::postgres::as_server;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use untorn_support::daemon::{binary, free_port};
+use untorn_support::postgres::as_server;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_wait_waits_for_a_recopy() {

@@ -1,11 +1,11 @@
 //! Compares every published table of the sources with the replica.
 
-use crate::support::compare;
-use crate::support::daemon::Daemon;
-use crate::support::postgres::{Postgres, execute};
-use crate::support::tables::source_rows;
 use std::collections::BTreeMap;
 use std::slice;
+use untorn_support::compare;
+use untorn_support::daemon::Daemon;
+use untorn_support::postgres::{Postgres, execute};
+use untorn_support::tables::source_rows;
 
 /// Returns one line for each table that differs. `replica` is `None` for an embedded replica.
 pub async fn differences(

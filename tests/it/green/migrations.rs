@@ -3,7 +3,7 @@
 use super::setup::{Replica, Setup};
 use super::site::{Site, until_true};
 use super::status::states_of;
-use crate::support::postgres::execute;
+use untorn_support::postgres::execute;
 
 /// Starts a site whose replica has these tables and creates later tables and columns itself.
 async fn running_site(replica: Replica, tables: &str, at_source: &str) -> Site {

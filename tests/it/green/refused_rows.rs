@@ -3,9 +3,9 @@
 use super::setup::{Replica, Setup};
 use super::site::{Site, until_true};
 use super::status::states_of;
-use crate::support::postgres::execute;
 use serde_json::Value;
 use std::time::Duration;
+use untorn_support::postgres::execute;
 
 /// Asserts that the remedy is not the failed statement: an operator who ran that would change rows
 /// without untorn's knowledge.

@@ -2,8 +2,8 @@
 
 use super::setup::{Replica, Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
-use crate::support::postgres::Postgres;
 use std::process::Command;
+use untorn_support::postgres::Postgres;
 
 /// Creates the site without starting its daemon.
 async fn new_site(replica: Replica) -> Site {

@@ -1,7 +1,7 @@
 //! The configuration of a test's daemon.
 
-use crate::support::daemon::source_tablet;
-use crate::support::postgres::Postgres;
+use untorn_support::daemon::source_tablet;
+use untorn_support::postgres::Postgres;
 
 pub const SOURCE_NAMES: [&str; 2] = ["shard-a", "shard-b"];
 pub const REPLICA_NAME: &str = "reports";

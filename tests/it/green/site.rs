@@ -3,11 +3,11 @@
 use super::equality::differences;
 use super::setup::{REPLICA_NAME, Replica, SOURCE_NAMES, Setup};
 use super::status::{assert_not_green, is_green, problems};
-use crate::support::daemon::Daemon;
-use crate::support::postgres::Postgres;
-use crate::support::remedy;
 use serde_json::Value;
 use std::time::{Duration, Instant};
+use untorn_support::daemon::Daemon;
+use untorn_support::postgres::Postgres;
+use untorn_support::remedy;
 
 /// Only limits how long a failing test runs.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -168,7 +168,7 @@ impl Site {
                 return value;
             }
             assert!(started_at.elapsed() < TIMEOUT, "never: {what}\n{}", self.status_text());
-            crate::support::pace::back_off(started_at, polled_at).await;
+            untorn_support::pace::back_off(started_at, polled_at).await;
         }
     }
 

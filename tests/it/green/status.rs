@@ -1,7 +1,7 @@
 //! Helpers that read the output of `status --format json`.
 
-use crate::support::remedy::is_actionable;
 use serde_json::Value;
+use untorn_support::remedy::is_actionable;
 
 pub fn problems(status: &Value) -> &[Value] {
     status["replication"]["troubles"].as_array().expect("a list of troubles")

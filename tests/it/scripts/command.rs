@@ -46,12 +46,12 @@
 
 use super::world::{Stream, World};
 use std::time::Duration;
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     Applied, ApplyingFact, CommitOrder, Fact, Fence, InvolvedStream, Involvement, NewTablets,
     Notice, PublishedColumn, PublishedTable, RelationInfo, Report, Scope, Settings, Subscription,
 };
-use untorn::limits::ENTRY_BYTES;
-use untorn::record::{
+use untorn_core::limits::ENTRY_BYTES;
+use untorn_core::record::{
     BranchId, Column, Epoch, HybridTime, LogPosition, Marker, OpId, SourceTabletId,
     SourceTransactionId,
 };

@@ -1,11 +1,11 @@
 //! Formats the lines of a trace, with names instead of IDs.
 
 use std::collections::BTreeMap;
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     CdcItem, Coordinator, CopyState, Entry, Item, Missing, Outcome, Output, ReadPoint, State,
     TableSwitch, Transaction, TransactionStatus, Work,
 };
-use untorn::record::{
+use untorn_core::record::{
     BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId,
 };
 

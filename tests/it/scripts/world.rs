@@ -2,11 +2,11 @@
 
 use super::trace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use untorn::coordinator::{
+use untorn_core::coordinator::{
     Coordinator, Decided, Dispute, Entry, Item, Output, Promise, ReadPoint, Refused, Settings,
     State, Work, invariants,
 };
-use untorn::record::{
+use untorn_core::record::{
     Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId,
 };
 

@@ -1,6 +1,5 @@
 //! Executes a single action and records it in the script.
 
-use super::super::support::postgres::execute;
 use super::failure::{Failure, Kind};
 use super::schedule::{Action, On};
 use super::source::Source;
@@ -8,6 +7,7 @@ use super::untorn::State;
 use super::world::{REPLICA, World, sessions};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
+use untorn_support::postgres::execute;
 
 /// The maximum number of sources at a time.
 const MAX_SOURCES: usize = 3;

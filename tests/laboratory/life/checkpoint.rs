@@ -1,7 +1,6 @@
 //! The oracle: a green status means that both sides are equal, and from any other status the
 //! printed remedies lead to green.
 
-use super::super::support::remedy::is_actionable;
 use super::failure::{Failure, Kind};
 use super::schedule::{On, Publication};
 use super::world::{REPLICA, World};
@@ -9,6 +8,7 @@ use super::{compare, released};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use untorn_support::remedy::is_actionable;
 
 /// The maximum number of distinct remedies at one checkpoint.
 const MAX_REMEDIES: usize = 40;

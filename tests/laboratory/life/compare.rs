@@ -3,12 +3,12 @@
 //! The replica's rows are read as JSON and converted to the source's row type by the source, so
 //! values are compared as SQL compares them, whatever types the replica has.
 
-use super::super::support::postgres::execute;
 use super::schema::IDS_PER_SOURCE;
 use super::world::{World, sessions};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::Client;
+use untorn_support::postgres::execute;
 
 /// Describes the first table that differs. The load must be paused.
 pub async fn difference(world: &World) -> Option<String> {

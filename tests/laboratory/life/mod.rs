@@ -23,11 +23,11 @@ mod source;
 mod untorn;
 mod world;
 
-use super::report::{Options, Report};
 use super::trial::Counts;
 use checkpoint::Timeouts;
 use failure::Failure;
 use schedule::Schedule;
+use untorn_report::{Options, Report};
 
 /// The number of scenarios in CI: one for each kind of replica.
 const SCENARIOS: u64 = 3;

@@ -1,11 +1,11 @@
 //! One source server, and the operations on it.
 
-use super::super::support::postgres::{Postgres, program};
 use super::schedule::Publication;
 use super::schema;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
+use untorn_support::postgres::{Postgres, program};
 
 /// Minimal settings, because a scenario starts many servers and copies their directories.
 const SETTINGS: [&str; 3] = ["timezone=UTC", "shared_buffers=16MB", "autovacuum=off"];

@@ -1,11 +1,11 @@
 //! The program under test: its daemon, and its commands.
 
-use super::super::support::daemon::{Daemon, binary_path};
-use super::super::support::postgres::Postgres;
-use super::super::support::remedy;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
+use untorn_support::daemon::{Daemon, binary_path};
+use untorn_support::postgres::Postgres;
+use untorn_support::remedy;
 
 /// The environment variable that names a build to test instead of the campaign's own.
 const PROGRAM: &str = "UNTORN_PROGRAM";

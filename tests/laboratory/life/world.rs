@@ -1,6 +1,5 @@
 //! The servers and the daemon of one scenario, and the record of what was done to them.
 
-use super::super::support::postgres::Postgres;
 use super::super::trial::{Counts, count};
 use super::failure::{Failure, Kind};
 use super::load::Load;
@@ -9,6 +8,7 @@ use super::schema;
 use super::source::{self, Source};
 use super::untorn::{State, Untorn};
 use tokio_postgres::Client;
+use untorn_support::postgres::Postgres;
 
 /// The name of a PostgreSQL replica's server in the configuration.
 pub const REPLICA: &str = "replica";

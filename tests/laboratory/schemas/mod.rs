@@ -9,8 +9,6 @@ mod shrink;
 mod sql;
 mod types;
 
-use super::report::{Options, Report};
-use super::support::ends::{Kind, Outcome, ReplicaResult, ServerPair};
 use futures::future::BoxFuture;
 use model::Element;
 use std::collections::BTreeMap;
@@ -18,6 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinSet;
+use untorn_report::{Options, Report};
+use untorn_support::ends::{Kind, Outcome, ReplicaResult, ServerPair};
 
 /// Cases in CI.
 const CASES: u64 = 30;

@@ -1,11 +1,11 @@
 //! Translates a case into SQL.
 
-use super::super::support::script::{Action, Script};
 use super::model::{
     Change, Column, Element, Ending, Form, Id, Identity, Operation, RowSubset, Side, Table,
 };
 use super::types::SCHEMA;
 use std::collections::{BTreeMap, BTreeSet};
+use untorn_support::script::{Action, Script};
 
 /// The row numbers at which range partitions end.
 const BOUNDS: [u32; 2] = [20, 100_000];

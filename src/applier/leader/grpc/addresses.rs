@@ -1,14 +1,15 @@
 //! The candidate addresses of the transaction leader, and which of them currently leads.
 
-use crate::access::{Address, BadAddress};
-use crate::limits::{GRPC_MESSAGE_BYTES_MAX, HEARTBEAT_EVERY, LEADER_LOOKUP_AFTER, LOG_LOST_AFTER};
-use crate::proto::transaction::GetTransactionRecordRequest;
-use crate::proto::transaction::transaction_service_client::TransactionServiceClient;
+use crate::limits::{LEADER_LOOKUP_AFTER, LOG_LOST_AFTER};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
+use untorn_api::access::{Address, BadAddress};
+use untorn_api::limits::{GRPC_MESSAGE_BYTES_MAX, HEARTBEAT_EVERY};
+use untorn_api::proto::transaction::GetTransactionRecordRequest;
+use untorn_api::proto::transaction::transaction_service_client::TransactionServiceClient;
 
 #[derive(Debug)]
 pub(super) struct LeaderAddress {

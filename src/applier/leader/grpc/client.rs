@@ -1,27 +1,27 @@
 //! The client: a [`TransactionLeader`] that runs in another process.
 
-use super::super::contract::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
-    Reported, StreamOpened, StreamState, TransactionLeader,
-};
 use super::addresses::LeaderAddresses;
-use super::convert::{decoded, encoded};
 use super::error::from_status;
-use crate::access::{Address, BadAddress};
-use crate::coordinator::{Notice, NoticeResult, PublishedTable, RelationInfo, Report};
-use crate::limits::CALL_MS;
-use crate::proto::transaction as pb;
-use crate::proto::transaction::transaction_service_client::TransactionServiceClient;
-use crate::proto::transport::complete_response;
-use crate::record::{
-    Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
-};
 use async_trait::async_trait;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
+use untorn_api::access::{Address, BadAddress};
+use untorn_api::leader::{
+    CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
+    Reported, StreamOpened, StreamState, TransactionLeader,
+};
+use untorn_api::limits::CALL_MS;
+use untorn_api::proto::convert::leader::{decoded, encoded};
+use untorn_api::proto::transaction as pb;
+use untorn_api::proto::transaction::transaction_service_client::TransactionServiceClient;
+use untorn_api::proto::transport::complete_response;
+use untorn_core::coordinator::{Notice, NoticeResult, PublishedTable, RelationInfo, Report};
+use untorn_core::record::{
+    Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId,
+};
 
 /// A client of the transaction leader at one of several addresses. It connects on the first call
 /// and reconnects as needed. Every call has a deadline of [`CALL_MS`].

@@ -1,13 +1,13 @@
 //! Converts [`LeaderError`] to a gRPC status and back. The error itself is carried in the status's
 //! binary details.
 
-use super::super::contract::LeaderError;
-use crate::proto::transaction as pb;
-use crate::proto::transaction::leader_error::Error;
-use crate::proto::transport::describe;
-use crate::proto::wire::Malformed;
 use prost::Message;
 use tonic::{Code, Status};
+use untorn_api::leader::LeaderError;
+use untorn_api::proto::convert::Malformed;
+use untorn_api::proto::transaction as pb;
+use untorn_api::proto::transaction::leader_error::Error;
+use untorn_api::proto::transport::describe;
 
 /// Returns the status that carries this error. Its code is for clients that do not decode the
 /// details.

@@ -1,9 +1,8 @@
 //! The transaction leader over gRPC, for pullers in separate processes: the service that serves a
-//! [`TransactionLeader`](super::TransactionLeader), and the client that implements one.
+//! [`TransactionLeader`](untorn_api::leader::TransactionLeader), and the client that implements one.
 
 mod addresses;
 mod client;
-mod convert;
 mod error;
 mod order;
 mod service;

@@ -4,15 +4,15 @@
 //! task, so they can overtake each other. Each report names the position that it follows, and waits
 //! here until its predecessor has been submitted.
 
-use super::super::contract::{LeaderError, Reported, TransactionLeader};
-use crate::coordinator::Report;
 use crate::limits::REPORT_ORDER_MS;
-use crate::record::{Epoch, OpId, SourceTabletId};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
+use untorn_api::leader::{LeaderError, Reported, TransactionLeader};
+use untorn_core::coordinator::Report;
+use untorn_core::record::{Epoch, OpId, SourceTabletId};
 
 /// For each stream that was opened here: its puller's epoch, and the position up to which reports
 /// have been submitted.

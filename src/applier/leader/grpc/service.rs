@@ -1,23 +1,23 @@
 //! The transaction leader's gRPC service.
 
-use super::super::contract::{
-    CopyFinished, CreatedSlot, LeaderError, LeftOut, OpenStreamRequest, PullerId, TransactionLeader,
-};
-use super::convert::{decoded, encoded};
 use super::error::{malformed, to_status};
 use super::order::ReportOrder;
-use crate::coordinator::{PublishedColumn, PublishedTable, RelationInfo};
-use crate::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::proto::tablet::TableSchema;
-use crate::proto::transaction as pb;
-use crate::proto::transaction::transaction_service_server::{
-    TransactionService, TransactionServiceServer,
-};
-use crate::proto::wire::{op_id, required};
-use crate::record::{Column, Epoch, HybridTime, SourceTabletId, TableId, TransactionId};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
+use untorn_api::leader::{
+    CopyFinished, CreatedSlot, LeaderError, LeftOut, OpenStreamRequest, PullerId, TransactionLeader,
+};
+use untorn_api::limits::GRPC_MESSAGE_BYTES_MAX;
+use untorn_api::proto::convert::leader::{decoded, encoded};
+use untorn_api::proto::convert::{op_id, required};
+use untorn_api::proto::tablet::TableSchema;
+use untorn_api::proto::transaction as pb;
+use untorn_api::proto::transaction::transaction_service_server::{
+    TransactionService, TransactionServiceServer,
+};
+use untorn_core::coordinator::{PublishedColumn, PublishedTable, RelationInfo};
+use untorn_core::record::{Column, Epoch, HybridTime, SourceTabletId, TableId, TransactionId};
 
 /// A process's transaction leader; `None` while the process is a standby.
 pub type CurrentLeader = watch::Receiver<Option<Arc<dyn TransactionLeader>>>;

@@ -1,22 +1,7 @@
 //! Tests that a leader behaves the same through the service and its client, errors included.
 
-use super::super::contract::{
-    CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported,
-    StreamOpened, StreamState, TransactionLeader,
-};
-use super::convert::{decoded, encoded};
 use super::error::from_status;
 use super::{GrpcLeader, ReportOrder, transaction_service};
-use crate::coordinator::{
-    CommitOrder, Fact, MappedTablet, PublishedColumn, PublishedTable, RelationInfo, Report,
-    TabletMap,
-};
-use crate::proto::transaction as pb;
-use crate::record::{
-    Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
-    TableSchema, TransactionId,
-};
-use crate::source::{OpenBranch, Resume};
 use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -28,6 +13,21 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Status};
+use untorn_api::leader::{
+    CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported,
+    StreamOpened, StreamState, TransactionLeader,
+};
+use untorn_api::proto::convert::leader::{decoded, encoded};
+use untorn_api::proto::transaction as pb;
+use untorn_api::source::{OpenBranch, Resume};
+use untorn_core::coordinator::{
+    CommitOrder, Fact, MappedTablet, PublishedColumn, PublishedTable, RelationInfo, Report,
+    TabletMap,
+};
+use untorn_core::record::{
+    Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
+    TableSchema, TransactionId,
+};
 
 /// Returns fixed responses, and records the calls that it receives.
 #[derive(Default)]
@@ -101,7 +101,7 @@ fn directives() -> Directives {
     Directives {
         pause_for: Some("replica-2".to_owned()),
         check_running,
-        terms: crate::coordinator::StreamTerms {
+        terms: untorn_core::coordinator::StreamTerms {
             adopted: vec!["child".into()],
             ..Default::default()
         },
@@ -206,7 +206,7 @@ impl TransactionLeader for MockLeader {
 async fn behind_grpc(leader: Arc<MockLeader>) -> GrpcLeader {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let server = crate::proto::transport::server().add_service(transaction_service(leader));
+    let server = untorn_api::proto::transport::server().add_service(transaction_service(leader));
     tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
     GrpcLeader::new(&url).unwrap()
 }

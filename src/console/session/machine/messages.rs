@@ -1,6 +1,6 @@
 //! The errors and warnings that the state machine reports to a client.
 
-use crate::console::error::SqlError;
+use crate::error::SqlError;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {

@@ -1,13 +1,13 @@
 //! Binds calls of scalar, aggregate, window and set-returning functions.
 
 use super::{Binder, Output};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, too_complex, unsupported};
-use crate::console::sql::expr::{Expr, Op};
-use crate::console::sql::functions::{AggregateKind, Body, Overload, is_known, resolve};
-use crate::console::sql::plan::{Aggregate, SetCall, SortKey, Window};
-use crate::console::sql::syntax::{self, Call, Frame, Order, Term};
-use crate::console::sql::types::{
+use crate::error::Result;
+use crate::sql::errors::{fail, too_complex, unsupported};
+use crate::sql::expr::{Expr, Op};
+use crate::sql::functions::{AggregateKind, Body, Overload, is_known, resolve};
+use crate::sql::plan::{Aggregate, SetCall, SortKey, Window};
+use crate::sql::syntax::{self, Call, Frame, Order, Term};
+use crate::sql::types::{
     BOOL, DATE, FLOAT4, INT4, NAME, RECORD, TEXT, TIMESTAMP, Type, Value, order,
 };
 use std::cmp::Ordering;

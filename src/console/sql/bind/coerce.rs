@@ -2,12 +2,12 @@
 //! are inferred.
 
 use super::Binder;
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::expr::{Expr, Op};
-use crate::console::sql::syntax::Term;
-use crate::console::sql::types::cast::{Coercion, cast, coercion, common, is_binary_coercible};
-use crate::console::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::expr::{Expr, Op};
+use crate::sql::syntax::Term;
+use crate::sql::types::cast::{Coercion, cast, coercion, common, is_binary_coercible};
+use crate::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
 
 pub fn common_type(construct: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
     common(types).or_else(|[first, second]| {

@@ -2,13 +2,13 @@
 
 use super::Binder;
 use super::terms::{array_of, subquery};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::expr::{Comparison, Expr, Op, SubqueryKind};
-use crate::console::sql::plan::{Node, Plan};
-use crate::console::sql::syntax::Term;
-use crate::console::sql::types::cast::common;
-use crate::console::sql::types::{
+use crate::error::Result;
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::expr::{Comparison, Expr, Op, SubqueryKind};
+use crate::sql::plan::{Node, Plan};
+use crate::sql::syntax::Term;
+use crate::sql::types::cast::common;
+use crate::sql::types::{
     BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, TEXT, Type, UNKNOWN, VARCHAR, Value, order,
 };
 use std::sync::Arc;

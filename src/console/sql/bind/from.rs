@@ -2,13 +2,13 @@
 
 use super::scope::{Relation, Scope, named};
 use super::{Binder, Output};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::catalog;
-use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, Expr, Op};
-use crate::console::sql::plan::{Node, Plan, Scan};
-use crate::console::sql::syntax::{Alias, Call, JoinKind, JoinOn, Name, Source};
-use crate::console::sql::types::INT8;
+use crate::error::{Result, SqlError};
+use crate::sql::catalog;
+use crate::sql::errors::fail;
+use crate::sql::expr::{Column, Expr, Op};
+use crate::sql::plan::{Node, Plan, Scan};
+use crate::sql::syntax::{Alias, Call, JoinKind, JoinOn, Name, Source};
+use crate::sql::types::INT8;
 
 /// The conditions and merged columns that a join derives from its `USING` columns.
 #[derive(Default)]

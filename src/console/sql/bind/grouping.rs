@@ -3,10 +3,10 @@
 use super::Binder;
 use super::calls::group_key;
 use super::scope::Scope;
-use crate::console::error::Result;
-use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, ColumnIds, Expr};
-use crate::console::sql::plan::{Node, Plan};
+use crate::error::Result;
+use crate::sql::errors::fail;
+use crate::sql::expr::{Column, ColumnIds, Expr};
+use crate::sql::plan::{Node, Plan};
 
 pub struct Grouping {
     /// The group keys that are not plain columns.

@@ -4,14 +4,14 @@ use super::calls::{group_key, sort_key};
 use super::coerce::{common_modifier, common_type};
 use super::scope::Relation;
 use super::{Binder, Bound, Output};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::expr::{Column, Expr, Op};
-use crate::console::sql::functions::AggregateKind;
-use crate::console::sql::plan::{Aggregate, Node, Plan};
-use crate::console::sql::syntax::{self, Body, Name, Order, Query, SetOperation, Term};
-use crate::console::sql::types::{BOOL, INT8, TEXT, Value};
+use crate::error::Result;
 use crate::limits::SQL_COLUMNS_MAX;
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::expr::{Column, Expr, Op};
+use crate::sql::functions::AggregateKind;
+use crate::sql::plan::{Aggregate, Node, Plan};
+use crate::sql::syntax::{self, Body, Name, Order, Query, SetOperation, Term};
+use crate::sql::types::{BOOL, INT8, TEXT, Value};
 use std::sync::Arc;
 
 /// A common table expression from a `WITH` clause. It is planned again at each reference.

@@ -1,10 +1,10 @@
 //! Scopes: the names that are visible to an expression.
 
 use super::{Binder, Output};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::expr::{Column, Expr};
-use crate::console::sql::syntax::{Alias, Name};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::expr::{Column, Expr};
+use crate::sql::syntax::{Alias, Name};
 
 #[derive(Clone)]
 pub struct Relation {

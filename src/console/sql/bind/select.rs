@@ -3,13 +3,13 @@
 use super::calls::{group_key, sort_key};
 use super::scope::{Scope, named};
 use super::{Binder, Bound, Collected, Output};
-use crate::console::error::Result;
-use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, Expr, SubqueryKind};
-use crate::console::sql::plan::{Node, Plan, SortKey};
-use crate::console::sql::syntax::{Order, Select, Target, Term};
-use crate::console::sql::types::{BOOL, TEXT, UNKNOWN};
+use crate::error::Result;
 use crate::limits::SQL_COLUMNS_MAX;
+use crate::sql::errors::fail;
+use crate::sql::expr::{Column, Expr, SubqueryKind};
+use crate::sql::plan::{Node, Plan, SortKey};
+use crate::sql::syntax::{Order, Select, Target, Term};
+use crate::sql::types::{BOOL, TEXT, UNKNOWN};
 
 /// The clauses that are evaluated for each row or group.
 struct Lists {

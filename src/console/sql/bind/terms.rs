@@ -1,14 +1,14 @@
 //! Binds expressions.
 
 use super::{Binder, Bound, Output};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::expr::{Expr, Op, Subquery, SubqueryKind};
-use crate::console::sql::optimize::optimize;
-use crate::console::sql::plan::Plan;
-use crate::console::sql::syntax::{Query, Term, TypeName};
-use crate::console::sql::types::numeric::Numeric;
-use crate::console::sql::types::{BOOL, INT4, INT8, NUMERIC, TEXT, Type, UNKNOWN, Value, modifier};
+use crate::error::Result;
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::expr::{Expr, Op, Subquery, SubqueryKind};
+use crate::sql::optimize::optimize;
+use crate::sql::plan::Plan;
+use crate::sql::syntax::{Query, Term, TypeName};
+use crate::sql::types::numeric::Numeric;
+use crate::sql::types::{BOOL, INT4, INT8, NUMERIC, TEXT, Type, UNKNOWN, Value, modifier};
 use std::sync::Arc;
 
 /// The supported collations, all of which sort by bytes.

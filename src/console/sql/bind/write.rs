@@ -2,18 +2,18 @@
 
 use super::scope::{Relation, Scope};
 use super::{Binder, Bound, Output};
-use crate::console::database::Table;
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::catalog::Origin;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::expr::{Column, Expr, Op};
-use crate::console::sql::plan::{Node, Plan, Scan};
-use crate::console::sql::sequence::{Numbering, Sequence};
-use crate::console::sql::syntax::{
+use crate::database::Table;
+use crate::error::{Result, SqlError};
+use crate::sql::catalog::Origin;
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::expr::{Column, Expr, Op};
+use crate::sql::plan::{Node, Plan, Scan};
+use crate::sql::sequence::{Numbering, Sequence};
+use crate::sql::syntax::{
     Action, Body, Conflict, JoinKind, Query, Source, Term, Write, parse_expression,
 };
-use crate::console::sql::types::cast::Coercion;
-use crate::console::sql::types::{TEXT, Type, Value};
+use crate::sql::types::cast::Coercion;
+use crate::sql::types::{TEXT, Type, Value};
 use std::sync::Arc;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -12,9 +12,9 @@ use super::syntax::{Name, parse_name, parse_type};
 use super::types::{
     FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
 };
-use crate::console::database::{Table, TableColumn};
-use crate::console::engine::{Context, View};
-use crate::console::error::{Result, SqlError};
+use crate::database::{Table, TableColumn};
+use crate::engine::{Context, View};
+use crate::error::{Result, SqlError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 pub use system::System;

@@ -1,8 +1,8 @@
 //! The rows of `pg_catalog`.
 
 use super::{Attribute, Catalog, FOREIGN_OID, Origin, PROCEDURES, Relation};
-use crate::console::sql::sequence::Numbering;
-use crate::console::sql::types::{NAME, NUMERIC, Type};
+use crate::sql::sequence::Numbering;
+use crate::sql::types::{NAME, NUMERIC, Type};
 
 /// A row, as column names with values in text format.
 pub(super) type Row = Vec<(&'static str, String)>;

@@ -2,9 +2,9 @@
 
 use super::rows::{Row, row};
 use super::{Attribute, Catalog, Origin, PG_CATALOG, Relation};
-use crate::console::sql::sequence::Numbering;
-use crate::console::sql::types::modifier::precision_and_scale;
-use crate::console::sql::types::{
+use crate::sql::sequence::Numbering;
+use crate::sql::types::modifier::precision_and_scale;
+use crate::sql::types::{
     BPCHAR, DATE, FLOAT4, FLOAT8, INT2, INT4, INT8, INTERVAL, NUMERIC, TEXT, TIME, TIMESTAMP,
     TIMESTAMPTZ, VARCHAR,
 };

@@ -2,7 +2,7 @@
 
 use super::rows::Row;
 use super::{Catalog, INFORMATION_SCHEMA, PG_CATALOG, rows, standard};
-use crate::console::sql::types::{CHAR, Storage, TEXT, Type};
+use crate::sql::types::{CHAR, Storage, TEXT, Type};
 
 pub struct System {
     pub name: &'static str,

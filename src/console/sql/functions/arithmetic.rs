@@ -2,12 +2,13 @@
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
-use crate::console::error::Result;
-use crate::console::sql::errors::{division_by_zero, fail};
-use crate::console::sql::types::cast::checked_float;
-use crate::console::sql::types::numeric::{Numeric, Rounding};
-use crate::console::sql::types::text_form::checked_integer;
-use crate::console::sql::types::{INT4, Value};
+use crate::error::Result;
+use crate::sql::errors::{division_by_zero, fail};
+use crate::sql::types::cast::checked_float;
+use crate::sql::types::interval::SqlInterval;
+use crate::sql::types::numeric::{Numeric, Rounding};
+use crate::sql::types::text_form::checked_integer;
+use crate::sql::types::{INT4, Value};
 
 const INTEGERS: &str = "int2,int2>int2 int4,int4>int4 int8,int8>int8";
 const FLOATS: &str =

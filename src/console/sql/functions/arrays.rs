@@ -3,11 +3,11 @@
 use super::Body::{NonStrict, Set, Strict};
 use super::strings::joined;
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::console::error::Result;
-use crate::console::sql::types::array::{Array, too_large};
-use crate::console::sql::types::{TEXT, Value, order};
-use crate::limits::ARRAY_ELEMENTS_MAX;
+use crate::error::Result;
+use crate::sql::types::array::{Array, too_large};
+use crate::sql::types::{TEXT, Value, order};
 use std::collections::HashSet;
+use untorn_core::limits::ARRAY_ELEMENTS_MAX;
 
 const BOUND: &str = "anyarray,int4>int4";
 const PAIR: &str = "anyarray,anyarray>bool";

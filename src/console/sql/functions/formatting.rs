@@ -3,10 +3,10 @@
 use super::Body::{Strict, Unsupported};
 use super::time::date_field;
 use super::{Call, Entry, ok};
-use crate::console::error::Result;
-use crate::console::sql::errors::unsupported;
-use crate::console::sql::types::Value;
-use crate::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_offset};
+use crate::error::Result;
+use crate::sql::errors::unsupported;
+use crate::sql::types::Value;
+use untorn_core::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_offset};
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("to_char", "timestamp,text>text timestamptz,text>text", Strict(to_char)),

@@ -2,12 +2,12 @@
 
 use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::console::error::Result;
-use crate::console::sql::errors::fail;
-use crate::console::sql::types::array::Array;
-use crate::console::sql::types::json::{self, Json};
-use crate::console::sql::types::text_form::parse;
-use crate::console::sql::types::{TEXT, Value};
+use crate::error::Result;
+use crate::sql::errors::fail;
+use crate::sql::types::array::Array;
+use crate::sql::types::json::{self, Json};
+use crate::sql::types::text_form::parse;
+use crate::sql::types::{TEXT, Value};
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("->", "json,text>json json,int4>json jsonb,text>jsonb jsonb,int4>jsonb", Strict(step)),

@@ -19,8 +19,8 @@ use super::sequence::Sequences;
 use super::types::zone::Zone;
 use super::types::{Type, Value};
 use super::worker::Worker;
-use crate::console::engine::Context;
-use crate::console::error::Result;
+use crate::engine::Context;
+use crate::error::Result;
 pub use aggregates::{AggregateKind, WindowFunction};
 pub use resolve::{is_known, resolve};
 use std::sync::atomic::AtomicI64;
@@ -40,7 +40,7 @@ pub struct Caller {
 
 impl Caller {
     pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>, sequences: Arc<Sequences>) -> Self {
-        let (zone, started_at_micros) = (Zone::of(&*context), crate::console::now_micros());
+        let (zone, started_at_micros) = (Zone::of(&*context), crate::now_micros());
         Self {
             context,
             worker,

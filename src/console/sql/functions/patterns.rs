@@ -4,10 +4,10 @@
 use super::Body::Strict;
 use super::strings::{check_size, lower};
 use super::{Call, Entry, ok};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::types::Value;
+use crate::error::{Result, SqlError};
 use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERNS_MAX};
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::types::Value;
 use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 use std::collections::HashMap;

@@ -1,12 +1,10 @@
 //! Overload resolution by PostgreSQL's rules ("Type Conversion" in its manual).
 
 use super::{Body, ENTRIES, Overload};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::unsupported;
-use crate::console::sql::types::cast::{common, is_implicit};
-use crate::console::sql::types::{
-    ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN,
-};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::unsupported;
+use crate::sql::types::cast::{common, is_implicit};
+use crate::sql::types::{ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN};
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;
 

@@ -2,13 +2,13 @@
 
 use super::Body::{Strict, Volatile};
 use super::{Call, Caller, Entry, ok};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::catalog::{self, Origin};
-use crate::console::sql::errors::fail;
-use crate::console::sql::sequence::Sequence;
-use crate::console::sql::syntax::keywords::quoted;
-use crate::console::sql::syntax::parse_name;
-use crate::console::sql::types::Value;
+use crate::error::{Result, SqlError};
+use crate::sql::catalog::{self, Origin};
+use crate::sql::errors::fail;
+use crate::sql::sequence::Sequence;
+use crate::sql::syntax::keywords::quoted;
+use crate::sql::syntax::parse_name;
+use crate::sql::types::Value;
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("nextval", "text>int8", Volatile(next)),

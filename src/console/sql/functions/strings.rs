@@ -2,13 +2,13 @@
 
 use super::Body::{NonStrict, Strict, Unsupported};
 use super::{Call, Entry, ok};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::syntax::keywords::quoted;
-use crate::console::sql::types::{Type, Value};
+use crate::error::Result;
 use crate::limits::SQL_VALUE_BYTES_MAX;
-use crate::pg_text::scalar::hex;
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::syntax::keywords::quoted;
+use crate::sql::types::{Type, Value};
 use md5::{Digest, Md5};
+use untorn_core::pg_text::scalar::hex;
 
 const TRIMMED: &str = "text>text text,text>text";
 const PADDED: &str = "text,int4>text text,int4,text>text";

@@ -2,16 +2,16 @@
 
 use super::Body::{NonStrict, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::catalog::{Origin, Relation};
-use crate::console::sql::errors::fail;
-use crate::console::sql::syntax::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
-use crate::console::sql::syntax::parse_name;
-use crate::console::sql::types::array::Array;
-use crate::console::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
-use crate::pg_text::scalar::print_uuid;
+use crate::error::{Result, SqlError};
+use crate::sql::catalog::{Origin, Relation};
+use crate::sql::errors::fail;
+use crate::sql::syntax::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
+use crate::sql::syntax::parse_name;
+use crate::sql::types::array::Array;
+use crate::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
 use rand::{Rng, SeedableRng};
 use std::cell::RefCell;
+use untorn_core::pg_text::scalar::print_uuid;
 
 const PRIVILEGES: &str = "text,text>bool oid,text>bool name,text,text>bool name,oid,text>bool";
 const COLUMN_PRIVILEGES: &str =

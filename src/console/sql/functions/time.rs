@@ -2,18 +2,16 @@
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
-use crate::console::error::Result;
-use crate::console::sql::errors::{division_by_zero, fail, unsupported};
-use crate::console::sql::types::calendar::{
+use crate::error::Result;
+use crate::sql::errors::{division_by_zero, fail, unsupported};
+use crate::sql::types::calendar::{
     self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow,
 };
-use crate::console::sql::types::cast::cast;
-use crate::console::sql::types::interval::{Interval, micros_of, unit};
-use crate::console::sql::types::numeric::Numeric;
-use crate::console::sql::types::zone::Zone;
-use crate::console::sql::types::{
-    DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value,
-};
+use crate::sql::types::cast::cast;
+use crate::sql::types::interval::{Interval, SqlInterval, micros_of, unit};
+use crate::sql::types::numeric::Numeric;
+use crate::sql::types::zone::Zone;
+use crate::sql::types::{DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 
 const PLUS_INTERVAL: &str = "timestamp,interval>timestamp timestamptz,interval>timestamptz \
      date,interval>timestamp time,interval>time";
@@ -75,7 +73,7 @@ pub(super) const ENTRIES: &[Entry] = &[
         ">timestamptz",
         Strict(|call| ok(since_2000(call.caller.started_at_micros))),
     ),
-    ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(crate::console::now_micros())))),
+    ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(crate::now_micros())))),
     ("extract", EXTRACTED, Strict(extract)),
     ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8, Zone::default()))),
     ("date_part", "text,date>float8", Strict(date_part)),

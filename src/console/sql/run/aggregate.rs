@@ -3,17 +3,18 @@
 use super::evaluate::{Arguments, Row};
 use super::memory::Budget;
 use super::repeated::key_bytes;
-use crate::console::error::Result;
-use crate::console::sql::errors::fail;
-use crate::console::sql::functions::AggregateKind;
-use crate::console::sql::plan::{Aggregate, SortKey};
-use crate::console::sql::types::array::print_element;
-use crate::console::sql::types::cast::checked_float;
-use crate::console::sql::types::numeric::Numeric;
-use crate::console::sql::types::text_form::{checked_integer, parse};
-use crate::console::sql::types::zone::Zone;
-use crate::console::sql::types::{INT8, Type, Value, json, order};
+use crate::error::Result;
 use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::sql::errors::fail;
+use crate::sql::functions::AggregateKind;
+use crate::sql::plan::{Aggregate, SortKey};
+use crate::sql::types::array::print_element;
+use crate::sql::types::cast::checked_float;
+use crate::sql::types::interval::SqlInterval;
+use crate::sql::types::numeric::Numeric;
+use crate::sql::types::text_form::{checked_integer, parse};
+use crate::sql::types::zone::Zone;
+use crate::sql::types::{INT8, Type, Value, json, order};
 use std::cmp::Ordering;
 use std::collections::HashSet;
 

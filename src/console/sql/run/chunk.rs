@@ -1,13 +1,13 @@
 //! Chunks: batches of rows, stored as Arrow columns.
 
 use super::memory::Budget;
-use crate::console::database::Values;
-use crate::console::error::Result;
-use crate::console::sql::errors::internal;
-use crate::console::sql::expr::Column;
-use crate::console::sql::types::text_form::{print, read};
-use crate::console::sql::types::{Storage, Type, Value};
+use crate::database::Values;
+use crate::error::Result;
 use crate::limits::{SQL_CHUNK_BYTES, SQL_CHUNK_ROWS};
+use crate::sql::errors::internal;
+use crate::sql::expr::Column;
+use crate::sql::types::text_form::{print, read};
+use crate::sql::types::{Storage, Type, Value};
 use arrow::array::{
     Array, ArrayRef, AsArray, BooleanBuilder, Float64Builder, Int64Builder, LargeStringBuilder,
     UInt32Array,

@@ -4,12 +4,12 @@
 use super::aggregate::State;
 use super::evaluate::Row;
 use super::{Chunk, Env};
-use crate::console::error::Result;
-use crate::console::sql::expr::{Expr, Op};
-use crate::console::sql::functions::AggregateKind;
-use crate::console::sql::plan::Aggregate;
-use crate::console::sql::types::numeric::Numeric;
-use crate::console::sql::types::{NUMERIC, Value};
+use crate::error::Result;
+use crate::sql::expr::{Expr, Op};
+use crate::sql::functions::AggregateKind;
+use crate::sql::plan::Aggregate;
+use crate::sql::types::numeric::Numeric;
+use crate::sql::types::{NUMERIC, Value};
 use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::Int64Type;
 

@@ -2,15 +2,15 @@
 
 use super::chunk::value_at;
 use super::{Chunk, Env};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, internal};
-use crate::console::sql::expr::{ColumnIds, Comparison, Expr, Op, Subquery, SubqueryKind};
-use crate::console::sql::functions::{Body, Call, Overload};
-use crate::console::sql::types::array::Array;
-use crate::console::sql::types::cast::cast;
-use crate::console::sql::types::zone::Zone;
-use crate::console::sql::types::{Type, Value, modifier, order};
+use crate::error::Result;
 use crate::limits::{SQL_CHUNK_BYTES, SQL_VALUE_BYTES_MAX};
+use crate::sql::errors::{fail, internal};
+use crate::sql::expr::{ColumnIds, Comparison, Expr, Op, Subquery, SubqueryKind};
+use crate::sql::functions::{Body, Call, Overload};
+use crate::sql::types::array::Array;
+use crate::sql::types::cast::cast;
+use crate::sql::types::zone::Zone;
+use crate::sql::types::{Type, Value, modifier, order};
 use smallvec::SmallVec;
 use std::cmp::Ordering;
 use std::collections::HashSet;

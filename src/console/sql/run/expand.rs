@@ -2,11 +2,11 @@
 
 use super::evaluate::Row;
 use super::{Chunk, Chunks, Env};
-use crate::console::error::Result;
-use crate::console::sql::expr::Column;
-use crate::console::sql::functions::{Body, Call, Rows};
-use crate::console::sql::plan::SetCall;
-use crate::console::sql::types::Value;
+use crate::error::Result;
+use crate::sql::expr::Column;
+use crate::sql::functions::{Body, Call, Rows};
+use crate::sql::plan::SetCall;
+use crate::sql::types::Value;
 
 struct Expansion {
     env: Env,

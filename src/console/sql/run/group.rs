@@ -5,10 +5,10 @@ use super::evaluate::Row;
 use super::memory::{Budget, ChunkBuffer};
 use super::operators::schema;
 use super::{Chunk, Chunks, Env, columnwise};
-use crate::console::error::Result;
-use crate::console::sql::errors::internal;
-use crate::console::sql::expr::{Column, Expr};
-use crate::console::sql::plan::Aggregate;
+use crate::error::Result;
+use crate::sql::errors::internal;
+use crate::sql::expr::{Column, Expr};
+use crate::sql::plan::Aggregate;
 use datafusion_physical_plan::aggregates::group_values::{GroupValues, new_group_values};
 use datafusion_physical_plan::aggregates::order::GroupOrdering;
 

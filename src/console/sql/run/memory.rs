@@ -1,9 +1,9 @@
 //! The memory pool that all statements share. Nothing spills to disk.
 
 use super::{Chunk, Chunks};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::internal;
+use crate::error::{Result, SqlError};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_UNCOUNTED_BYTES};
+use crate::sql::errors::internal;
 use datafusion_execution::TaskContext;
 use datafusion_execution::config::SessionConfig;
 use datafusion_execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};

@@ -4,12 +4,12 @@
 use super::chunk::{build, data_type};
 use super::evaluate::Row;
 use super::{Chunk, Chunks, Env};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::internal;
-use crate::console::sql::expr::{Column, Expr};
-use crate::console::sql::plan::{Plan, SortKey};
-use crate::console::sql::types::Type;
+use crate::error::{Result, SqlError};
 use crate::limits::SQL_TOP_ROWS_MAX;
+use crate::sql::errors::internal;
+use crate::sql::expr::{Column, Expr};
+use crate::sql::plan::{Plan, SortKey};
+use crate::sql::types::Type;
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::SortOptions;
 use arrow::datatypes::{Field, Schema, SchemaRef};

@@ -4,11 +4,11 @@
 use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
-use crate::console::error::Result;
-use crate::console::sql::expr::{Column, Expr, Subquery, SubqueryKind};
-use crate::console::sql::plan::Plan;
-use crate::console::sql::types::Value;
+use crate::error::Result;
 use crate::limits::SQL_CHUNK_ROWS;
+use crate::sql::expr::{Column, Expr, Subquery, SubqueryKind};
+use crate::sql::plan::Plan;
+use crate::sql::types::Value;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::collections::{HashMap, HashSet};

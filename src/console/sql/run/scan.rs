@@ -2,21 +2,21 @@
 
 use super::chunk::{build, printed};
 use super::{Chunk, Chunks, Env};
-use crate::console::database::{Page, Table, TextColumn, Transaction, Values};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::catalog::Origin;
-use crate::console::sql::errors::internal;
-use crate::console::sql::expr::Column;
-use crate::console::sql::plan::Scan;
-use crate::console::sql::types::text_form::{checked_integer, parse_integer, read, utf8};
-use crate::console::sql::types::{Storage, Value, modifier};
-use crate::pg_text::scalar::{from_hex, hex};
-use crate::record::Key;
+use crate::database::{Page, Table, TextColumn, Transaction, Values};
+use crate::error::{Result, SqlError};
+use crate::sql::catalog::Origin;
+use crate::sql::errors::internal;
+use crate::sql::expr::Column;
+use crate::sql::plan::Scan;
+use crate::sql::types::text_form::{checked_integer, parse_integer, read, utf8};
+use crate::sql::types::{Storage, Value, modifier};
 use arrow::array::{ArrayRef, Int64Array, LargeStringArray};
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use bytes::Bytes;
 use futures::StreamExt;
 use std::sync::Arc;
+use untorn_core::pg_text::scalar::{from_hex, hex};
+use untorn_core::record::Key;
 
 impl Env {
     pub(super) fn transaction(&self) -> Result<&dyn Transaction> {

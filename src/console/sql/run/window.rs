@@ -4,13 +4,13 @@ use super::aggregate::State;
 use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
-use crate::console::error::Result;
-use crate::console::sql::errors::fail;
-use crate::console::sql::expr::Expr;
-use crate::console::sql::functions::WindowFunction;
-use crate::console::sql::plan::Window;
-use crate::console::sql::types::Value;
+use crate::error::Result;
 use crate::limits::SQL_CHUNK_ROWS;
+use crate::sql::errors::fail;
+use crate::sql::expr::Expr;
+use crate::sql::functions::WindowFunction;
+use crate::sql::plan::Window;
+use crate::sql::types::Value;
 use std::ops::Range;
 
 struct WindowEvaluator {

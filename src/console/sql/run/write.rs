@@ -7,14 +7,14 @@ use super::evaluate::{Arguments, Row};
 use super::memory::Budget;
 use super::repeated::key_bytes;
 use super::scan::row_key;
-use crate::console::database::{self, Values};
-use crate::console::error::Result;
-use crate::console::sql::bind::{Change, OnConflict, Verb};
-use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, Expr};
-use crate::console::sql::plan::Plan;
-use crate::console::sql::types::text_form::{read, utf8};
-use crate::console::sql::types::{Value, order};
+use crate::database::{self, Values};
+use crate::error::Result;
+use crate::sql::bind::{Change, OnConflict, Verb};
+use crate::sql::errors::fail;
+use crate::sql::expr::{Column, Expr};
+use crate::sql::plan::Plan;
+use crate::sql::types::text_form::{read, utf8};
+use crate::sql::types::{Value, order};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -152,7 +152,7 @@ impl Writer<'_> {
         &self,
         row: Row<'_>,
         conflict: &OnConflict,
-        (key, old): (crate::record::Key, Values),
+        (key, old): (untorn_core::record::Key, Values),
         new: Arguments,
     ) -> Result<RowWrite> {
         let old = self.change.columns.iter().zip(&old).map(|(column, text)| match text {

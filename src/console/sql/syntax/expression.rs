@@ -2,9 +2,9 @@
 
 use super::parser::Parser;
 use super::{Call, Term};
-use crate::console::error::Result;
-use crate::console::sql::errors::unsupported;
-use crate::console::statement::lexer::Class;
+use crate::error::Result;
+use crate::sql::errors::unsupported;
+use crate::statement::lexer::Class;
 
 /// Precedence levels, from the loosest to the tightest binding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,9 +1,9 @@
 //! A statement's tokens, with their decoded values.
 
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{too_complex, unsupported};
-use crate::console::statement::lexer::{Class, Lexer, Token, syntax_error};
+use crate::error::{Result, SqlError};
 use crate::limits::SQL_TOKENS_MAX;
+use crate::sql::errors::{too_complex, unsupported};
+use crate::statement::lexer::{Class, Lexer, Token, syntax_error};
 
 #[derive(Debug)]
 pub struct Lexeme {

@@ -4,9 +4,9 @@
 use super::keywords::is_reserved;
 use super::lexemes::{Lexeme, lexemes};
 use super::{Name, Parsed, Term, TypeName};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, too_complex, unsupported};
-use crate::console::statement::lexer::{Class, syntax_error};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{excerpt, too_complex, unsupported};
+use crate::statement::lexer::{Class, syntax_error};
 
 /// Parses a statement, and also returns whether `EXPLAIN` precedes it.
 pub fn parse_statement(text: &str, depth_max: usize) -> Result<(Parsed, bool)> {

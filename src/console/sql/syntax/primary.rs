@@ -4,9 +4,9 @@
 use super::expression::{Level, call};
 use super::parser::Parser;
 use super::{Call, Frame, Name, Term, Window};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::statement::lexer::Class;
+use crate::error::Result;
+use crate::sql::errors::{fail, unsupported};
+use crate::statement::lexer::Class;
 
 impl Parser<'_> {
     pub fn primary(&mut self) -> Result<Term> {

@@ -5,9 +5,9 @@ use super::{
     Alias, Body, Cte, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target,
     Term,
 };
-use crate::console::error::Result;
-use crate::console::sql::errors::unsupported;
-use crate::console::statement::lexer::Class;
+use crate::error::Result;
+use crate::sql::errors::unsupported;
+use crate::statement::lexer::Class;
 use std::sync::Arc;
 
 impl Query {

@@ -4,9 +4,9 @@ use super::expression::Level;
 use super::keywords::COMMANDS;
 use super::parser::Parser;
 use super::{Action, ColumnDefinition, Conflict, Cte, Definition, Parsed, Term, Write};
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::sequence::Numbering;
+use crate::error::Result;
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::sequence::Numbering;
 use std::sync::Arc;
 
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];

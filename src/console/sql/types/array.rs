@@ -3,11 +3,12 @@
 
 use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, unsupported};
-use crate::limits::{ARRAY_ELEMENTS_MAX, SQL_VALUE_BYTES_MAX};
-use crate::pg_text::ParseError;
-use crate::pg_text::array::{self, TextArray};
+use crate::error::{Result, SqlError};
+use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::sql::errors::{excerpt, unsupported};
+use untorn_core::limits::ARRAY_ELEMENTS_MAX;
+use untorn_core::pg_text::ParseError;
+use untorn_core::pg_text::array::{self, TextArray};
 
 /// `box[]`, whose elements are separated by semicolons.
 const BOXES: Type = Type(1020);

@@ -2,12 +2,12 @@
 
 use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{bad_input, excerpt};
-pub use crate::pg_text::calendar::{
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{bad_input, excerpt};
+pub use untorn_core::pg_text::calendar::{
     DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, civil, days, days_in_month, is_infinite, weekday,
 };
-use crate::pg_text::{ParseError, calendar};
+use untorn_core::pg_text::{ParseError, calendar};
 
 pub fn overflow(what: &str) -> SqlError {
     SqlError::new("22008", format!("{what} out of range"))

@@ -10,8 +10,8 @@ use super::{
     BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME,
     NUMERIC, OID, REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
 };
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported};
+use crate::error::Result;
+use crate::sql::errors::{fail, unsupported};
 
 /// The context of a cast. Each context also allows the casts of those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

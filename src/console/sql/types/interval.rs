@@ -1,39 +1,53 @@
 //! Interval arithmetic.
 
 use super::calendar::{self, DAY, overflow};
-use crate::console::error::Result;
-use crate::console::sql::errors::bad_input;
-use crate::pg_text::ParseError;
-pub use crate::pg_text::interval::{Interval, micros_of, unit};
+use crate::error::Result;
+use crate::sql::errors::bad_input;
+use untorn_core::pg_text::ParseError;
+pub use untorn_core::pg_text::interval::{Interval, micros_of, unit};
 
-impl Interval {
-    pub(crate) fn new(months: i128, days: i128, micros: i128) -> Result<Self> {
-        Self::checked([months, days, micros]).ok_or_else(|| overflow("interval"))
-    }
-
-    fn parts(self) -> [i128; 3] {
-        [self.months.into(), self.days.into(), self.micros.into()]
-    }
+/// The operations of SQL on an [`Interval`], with their errors.
+pub trait SqlInterval: Sized {
+    fn new(months: i128, days: i128, micros: i128) -> Result<Self>;
 
     /// Returns the length in microseconds, with 30-day months, by which intervals are compared.
-    pub(crate) fn length(self) -> i128 {
-        let [months, days, micros] = self.parts();
-        (months * 30 + days) * i128::from(DAY) + micros
-    }
+    fn length(self) -> i128;
 
-    pub(crate) fn plus(self, other: Self) -> Result<Self> {
-        let (left, right) = (self.parts(), other.parts());
-        Self::new(left[0] + right[0], left[1] + right[1], left[2] + right[2])
-    }
+    fn plus(self, other: Self) -> Result<Self>;
 
-    pub(crate) fn negated(self) -> Result<Self> {
-        let [months, days, micros] = self.parts();
-        Self::new(-months, -days, -micros)
-    }
+    fn negated(self) -> Result<Self>;
 
     /// Multiplies or divides each part. Fractional months carry into days, and fractional days into
     /// the time.
-    pub(crate) fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
+    fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self>;
+
+    /// Adds this interval to a timestamp.
+    fn add_to(self, time: i64) -> Result<i64>;
+
+    fn parse(text: &str) -> Result<Self>;
+}
+
+impl SqlInterval for Interval {
+    fn new(months: i128, days: i128, micros: i128) -> Result<Self> {
+        Self::checked([months, days, micros]).ok_or_else(|| overflow("interval"))
+    }
+
+    fn length(self) -> i128 {
+        let [months, days, micros] = parts(self);
+        (months * 30 + days) * i128::from(DAY) + micros
+    }
+
+    fn plus(self, other: Self) -> Result<Self> {
+        let (left, right) = (parts(self), parts(other));
+        Self::new(left[0] + right[0], left[1] + right[1], left[2] + right[2])
+    }
+
+    fn negated(self) -> Result<Self> {
+        let [months, days, micros] = parts(self);
+        Self::new(-months, -days, -micros)
+    }
+
+    fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
         let to_micros = |number: f64| (number * 1e6).round_ties_even() / 1e6;
         let (months, days) = (scale(self.months.into()), scale(self.days.into()));
         let more_days = to_micros(months.fract() * 30.0);
@@ -51,8 +65,7 @@ impl Interval {
         )
     }
 
-    /// Adds this interval to a timestamp.
-    pub(crate) fn add_to(self, time: i64) -> Result<i64> {
+    fn add_to(self, time: i64) -> Result<i64> {
         if calendar::is_infinite(time) {
             return Ok(time);
         }
@@ -64,11 +77,15 @@ impl Interval {
         calendar::timestamp(day + self.micros / DAY, time.rem_euclid(DAY) + self.micros % DAY)
     }
 
-    pub(crate) fn parse(text: &str) -> Result<Self> {
+    fn parse(text: &str) -> Result<Self> {
         Self::read(text).map_err(|error| match error {
             ParseError::Range => overflow("interval"),
             _ => bad_input("22007", "interval", text)
                 .with_hint("The console reads this form: 1 year 2 months 3 days 04:05:06."),
         })
     }
+}
+
+fn parts(interval: Interval) -> [i128; 3] {
+    [interval.months.into(), interval.days.into(), interval.micros.into()]
 }

@@ -5,11 +5,11 @@ use super::array::Array;
 use super::numeric::overflow;
 use super::zone::Zone;
 use super::{BOOL, FOREIGN, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{bad_input, unsupported};
+use crate::error::{Result, SqlError};
 use crate::limits::SQL_VALUE_BYTES_MAX;
-pub use crate::pg_text::json::{Json, string};
-use crate::pg_text::{ParseError, json};
+use crate::sql::errors::{bad_input, unsupported};
+pub use untorn_core::pg_text::json::{Json, string};
+use untorn_core::pg_text::{ParseError, json};
 
 pub fn open(text: &str) -> Result<Json<'_>> {
     Json::parse(text).map_err(|error| SqlError {

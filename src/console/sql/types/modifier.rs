@@ -8,9 +8,9 @@ use super::{
     BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, INT2, INT4, INT8, NUMERIC, TIME, TIMESTAMP,
     TIMESTAMPTZ, Type, VARCHAR, Value,
 };
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, unsupported};
-use crate::console::sql::syntax::{TypeName, parse_type};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{fail, unsupported};
+use crate::sql::syntax::{TypeName, parse_type};
 
 /// PostgreSQL's limit on the length of `varchar` and `char`.
 const LENGTH_MAX: i32 = 10_485_760;

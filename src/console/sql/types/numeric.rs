@@ -1,11 +1,11 @@
 //! `numeric`: arbitrary precision, a separate scale for each value, and PostgreSQL's rules for the
 //! scale of a result.
 
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{bad_input, division_by_zero, fail};
-use crate::pg_text::decimal::{Decimal, INTEGER_DIGITS_MAX, SCALE_MAX, special};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{bad_input, division_by_zero, fail};
 use num_bigint::{BigInt, Sign};
 use std::cmp::Ordering;
+use untorn_core::pg_text::decimal::{Decimal, INTEGER_DIGITS_MAX, SCALE_MAX, special};
 
 /// PostgreSQL's limit on the scale of a quotient.
 const QUOTIENT_SCALE_MAX: i64 = 1_000;

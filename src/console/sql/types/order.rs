@@ -4,8 +4,9 @@ use super::array::Array;
 use super::{
     BPCHAR, BYTEA, CHAR, FOREIGN, INTERVAL, JSON, JSONB, NUMERIC, Storage, Type, UUID, Value, json,
 };
-use crate::console::error::Result;
-use crate::console::sql::errors::{fail, unsupported_error};
+use crate::error::Result;
+use crate::sql::errors::{fail, unsupported_error};
+use crate::sql::types::interval::SqlInterval;
 use std::cmp::Ordering;
 
 /// Rejects a type whose values the engine cannot compare exactly as PostgreSQL does.

@@ -8,11 +8,12 @@ use super::{
     JSONB, NAME, NUMERIC, OID, OIDVECTOR, Storage, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type,
     UNKNOWN, UUID, VARCHAR, Value, calendar, json,
 };
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{bad_input, excerpt, out_of_range, unsupported_error};
-use crate::console::statement::lexer::truncated;
-use crate::pg_text::{ParseError, float, scalar};
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{bad_input, excerpt, out_of_range, unsupported_error};
+use crate::sql::types::interval::SqlInterval;
+use crate::statement::lexer::truncated;
 use std::borrow::Cow;
+use untorn_core::pg_text::{ParseError, float, scalar};
 
 pub fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes)

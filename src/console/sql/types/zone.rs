@@ -5,12 +5,13 @@ use super::array::{self, Array};
 use super::calendar::{self, DAY, SECOND, is_infinite};
 use super::interval::Interval;
 use super::{TEXT, TIMESTAMPTZ, Type, Value, text_form};
-use crate::console::engine::Context;
-use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, unsupported};
-use crate::console::values;
-use crate::pg_text::calendar::print_timestamp;
+use crate::engine::Context;
+use crate::error::{Result, SqlError};
+use crate::sql::errors::{excerpt, unsupported};
+use crate::sql::types::interval::SqlInterval;
+use crate::values;
 use std::borrow::Cow;
+use untorn_core::pg_text::calendar::print_timestamp;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Zone(values::Zone);

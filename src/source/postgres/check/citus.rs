@@ -1,12 +1,12 @@
 //! Checks a Citus node's requirements, and that the source includes all other nodes of its cluster.
 
 use super::Findings;
-use crate::postgres::{Failure, Sql};
-use crate::source::postgres::server::citus;
-use crate::source::postgres::source::SourceOptions;
-use crate::source::postgres::tables::relation::PublishedRelation;
-use crate::source::postgres::tables::shards::CitusNode;
+use crate::postgres::server::citus;
+use crate::postgres::source::SourceOptions;
+use crate::postgres::tables::relation::PublishedRelation;
+use crate::postgres::tables::shards::CitusNode;
 use std::collections::{BTreeMap, BTreeSet};
+use untorn_pg_client::{Failure, Sql};
 
 /// A node's role in its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,7 +1,7 @@
 //! Compares a server's clock with ours, and servers' clocks with each other.
 
-use crate::postgres::{Failure, Sql};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use untorn_pg_client::{Failure, Sql};
 
 /// How many times the clock is sampled. The sample with the shortest round trip is used.
 const SAMPLES: usize = 5;

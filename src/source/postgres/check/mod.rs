@@ -14,12 +14,14 @@ pub use clock::ServerClock;
 use super::source::PostgresSource;
 use super::tables::relation;
 use crate::limits::SLOT_LOCK_TIMEOUT;
-use crate::postgres::{Failure, Finding, Sql, quote};
-use crate::record::TableSchema;
-use crate::source::SourceError;
-use crate::source::postgres::server::failover::ServerIdentity;
-use crate::source::postgres::server::inspect::{self, VERSION_MIN};
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::failover::ServerIdentity;
+use crate::postgres::server::inspect::{self, VERSION_MIN};
+use crate::postgres::server::session::SourceSessions;
 use std::time::Duration;
+use untorn_api::source::SourceError;
+use untorn_core::record::TableSchema;
+use untorn_pg_client::{Failure, Finding, Sql, quote};
 
 /// How many times a server's prepared transactions are sampled.
 const GID_SAMPLES: usize = 20;

@@ -1,8 +1,8 @@
 //! Checks that the user may replicate, and has no more privileges than necessary.
 
 use super::Findings;
-use crate::postgres::{Failure, Sql, Target, quote};
-use crate::source::postgres::server::inspect::ServerInfo;
+use crate::postgres::server::inspect::ServerInfo;
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// Whether the user has the role attribute that a stock server requires for replication. A managed
 /// service may allow replication without it.

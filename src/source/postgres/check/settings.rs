@@ -1,9 +1,9 @@
 //! Checks the server settings that determine whether and how a stream can be read.
 
 use super::Findings;
-use crate::postgres::{Failure, Sql};
-use crate::source::postgres::server::inspect::ServerInfo;
-use crate::source::postgres::server::managed;
+use crate::postgres::server::inspect::ServerInfo;
+use crate::postgres::server::managed;
+use untorn_pg_client::{Failure, Sql};
 
 /// Checks each setting, and reports where to change it.
 pub(super) async fn check(

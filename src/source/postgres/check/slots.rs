@@ -3,9 +3,9 @@
 use super::Findings;
 use super::settings::raise_limit;
 use crate::limits::{PREPARED_OLD, SLOT_LOCK_TIMEOUT};
-use crate::postgres::{Failure, Sql, Target, literal};
-use crate::source::postgres::server::inspect::{ServerInfo, Slot};
-use crate::source::postgres::server::slot::{self, PreparedTransaction};
+use crate::postgres::server::inspect::{ServerInfo, Slot};
+use crate::postgres::server::slot::{self, PreparedTransaction};
+use untorn_pg_client::{Failure, Sql, Target, literal};
 
 /// Checks the slot and the prepared transactions.
 pub(super) async fn check(

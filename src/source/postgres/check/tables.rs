@@ -2,10 +2,10 @@
 //! identified.
 
 use super::Findings;
-use crate::postgres::{Failure, Sql, Target, quote};
-use crate::source::postgres::tables::privileges;
-use crate::source::postgres::tables::relation::{self, PublishedRelation};
-use crate::source::postgres::tables::rules::TableRules;
+use crate::postgres::tables::privileges;
+use crate::postgres::tables::relation::{self, PublishedRelation};
+use crate::postgres::tables::rules::TableRules;
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// The maximum number of table names in a summary.
 const SUMMARY_TABLES_MAX: usize = 10;

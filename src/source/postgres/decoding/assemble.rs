@@ -30,7 +30,7 @@
 //! also sent. A branch's records must be emitted at its PREPARE, but the position of its COMMIT
 //! PREPARED, which decides whether it is in the copy, is not known yet. So nothing is dropped here:
 //! the records carry their XID, and the copy reports which XIDs it contains
-//! ([`crate::record::XidSnapshot`]).
+//! ([`untorn_core::record::XidSnapshot`]).
 
 mod open;
 
@@ -38,16 +38,17 @@ use super::gid::GidPattern;
 use super::marker::marker;
 use super::transaction::{KnownRelation, OpenTransaction, UnreplicableChange, begins_chunk};
 use super::tuple::{TableLayout, UnreadableChange};
-use crate::limits::{BATCH_BYTES, CHECKPOINT_IDLE_MS, CHUNK_BYTES};
-use crate::planted::{Bug, planted};
-use crate::record::{
-    BranchId, HybridTime, Involved, Key, Marker, OpId, Record, SourceBatch, SourceTabletId,
-    SourceTransactionId, StagedChunk, TableSchema, WriteOp,
-};
-use crate::source::{Resume, StreamEvent};
+use crate::limits::{CHECKPOINT_IDLE_MS, CHUNK_BYTES};
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use untorn_api::limits::BATCH_BYTES;
+use untorn_api::source::{Resume, StreamEvent};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{
+    BranchId, HybridTime, Involved, Key, Marker, OpId, Record, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk, TableSchema, WriteOp,
+};
 
 /// An open branch, keyed by its full gid.
 struct OpenBranch {

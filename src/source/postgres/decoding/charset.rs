@@ -6,9 +6,10 @@
 //! UTF-8 here. The conversion matches the server's, except that an undefined byte becomes the
 //! control character with the same code, as in browsers.
 
-use crate::postgres::{Failure, Sql, Target, literal};
-use crate::source::SourceError;
+use crate::postgres::error::SourceFailure;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use untorn_api::source::SourceError;
+use untorn_pg_client::{Failure, Sql, Target, literal};
 
 /// The character for each byte from 128 up.
 #[derive(Clone, Debug)]

@@ -2,9 +2,9 @@
 //! again.
 
 use super::frame::time;
-use crate::record::LastCommit;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
+use untorn_core::record::LastCommit;
 
 /// Returns the end of a transaction, if the message is one. A COMMIT message has no XID, so
 /// `begin_xid` is used.

@@ -1,7 +1,7 @@
 //! Determines the position that may be confirmed to a PostgreSQL server. Pure.
 
-use crate::planted::{Bug, planted};
-use crate::record::{OpId, SourceBatch};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{OpId, SourceBatch};
 
 /// Tracks what a connection has delivered and how much of that is acknowledged. Only end positions
 /// are confirmed, because a transaction that begins before one is not sent again. Only acknowledged

@@ -1,11 +1,11 @@
 //! Decodes the frames of the replication protocol.
 
 use super::charset::Charset;
-use crate::record::HybridTime;
 use bytes::Bytes;
 use pg_walstream::protocol::{
     LogicalReplicationMessage, LogicalReplicationParser, parse_keepalive_message,
 };
+use untorn_core::record::HybridTime;
 
 /// Microseconds from the Unix epoch to PostgreSQL's, 2000-01-01.
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
@@ -138,22 +138,6 @@ fn read_u64(frame: &[u8], offset: usize) -> u64 {
         .map_or(0, u64::from_be_bytes)
 }
 
-/// Formats a WAL position as PostgreSQL does.
-#[must_use]
-pub fn lsn(at: u64) -> String {
-    format!("{:X}/{:X}", at >> 32, at & 0xFFFF_FFFF)
-}
-
-/// Parses the output of [`lsn`].
-#[must_use]
-pub fn parse_lsn(text: &str) -> Option<u64> {
-    let (high, low) = text.trim().split_once('/')?;
-    Some(
-        u64::from(u32::from_str_radix(high, 16).ok()?) << 32
-            | u64::from(u32::from_str_radix(low, 16).ok()?),
-    )
-}
-
 /// Builds a standby status update. The server may discard everything up to `flushed`.
 #[must_use]
 pub fn status_update(
@@ -239,13 +223,6 @@ mod tests {
     fn a_status_update_has_the_protocols_layout() {
         let out = status_update(3, 2, HybridTime::from_micros(946_684_800_000_005), true);
         assert_eq!((out[0], out[8], out[16], out[24], out[32], out[33]), (b'r', 3, 2, 2, 5, 1));
-    }
-
-    #[test]
-    fn positions_are_read_as_postgresql_writes_them() {
-        assert_eq!(lsn(0x16_B374_D848), "16/B374D848");
-        assert_eq!(parse_lsn("16/B374D848"), Some(0x16_B374_D848));
-        assert_eq!(parse_lsn("16B374D848"), None);
     }
 
     proptest! {

@@ -7,12 +7,12 @@
 //! requested as text again.
 
 use super::tuple::ROW_VALUE_BYTES_MAX;
-use crate::postgres::{Failure, Sql};
 use bytes::{BufMut, Bytes, BytesMut};
 use pg_walstream::protocol::{ColumnData, TupleData};
 use std::collections::HashMap;
 use std::error::Error;
 use tokio_postgres::types::{FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
+use untorn_pg_client::{Failure, Sql};
 
 /// Whether the server failed because a value or row is too large as text. The message that is
 /// matched is never translated.

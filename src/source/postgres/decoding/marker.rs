@@ -2,10 +2,10 @@
 //! '{"id": "t-42", "part": 1, "of": 2}')`.
 
 use crate::limits::{MARKER_ID_BYTES_MAX, MARKER_PARTS_MAX};
-use crate::record::Marker;
 use serde::Deserialize;
 use serde_json::Value;
 use std::borrow::Cow;
+use untorn_core::record::Marker;
 
 /// How many characters of an invalid marker its error quotes.
 const QUOTED_CHARS_MAX: usize = 80;

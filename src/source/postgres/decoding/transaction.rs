@@ -1,11 +1,11 @@
 //! A transaction that is being received: its writes, either in memory or already emitted as chunks.
 
 use super::tuple::TableLayout;
-use crate::record::{
-    Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, StagedChunk, Write, WriteOp,
-};
 use std::collections::HashMap;
 use std::sync::Arc;
+use untorn_core::record::{
+    Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, StagedChunk, Write, WriteOp,
+};
 
 /// The approximate size of a write, excluding its key and cells.
 const WRITE_OVERHEAD: usize = 96;
@@ -53,7 +53,7 @@ pub struct OpenTransaction {
     /// The markers that declare it a part of marked transactions.
     pub markers: Vec<Marker>,
     /// The two-phase transaction that its ordinary COMMIT is a branch of.
-    pub branch_of: Option<crate::record::SourceTransactionId>,
+    pub branch_of: Option<untorn_core::record::SourceTransactionId>,
 }
 
 /// A change of a table that cannot be replicated.
@@ -61,7 +61,7 @@ pub struct OpenTransaction {
 pub struct UnreplicableChange {
     /// The table's name in the transaction log.
     pub table: String,
-    pub cause: crate::problem::Problem,
+    pub cause: untorn_core::problem::Problem,
     /// See [`super::tuple::UnreadableChange::is_row_specific`].
     pub is_row_specific: bool,
 }
@@ -212,7 +212,7 @@ impl OpenTransaction {
         self,
         term: u64,
         connection: u64,
-        transaction: crate::record::SourceTransactionId,
+        transaction: untorn_core::record::SourceTransactionId,
     ) -> FinishedTransaction {
         if self.is_staged() {
             debug_assert!(self.parts.is_empty(), "the last chunks were not taken");

@@ -1,10 +1,10 @@
 //! Converts pgoutput tuples to rows, keys and writes.
 
-use crate::limits::KEY_BYTES_MAX;
-use crate::problem::Problem;
-use crate::record::{Cell, Key, Row, TableSchema, WriteOp};
 use bytes::Bytes;
 use pg_walstream::protocol::{ColumnData, TupleData};
+use untorn_api::limits::KEY_BYTES_MAX;
+use untorn_core::problem::Problem;
+use untorn_core::record::{Cell, Key, Row, TableSchema, WriteOp};
 
 /// What the updates and deletes of a published table carry of the old row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -290,7 +290,7 @@ fn too_long_message(layout: &TableLayout, tuple: &TupleData, index: usize) -> St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Column, TableId};
+    use untorn_core::record::{Column, TableId};
 
     fn layout(identity: ReplicaIdentity) -> TableLayout {
         let column = |name: &str, key| Column { name: name.into(), type_name: "text".into(), key };

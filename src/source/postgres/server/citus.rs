@@ -1,11 +1,11 @@
 //! The requirements that a Citus node must meet before its distributed tables can be read.
 
-use crate::postgres::login::Session;
-use crate::postgres::{Failure, Sql, citus_version, quote};
-use crate::source::postgres::decoding::gid::GidPattern;
-use crate::source::postgres::tables::relation::{self, PublishedRelation};
-use crate::source::postgres::tables::rules::TableRules;
+use crate::postgres::decoding::gid::GidPattern;
+use crate::postgres::tables::relation::{self, PublishedRelation};
+use crate::postgres::tables::rules::TableRules;
 use std::ops::RangeInclusive;
+use untorn_pg_client::login::Session;
+use untorn_pg_client::{Failure, Sql, citus_version, quote};
 
 /// The major versions whose catalog and gid format are supported.
 const VERSIONS: RangeInclusive<u32> = 12..=14;

@@ -5,8 +5,8 @@
 //! have ended, and silently skips whatever commits in the meantime. Only its notices reveal this.
 //! They are recognized by their source location, because their text may be in any language.
 
-use crate::postgres::{Failure, ServerMessage};
-use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
+use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_pg_client::{Failure, ServerMessage};
 
 /// untorn's own SQLSTATE for a stream that would have a gap. No server sends it.
 pub const STREAM_GAP: &str = "UN001";

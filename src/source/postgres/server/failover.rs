@@ -8,10 +8,10 @@
 //! at the same positions would be mistaken for them.
 
 use super::wire::ReplicationSession;
-use crate::postgres::{Failure, Sql};
-use crate::problem::{Kind, Problem};
-use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
 use std::fmt;
+use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::{Failure, Sql};
 
 /// Distinguishes a server, its database and its timeline from any replacement.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

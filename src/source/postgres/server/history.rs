@@ -7,11 +7,13 @@
 //! commit that the transaction log has recorded.
 
 use super::slot::SlotReadOptions;
-use crate::postgres::{Failure, Sql, timestamp};
-use crate::record::LastCommit;
-use crate::source::postgres::decoding::commit_watch::end_of;
-use crate::source::postgres::decoding::frame::{PROTOCOL_VERSION, lsn};
+use crate::postgres::decoding::commit_watch::end_of;
+use crate::postgres::decoding::frame::PROTOCOL_VERSION;
 use pg_walstream::protocol::LogicalReplicationParser;
+use untorn_core::pg_text::lsn::lsn;
+use untorn_core::pg_text::timestamp;
+use untorn_core::record::LastCommit;
+use untorn_pg_client::{Failure, Sql};
 
 /// Returns the last transaction that ends between the slot's position and the checkpoint.
 pub async fn last_commit(
@@ -70,7 +72,7 @@ pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::HybridTime;
+    use untorn_core::record::HybridTime;
 
     fn commit(end: u64, xid: u32, micros: u64) -> LastCommit {
         LastCommit { end, xid, time: HybridTime::from_micros(micros) }

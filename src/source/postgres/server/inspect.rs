@@ -2,11 +2,11 @@
 
 use super::managed::{self, ManagedService};
 use crate::limits::{BLOCK_BYTES_MIN, FEEDBACK_INTERVAL};
-use crate::postgres::{Failure, Sql, literal, quote};
-use crate::problem::{Kind, Problem, Server};
-use crate::source::SourceError;
-use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
 use std::time::Duration;
+use untorn_api::source::SourceError;
+use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_pg_client::{Failure, Sql, literal, quote};
 
 /// The oldest server version that can send prepared transactions to untorn.
 pub const VERSION_MIN: i32 = 150_000;

@@ -1,7 +1,7 @@
 //! Managed services. Their servers have no superuser and no `ALTER SYSTEM`, and are configured
 //! elsewhere.
 
-use crate::postgres::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql};
 
 /// A managed service that can be detected from the catalog.
 #[derive(Debug, PartialEq, Eq)]

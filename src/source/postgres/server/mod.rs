@@ -9,7 +9,7 @@ pub mod failover;
 pub mod history;
 pub mod inspect;
 pub mod managed;
-mod session;
+pub mod session;
 pub mod slot;
 pub mod slot_sessions;
 pub mod tracker;

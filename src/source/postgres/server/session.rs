@@ -2,10 +2,11 @@
 
 use super::citus;
 use super::wire::ReplicationSession;
-use crate::postgres::login::Session;
-use crate::postgres::{Failure, Sql, Target, pool, settings};
-use crate::source::SourceError;
+use crate::postgres::error::SourceFailure;
 use std::time::Duration;
+use untorn_api::source::SourceError;
+use untorn_pg_client::login::Session;
+use untorn_pg_client::{Failure, Sql, Target, pool, settings};
 
 /// The settings of source sessions, in addition to those of all sessions.
 const SOURCE_SETTINGS: [(&str, &str); 3] = [
@@ -23,9 +24,19 @@ const CAP_SENDER_TIMEOUT: &str =
     "SELECT pg_catalog.set_config(name, '60s', false) FROM pg_catalog.pg_settings
      WHERE name = 'wal_sender_timeout' AND setting::int NOT BETWEEN 1 AND 60000";
 
-impl Target {
+/// The sessions that a source opens on a [`Target`].
+#[allow(async_fn_in_trait, reason = "`Target` is the only implementor, and its futures are `Send`")]
+pub trait SourceSessions {
     /// Opens an SQL session.
-    pub async fn session(&self) -> Result<Sql, SourceError> {
+    async fn session(&self) -> Result<Sql, SourceError>;
+
+    /// Opens a replication session. A command fails if it cannot acquire a lock within
+    /// `lock_timeout`.
+    async fn replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, SourceError>;
+}
+
+impl SourceSessions for Target {
+    async fn session(&self) -> Result<Sql, SourceError> {
         let session = self.sql_with(&SOURCE_SETTINGS).await;
         session.map_err(|failure| {
             if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure }
@@ -33,39 +44,34 @@ impl Target {
         })
     }
 
-    /// Opens a replication session. A command fails if it cannot acquire a lock within
-    /// `lock_timeout`.
-    pub async fn replication(
-        &self,
-        lock_timeout: Duration,
-    ) -> Result<ReplicationSession, SourceError> {
-        self.open_replication(lock_timeout)
+    async fn replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, SourceError> {
+        open_replication(self, lock_timeout)
             .await
             .map_err(|failure| failure.to_source_error(&self.label()))
     }
+}
 
-    async fn open_replication(
-        &self,
-        lock_timeout: Duration,
-    ) -> Result<ReplicationSession, Failure> {
-        let (mut session, process) = match self.open::<ReplicationSession>().await {
-            // The response of PgBouncer before version 1.23, and of other poolers.
-            Err(failure) if failure.message.contains("unsupported startup parameter") => {
-                return Err(pooler_error(&format!(" ({})", failure.message)));
-            }
-            opened => opened?,
-        };
-        // A pooler may accept the session, but as an SQL session.
-        if session.backend_pid() != process && session.command("IDENTIFY_SYSTEM").await.is_err() {
-            return Err(pooler_error(""));
+async fn open_replication(
+    target: &Target,
+    lock_timeout: Duration,
+) -> Result<ReplicationSession, Failure> {
+    let (mut session, process) = match target.open::<ReplicationSession>().await {
+        // The response of PgBouncer before version 1.23, and of other poolers.
+        Err(failure) if failure.message.contains("unsupported startup parameter") => {
+            return Err(pooler_error(&format!(" ({})", failure.message)));
         }
-        let lock_timeout = lock_timeout.as_millis().to_string();
-        let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
-        session.command(&settings::statement(&settings)).await?;
-        session.command(CAP_SENDER_TIMEOUT).await?;
-        citus::use_plain_decoder(&mut session).await?;
-        Ok(session)
+        opened => opened?,
+    };
+    // A pooler may accept the session, but as an SQL session.
+    if session.backend_pid() != process && session.command("IDENTIFY_SYSTEM").await.is_err() {
+        return Err(pooler_error(""));
     }
+    let lock_timeout = lock_timeout.as_millis().to_string();
+    let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
+    session.command(&settings::statement(&settings)).await?;
+    session.command(CAP_SENDER_TIMEOUT).await?;
+    citus::use_plain_decoder(&mut session).await?;
+    Ok(session)
 }
 
 /// Returns the error for a URL that leads to a connection pooler. `detail` is the pooler's own

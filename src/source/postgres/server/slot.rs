@@ -3,15 +3,17 @@
 use super::failover::ServerIdentity;
 use super::inspect::{copy_name, inspect};
 use crate::limits::{GROWING_TIMEOUT_MAX, SLOT_LOCK_TIMEOUT};
-use crate::postgres::{Failure, Sql, Target, literal, quote};
-use crate::problem::Kind;
-use crate::source::SourceError;
-use crate::source::postgres::decoding::charset::is_unencodable;
-use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
-use crate::source::postgres::decoding::long_values::is_too_long;
+use crate::postgres::decoding::charset::is_unencodable;
+use crate::postgres::decoding::long_values::is_too_long;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::session::SourceSessions;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
+use untorn_api::source::SourceError;
+use untorn_core::pg_text::lsn::{lsn, parse_lsn};
+use untorn_core::problem::Kind;
+use untorn_pg_client::{Failure, Sql, Target, literal, quote};
 
 /// The oldest server version whose standbys can be configured to synchronize a two-phase slot.
 const FAILOVER_FROM: i32 = 180_000;
@@ -367,7 +369,7 @@ impl SlotReadOptions {
 
     /// The options of the output plugin.
     fn options(&self) -> [(&'static str, String); 5] {
-        let version = crate::source::postgres::decoding::frame::PROTOCOL_VERSION.to_string();
+        let version = crate::postgres::decoding::frame::PROTOCOL_VERSION.to_string();
         let binary = if self.in_binary { "on" } else { "off" };
         [
             ("proto_version", version),

@@ -3,9 +3,9 @@
 
 use super::inspect::copy_name;
 use super::slot::creation_lock_name;
-use crate::postgres::{Failure, Sql};
-use crate::source::SlotSession;
 use std::time::Duration;
+use untorn_api::source::SlotSession;
+use untorn_pg_client::{Failure, Sql};
 
 /// How often to check whether a terminated session has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -2,8 +2,8 @@
 //! from that server, and up to which XID the log is complete.
 
 use super::failover::ServerIdentity;
-use crate::record::OpId;
 use parking_lot::Mutex;
+use untorn_core::record::OpId;
 
 /// Tracks the server that this process has read, and an operator's confirmation of an unverified
 /// one.
@@ -104,7 +104,7 @@ impl ServerTracker {
     }
 }
 
-/// The result of [`crate::source::postgres::PostgresSource::check_continuation`].
+/// The result of [`crate::postgres::PostgresSource::check_continuation`].
 pub struct Continuation {
     /// The server identity to store in the transaction log.
     pub encoded_identity: String,

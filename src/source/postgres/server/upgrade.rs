@@ -16,8 +16,8 @@
 
 use super::failover::ServerIdentity;
 use super::inspect::Slot;
-use crate::postgres::{Failure, Sql, literal};
-use crate::problem::{Kind, Problem, command};
+use untorn_core::problem::{Kind, Problem, command};
+use untorn_pg_client::{Failure, Sql, literal};
 
 /// The oldest server version whose slots `pg_upgrade` migrates.
 const SLOTS_MIGRATE_FROM: u32 = 17;

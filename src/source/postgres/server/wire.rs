@@ -3,12 +3,7 @@
 
 use super::burst_socket::{BurstSocket, READ_BYTES};
 use super::consistency::ConsistencyWatch;
-use crate::limits;
-use crate::postgres::Failure;
-use crate::postgres::ServerMessage;
-use crate::postgres::login::{BindingMode, Login, Session};
-use crate::postgres::socket::{Socket, Wire};
-use crate::source::postgres::decoding::frame;
+use crate::postgres::decoding::frame;
 use bytes::{Buf, Bytes, BytesMut};
 use postgres_protocol::authentication::sasl::{
     ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256,
@@ -18,6 +13,10 @@ use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::fallible_iterator::FallibleIterator;
+use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_pg_client::login::{BindingMode, Login, Session};
+use untorn_pg_client::socket::{Socket, Wire};
+use untorn_pg_client::{Failure, ServerMessage};
 
 /// PostgreSQL limits a message to 1 GiB. A greater length means corrupt data, and must not cause an
 /// allocation.
@@ -222,8 +221,7 @@ impl ReplicationSession {
             }
         };
         // The loop ends with an error when the server closes the connection.
-        let _: Result<Result<(), Failure>, _> =
-            tokio::time::timeout(limits::CONNECT_TIMEOUT, ending).await;
+        let _: Result<Result<(), Failure>, _> = tokio::time::timeout(CONNECT_TIMEOUT, ending).await;
     }
 
     fn on_notice(&mut self, body: &[u8]) -> Result<(), Failure> {

@@ -31,18 +31,21 @@
 use super::connection::{Connection, StatusUpdate, send_status};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_REREAD_FACTOR, BLOCK_STALL_TIMEOUT,
-    BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, CONNECT_TIMEOUT,
-    CONNECTION_DEAD_AFTER, SLOT_LOCK_TIMEOUT,
+    BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, SLOT_LOCK_TIMEOUT,
 };
-use crate::postgres::{Failure, Sql, literal};
-use crate::problem::Kind;
-use crate::source::SourceError;
-use crate::source::postgres::decoding::frame::{keepalive, parse_lsn};
-use crate::source::postgres::server::failover::ServerIdentity;
-use crate::source::postgres::server::wire::ReplicationSession;
+use crate::postgres::decoding::frame::keepalive;
+use crate::postgres::server::failover::ServerIdentity;
+use crate::postgres::server::session::SourceSessions;
+use crate::postgres::server::wire::ReplicationSession;
 use bytes::{Buf, Bytes, BytesMut};
 use std::sync::atomic::Ordering;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use untorn_api::source::SourceError;
+use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::problem::Kind;
+use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
+use untorn_pg_client::{Failure, Sql, literal};
 
 /// The positions of the server's WAL and of the slot's copy.
 #[derive(Debug, Clone, Copy)]
@@ -417,7 +420,7 @@ fn row_to_frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::postgres::decoding::frame::{Decoder, Frame, header};
+    use crate::postgres::decoding::frame::{Decoder, Frame, header};
     use pg_walstream::protocol::LogicalReplicationMessage;
 
     fn row(at: u64, message: &[u8]) -> BytesMut {

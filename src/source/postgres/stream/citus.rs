@@ -10,15 +10,15 @@
 //! The node where a transaction started commits its own branch with an ordinary COMMIT, which also
 //! inserts the other branches' gids into `pg_dist_transaction`.
 
-use crate::postgres::{Failure, Sql};
-use crate::record::XidSnapshot;
-use crate::source::postgres::decoding::assemble::{Change, TransactionAssembler};
-use crate::source::postgres::decoding::tuple::UnreadableChange;
-use crate::source::postgres::tables::copy;
-use crate::source::postgres::tables::relation::Relation;
-use crate::source::postgres::tables::shards::{CitusNode, TableKind};
+use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
+use crate::postgres::decoding::tuple::UnreadableChange;
+use crate::postgres::tables::copy;
+use crate::postgres::tables::relation::Relation;
+use crate::postgres::tables::shards::{CitusNode, TableKind};
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use rustc_hash::{FxHashMap, FxHashSet};
+use untorn_core::record::XidSnapshot;
+use untorn_pg_client::{Failure, Sql};
 
 /// The message for a connection that ends because shards changed.
 pub const SHARDS_CHANGE: &str =

@@ -1,21 +1,23 @@
 //! A replication connection. It reads the socket and confirms positions to the server, even while
 //! its consumer is stalled.
 
-use crate::limits;
-use crate::postgres::{Failure, Target};
-use crate::problem::Kind;
-use crate::record::HybridTime;
-use crate::source::SourceError;
-use crate::source::postgres::decoding::frame;
-use crate::source::postgres::server::failover::ServerIdentity;
-use crate::source::postgres::server::slot::{GrowingTimeout, SlotReadOptions};
-use crate::source::postgres::server::wire::ReplicationSession;
+use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS_BEFORE_BLOCKS};
+use crate::postgres::decoding::frame;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::failover::ServerIdentity;
+use crate::postgres::server::slot::{GrowingTimeout, SlotReadOptions};
+use crate::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
+use untorn_api::source::SourceError;
+use untorn_core::problem::Kind;
+use untorn_core::record::HybridTime;
+use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
+use untorn_pg_client::{Failure, Target};
 
 /// The state shared by a stream, its connection task and its source. All positions are end
 /// positions and only increase.
@@ -144,7 +146,7 @@ impl Default for BlockAttempts {
     fn default() -> Self {
         Self {
             failed: AtomicBool::new(false),
-            streaming_limit: GrowingTimeout::new(limits::STREAMS_BEFORE_BLOCKS),
+            streaming_limit: GrowingTimeout::new(STREAMS_BEFORE_BLOCKS),
         }
     }
 }
@@ -249,7 +251,7 @@ impl Feed {
             let soon =
                 (is_behind && self.got_response) || self.connection.positions.has_unconfirmed();
             let due = self.last_status_at
-                + if soon { limits::PING_INTERVAL } else { self.connection.feedback_interval };
+                + if soon { PING_INTERVAL } else { self.connection.feedback_interval };
             let Connection { session, positions, groups, received, .. } = &mut self.connection;
             let read = tokio::select! {
                 () = groups.closed() => {
@@ -261,7 +263,7 @@ impl Feed {
                     let Ok(permit) = permit else { return Ok(()) };
                     self.time.add_stall(self.last_received_at.elapsed());
                     if let Some(group) = self.waiting.take() {
-                        self.is_large = group.iter().map(Bytes::len).sum::<usize>() > limits::FRAME_GROUP_BYTES_LARGE;
+                        self.is_large = group.iter().map(Bytes::len).sum::<usize>() > FRAME_GROUP_BYTES_LARGE;
                         permit.send(Ok(group));
                     }
                     self.last_received_at = Instant::now();
@@ -300,9 +302,9 @@ impl Feed {
     /// The server does not respond, or is so far ahead that blocks are faster.
     async fn ping_if_behind(&mut self) -> Result<bool, SourceError> {
         let Connection { target, positions, received, .. } = &self.connection;
-        if !self.got_response && self.last_received_at.elapsed() > limits::CONNECTION_DEAD_AFTER {
+        if !self.got_response && self.last_received_at.elapsed() > CONNECTION_DEAD_AFTER {
             // A proxy or firewall may keep a connection open after its other end has died.
-            let seconds = limits::CONNECTION_DEAD_AFTER.as_secs();
+            let seconds = CONNECTION_DEAD_AFTER.as_secs();
             let silent =
                 Failure::connection(format!("the server has not answered for {seconds} s"));
             return Err(self.connection.source_error(&silent));
@@ -311,7 +313,7 @@ impl Feed {
         if requested <= *received {
             return Ok(false);
         }
-        let far_behind = requested > received + limits::BLOCK_BYTES
+        let far_behind = requested > received + BLOCK_BYTES
             && !positions.in_large_transaction.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
             let mib = (requested - received) >> 20;

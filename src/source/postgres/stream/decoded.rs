@@ -3,24 +3,20 @@
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
-use crate::coordinator::MarkerError;
-use crate::metrics::{CAUSE, MARKER_FAULTS};
-use crate::postgres::{Failure, Sql, Target};
-use crate::problem::Kind;
-use crate::record::{HybridTime, OpId};
-use crate::source::postgres::decoding::assemble::{Change, TransactionAssembler};
-use crate::source::postgres::decoding::charset::Charset;
-use crate::source::postgres::decoding::commit_watch::CommitWatch;
-use crate::source::postgres::decoding::confirm::ConfirmTracker;
-use crate::source::postgres::decoding::frame::{Decoder, Frame};
-use crate::source::postgres::decoding::gid::GidPattern;
-use crate::source::postgres::decoding::gid_watch::GidWatch;
-use crate::source::postgres::decoding::long_values::TextConverter;
-use crate::source::postgres::decoding::transaction::UnreplicableChange;
-use crate::source::postgres::tables::column_watch::ColumnWatch;
-use crate::source::postgres::tables::relation::Relation;
-use crate::source::postgres::tables::rules::TableRules;
-use crate::source::{Catalog, SourceError, Stream, StreamEvent};
+use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
+use crate::postgres::decoding::charset::Charset;
+use crate::postgres::decoding::commit_watch::CommitWatch;
+use crate::postgres::decoding::confirm::ConfirmTracker;
+use crate::postgres::decoding::frame::{Decoder, Frame};
+use crate::postgres::decoding::gid::GidPattern;
+use crate::postgres::decoding::gid_watch::GidWatch;
+use crate::postgres::decoding::long_values::TextConverter;
+use crate::postgres::decoding::transaction::UnreplicableChange;
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::session::SourceSessions;
+use crate::postgres::tables::column_watch::ColumnWatch;
+use crate::postgres::tables::relation::Relation;
+use crate::postgres::tables::rules::TableRules;
 use async_trait::async_trait;
 use bytes::Bytes;
 use pg_walstream::protocol::LogicalReplicationMessage;
@@ -28,6 +24,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
+use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
+use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
+use untorn_core::coordinator::MarkerError;
+use untorn_core::problem::Kind;
+use untorn_core::record::{HybridTime, OpId};
+use untorn_pg_client::{Failure, Sql, Target};
 
 pub struct PostgresStream {
     pub target: Target,

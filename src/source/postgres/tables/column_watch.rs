@@ -62,7 +62,7 @@ impl ColumnWatch {
 mod tests {
     use super::super::relation::RelationColumn;
     use super::*;
-    use crate::source::postgres::decoding::tuple::ReplicaIdentity;
+    use crate::postgres::decoding::tuple::ReplicaIdentity;
 
     fn table(modifier: i32) -> Relation {
         let price = RelationColumn {

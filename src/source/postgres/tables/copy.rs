@@ -3,15 +3,11 @@
 use super::privileges;
 use super::relation::{self, PublishedRelation, RelationColumn};
 use super::rules::{RenamingCatalog, TableRules};
-use crate::limits::COPY_PAGE_BYTES;
-use crate::postgres::copy_text::{cells, lines};
-use crate::postgres::{Failure, Sql, Target, literal, quote};
-use crate::problem::Kind;
-use crate::record::{Key, OpId, Row, TableSchema, XidSnapshot};
-use crate::source::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
-use crate::source::postgres::decoding::long_values::is_too_long;
-use crate::source::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
-use crate::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
+use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
+use crate::postgres::decoding::long_values::is_too_long;
+use crate::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
+use crate::postgres::error::SourceFailure;
+use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -19,6 +15,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
 use tokio_postgres::types::Type;
+use untorn_api::limits::COPY_PAGE_BYTES;
+use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
+use untorn_core::problem::Kind;
+use untorn_core::record::{Key, OpId, Row, TableSchema, XidSnapshot};
+use untorn_pg_client::copy_text::{cells, lines};
+use untorn_pg_client::{Failure, Sql, Target, literal, quote};
 
 /// The snapshot from creating a slot: a transaction that sees exactly what had committed at the
 /// slot's position. Each reader imports it into its own session.

@@ -2,9 +2,10 @@
 
 use super::relation::{PublishedRelation, type_names};
 use super::rules::TableRules;
-use crate::postgres::definition::{ColumnDefinition, Partition, TableDefinition};
-use crate::postgres::{Failure, Sql, column_types};
 use std::collections::HashMap;
+use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition};
+use untorn_pg_client::column_types::read_column_types;
+use untorn_pg_client::{Failure, Sql};
 
 /// `pg_get_expr` takes no lock if it is not given the table.
 const PARTITIONS: &str = "
@@ -68,7 +69,7 @@ pub async fn load(
     types.sort_unstable();
     types.dedup();
     let names = type_names(sql, &types).await?;
-    let exact = column_types::read_column_types(sql, &oids).await?;
+    let exact = read_column_types(sql, &oids).await?;
     let create: HashMap<u32, Option<String>> = sql
         .query(CREATE_TYPES, &[&types])
         .await?

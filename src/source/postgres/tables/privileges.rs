@@ -1,9 +1,9 @@
 //! Checks whether the user may read a published table, and builds the SQL that grants access.
 
 use super::relation::PublishedRelation;
-use crate::postgres::{Failure, Sql, Target, quote};
 use std::collections::HashMap;
 use tokio_postgres::Row;
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// Returns the user's privileges on each table, by OID.
 pub async fn load(

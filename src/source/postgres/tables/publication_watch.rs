@@ -7,13 +7,13 @@ use super::column_watch::ColumnWatch;
 use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
 use super::{definitions, shards, type_parts};
-use crate::coordinator::{NAMES, NOW, PublishedTable, Scope};
-use crate::postgres::catalog_version::{CATALOG, WAL};
-use crate::postgres::definition::TableDefinition;
-use crate::postgres::{Failure, Sql};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Mutex;
+use untorn_core::coordinator::{NAMES, NOW, PublishedTable, Scope};
+use untorn_core::definition::TableDefinition;
+use untorn_pg_client::catalog_version::{CATALOG, WAL};
+use untorn_pg_client::{Failure, Sql};
 
 /// The replicated tables of a publication.
 #[derive(Clone)]

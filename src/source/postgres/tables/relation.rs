@@ -6,16 +6,17 @@ use super::rules::TableRules;
 use super::shards::{CitusNode, DistributedTable, NodeTable, TableKind};
 use super::traces;
 use super::type_parts::TypeParts;
-use crate::coordinator::{PublishedColumn, PublishedTable, RelationInfo, Scope};
-use crate::postgres::{Failure, Sql, quote};
-use crate::problem::{Problem, Server};
-use crate::record::{Column, table_name};
-use crate::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
-use crate::source::{Catalog, SourceError};
+use crate::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
+use crate::postgres::error::SourceFailure;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio_postgres::types::Type;
+use untorn_api::source::{Catalog, SourceError};
+use untorn_core::coordinator::{PublishedColumn, PublishedTable, RelationInfo, Scope};
+use untorn_core::problem::{Problem, Server};
+use untorn_core::record::{Column, table_name};
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// A column as the server describes it.
 #[derive(Clone)]

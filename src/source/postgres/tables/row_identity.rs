@@ -7,10 +7,10 @@
 //! of its unique indexes are sent, and are logged by every partition. Without a key, rows are
 //! matched by all columns if full rows are logged. Otherwise an update's row cannot be identified.
 
-use crate::postgres::{Failure, Sql, quote};
-use crate::problem::{Kind, Problem};
-use crate::source::postgres::decoding::tuple::ReplicaIdentity;
+use crate::postgres::decoding::tuple::ReplicaIdentity;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use untorn_core::problem::{Kind, Problem};
+use untorn_pg_client::{Failure, Sql, quote};
 
 type Names = BTreeSet<String>;
 

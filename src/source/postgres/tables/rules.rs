@@ -1,11 +1,11 @@
 //! Which published tables are replicated, and under which names.
 
-use crate::coordinator::RelationInfo;
-use crate::record::{Column, OpId, TableSchema, split_table_name, table_name};
-use crate::source::{Catalog, SourceError};
 use async_trait::async_trait;
 use std::fmt;
 use std::sync::Arc;
+use untorn_api::source::{Catalog, SourceError};
+use untorn_core::coordinator::RelationInfo;
+use untorn_core::record::{Column, OpId, TableSchema, split_table_name, table_name};
 
 /// `schema.table`, where a `*` in either part matches anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -197,7 +197,7 @@ impl Catalog for RenamingCatalog {
         &self,
         table: &str,
         end: Option<OpId>,
-        cause: (&crate::problem::Problem, bool),
+        cause: (&untorn_core::problem::Problem, bool),
     ) -> Result<(), SourceError> {
         // A layout already has its table's name on the replica.
         self.catalog.leave_out(table, end, cause).await

@@ -4,11 +4,11 @@
 //! named after it with a shard ID. A shard with several placements, such as a reference table's, is
 //! read from the lowest group that has one.
 
-use crate::coordinator::Distribution;
-use crate::postgres::{Failure, Sql, quote};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio_postgres::Row;
+use untorn_core::coordinator::Distribution;
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// The schemas of Citus's internal tables, which `FOR ALL TABLES` publishes.
 const INTERNAL_SCHEMAS: [&str; 4] = ["pg_catalog", "citus", "citus_internal", "columnar_internal"];
@@ -184,7 +184,7 @@ pub struct CitusNode {
 impl CitusNode {
     /// Reads the node's metadata. Returns `None` if Citus is not installed.
     pub async fn load(sql: &mut Sql) -> Result<Option<Self>, Failure> {
-        if crate::postgres::citus_version(sql).await?.is_none() {
+        if untorn_pg_client::citus_version(sql).await?.is_none() {
             return Ok(None);
         }
         let group =
@@ -271,7 +271,7 @@ impl CitusNode {
 
 /// Returns a fingerprint that changes whenever a placement does. Empty without Citus.
 pub async fn placement_fingerprint(sql: &mut Sql) -> Result<String, Failure> {
-    if crate::postgres::citus_version(sql).await?.is_none() {
+    if untorn_pg_client::citus_version(sql).await?.is_none() {
         return Ok(String::new());
     }
     let all = "SELECT ' ' || pg_catalog.sum(pg_catalog.hashint8extended(shardid, xmin::text::int8))

@@ -2,9 +2,9 @@
 //! `coordinator/log/traces.rs` explains them.
 
 use super::relation::PublishedRelation;
-use crate::coordinator::Traces;
-use crate::postgres::{Failure, Sql};
 use std::collections::HashMap;
+use untorn_core::coordinator::Traces;
+use untorn_pg_client::{Failure, Sql};
 
 /// A partition that was attached by a later transaction than the one that created it may already
 /// have had rows.

@@ -3,9 +3,9 @@
 //! refer to. Rows store only references to these, so altering one changes the text of all rows, and
 //! the server sends no change.
 
-use crate::coordinator::{KEY, NAMES, NOW, RENAMES};
-use crate::postgres::{Failure, Sql};
 use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::coordinator::{KEY, NAMES, NOW, RENAMES};
+use untorn_pg_client::{Failure, Sql};
 
 /// The first OID of a user-defined type.
 const FIRST_USER_OID: u32 = 16_384;
@@ -193,7 +193,7 @@ impl TypeParts {
     }
 
     /// Returns what the text form of these columns' values depends on, and the key's column
-    /// numbers, for [`crate::coordinator::Scope::types`].
+    /// numbers, for [`untorn_core::coordinator::Scope::types`].
     #[must_use]
     pub fn scope_text(
         &self,

@@ -1,11 +1,11 @@
 //! Determines why tables have left the publication.
 
 use super::rules::TableRules;
-use crate::postgres::{Failure, Sql, quote};
-use crate::problem::{Kind, Server, command};
-use crate::record::table_name;
-use crate::source::tables::Absence;
 use std::collections::BTreeMap;
+use untorn_api::source::tables::Absence;
+use untorn_core::problem::{Kind, Server, command};
+use untorn_core::record::table_name;
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// Every table, and whether its rows are sent: under its own name, that of its root, or those of
 /// its partitions.

@@ -1,11 +1,9 @@
 //! A client for an etcd cluster. After a failed or cancelled call, it connects to the next member.
 
 use super::wire::{AuthenticateRequest, AuthenticateResponse};
-use crate::limits::GRPC_WINDOW_BYTES;
-use crate::proto::transport::{describe, with_causes};
-use crate::txn_log::shared::https::connector;
-use crate::txn_log::shared::store::{CHECK_ADDRESS, connection_remedy, unavailable, with_timeout};
-use crate::txn_log::{EtcdConfig, LogError};
+use crate::EtcdConfig;
+use crate::shared::https::connector;
+use crate::shared::store::{CHECK_ADDRESS, connection_remedy, unavailable, with_timeout};
 use prost::Message;
 use std::error::Error;
 use tonic::client::Grpc;
@@ -14,6 +12,9 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Extensions, Request, Status};
 use tonic_prost::ProstCodec;
+use untorn_api::limits::GRPC_WINDOW_BYTES;
+use untorn_api::proto::transport::{describe, with_causes};
+use untorn_api::txn_log::LogError;
 
 pub(super) struct EtcdClient {
     config: EtcdConfig,

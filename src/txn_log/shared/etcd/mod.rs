@@ -10,15 +10,16 @@ mod wire;
 
 use super::format::{Manifest, decode, encode};
 use super::store::LogStore;
+use crate::EtcdConfig;
 use crate::limits::{HEARTBEAT_EXPIRES_AFTER, LOG_HEARTBEATS_KEPT};
-use crate::record::LogPosition;
-use crate::txn_log::{EtcdConfig, LogError, LogWatch, WatchState};
 use async_trait::async_trait;
 use bytes::Bytes;
 use client::EtcdClient;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tokio::time::Instant;
+use untorn_api::txn_log::{LogError, LogWatch, WatchState};
+use untorn_core::record::LogPosition;
 use wire::{
     CompactionRequest, Compare, LeaseGrantRequest, LeaseGrantResponse, RequestOp, TxnRequest,
     TxnResponse,

@@ -9,9 +9,8 @@ mod topic;
 
 use super::format::{Manifest, decode, encode};
 use super::store::{LogStore, contended};
-use crate::limits::{HEARTBEAT_EVERY, LOG_HEARTBEATS_KEPT};
-use crate::record::LogPosition;
-use crate::txn_log::{KafkaConfig, LogError, LogWatch, WatchState};
+use crate::KafkaConfig;
+use crate::limits::LOG_HEARTBEATS_KEPT;
 use async_trait::async_trait;
 use bytes::Bytes;
 use replay::{Proposal, TopicState};
@@ -19,6 +18,9 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tokio::time::Instant;
 use topic::Topic;
+use untorn_api::limits::HEARTBEAT_EVERY;
+use untorn_api::txn_log::{LogError, LogWatch, WatchState};
+use untorn_core::record::LogPosition;
 
 pub(super) struct KafkaStore {
     log: Topic,

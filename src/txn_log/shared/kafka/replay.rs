@@ -1,12 +1,12 @@
 //! Replays the records of the log's topic into a state. Any process may write a record; every
 //! reader accepts or rejects it identically.
 
-use crate::record::LogPosition;
-use crate::txn_log::LogError;
-use crate::txn_log::shared::format::Manifest;
+use crate::shared::format::Manifest;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use untorn_api::txn_log::LogError;
+use untorn_core::record::LogPosition;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Proposal {
@@ -87,7 +87,7 @@ fn records_lost(offset: i64) -> LogError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn_log::shared::format::{Blob, BlobOwner, decode, encode};
+    use crate::shared::format::{Blob, BlobOwner, decode, encode};
 
     #[test]
     fn replaying_from_the_anchor_gives_the_same_state() {

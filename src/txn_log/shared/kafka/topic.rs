@@ -1,8 +1,8 @@
 //! A single-partition topic, and the read position in it.
 
 use crate::limits::{LOG_PART_BYTES, LOG_REQUEST_MS};
-use crate::txn_log::shared::store::{connection_remedy, unavailable, with_timeout};
-use crate::txn_log::{KafkaConfig, LogError, SaslMechanism};
+use crate::shared::store::{connection_remedy, unavailable, with_timeout};
+use crate::{KafkaConfig, SaslMechanism};
 use rskafka::BackoffConfig;
 use rskafka::client::error::{Error, ProtocolError};
 use rskafka::client::partition::{Compression, OffsetAt, PartitionClient, UnknownTopicHandling};
@@ -11,6 +11,7 @@ use rskafka::record::{Record, RecordAndOffset};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use untorn_api::txn_log::LogError;
 
 const FETCH_BYTES: i32 = 4 * LOG_PART_BYTES as i32;
 

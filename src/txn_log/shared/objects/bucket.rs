@@ -1,15 +1,16 @@
 //! The requests that the log sends to an object store.
 
 use super::connect::connect;
+use crate::ObjectStoreConfig;
 use crate::limits::LOG_OBJECTS_AT_ONCE;
-use crate::proto::transport::with_causes;
-use crate::txn_log::shared::store::{connection_remedy, unavailable, with_timeout};
-use crate::txn_log::{LogError, ObjectStoreConfig};
+use crate::shared::store::{connection_remedy, unavailable, with_timeout};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use std::sync::Arc;
+use untorn_api::proto::transport::with_causes;
+use untorn_api::txn_log::LogError;
 
 const NO_CONDITIONAL_PUT: &str = "the store has no conditional put (If-None-Match), so two \
      daemons could both commit; use one that has, or another log.kind";

@@ -1,9 +1,9 @@
 //! Creates the object store client. It uses a custom HTTP client, because the library's would add a
 //! second TLS provider.
 
-use crate::txn_log::shared::https::{WebConnector, connector};
-use crate::txn_log::shared::store::unavailable;
-use crate::txn_log::{LogError, ObjectStoreConfig};
+use crate::ObjectStoreConfig;
+use crate::shared::https::{WebConnector, connector};
+use crate::shared::store::unavailable;
 use async_trait::async_trait;
 use http_body_util::BodyExt;
 use hyper_util::client::legacy::Client;
@@ -20,6 +20,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 use std::sync::Arc;
+use untorn_api::txn_log::LogError;
 
 #[derive(Clone, Debug)]
 struct Hyper(Client<WebConnector, HttpRequestBody>);

@@ -15,15 +15,16 @@ mod connect;
 
 use super::format::{Manifest, decode, encode, not_a_log};
 use super::store::{LogStore, contended};
+use crate::ObjectStoreConfig;
 use crate::limits::{LOG_OBJECT_BYTES, LOG_OBJECT_OVERHEAD_BYTES, LOG_RACE_ATTEMPTS};
-use crate::record::{Epoch, LogPosition};
-use crate::txn_log::{LogError, LogWatch, ObjectStoreConfig, WatchState};
 use async_trait::async_trait;
 use bucket::Bucket;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use untorn_api::txn_log::{LogError, LogWatch, WatchState};
+use untorn_core::record::{Epoch, LogPosition};
 
 /// A listing is not atomic: it may miss a root that is being created, so it must not also miss all
 /// older ones because they were deleted.

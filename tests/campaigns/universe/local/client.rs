@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use untorn::applier::ScanAt;
-use untorn::applier::local::{LocalChange, LocalTransaction, TransactionOutcome};
-use untorn::local::{LocalError, Reason};
-use untorn::record::HybridTime;
-use untorn::tablet::KeyRange;
+use untorn_api::tablet::KeyRange;
+use untorn_applier::ScanAt;
+use untorn_applier::local::{LocalChange, LocalTransaction};
+use untorn_core::local::{LocalError, Reason, TransactionOutcome};
+use untorn_core::record::HybridTime;
 
 /// A table's index in [`TABLES`], and a row's ID.
 pub(super) type RowRef = (usize, i64);

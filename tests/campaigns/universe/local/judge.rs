@@ -3,10 +3,11 @@
 
 use super::client::{ACCOUNTS, Attempt, RowRef, Step};
 use std::collections::BTreeMap;
-use untorn::applier::local::TransactionOutcome;
-use untorn::coordinator::{Entry, Item, LocalItem, LocalSettings};
-use untorn::record::{HybridTime, LogPosition};
-use untorn::txn_log::{MemoryLog, TransactionLog};
+use untorn_api::txn_log::TransactionLog;
+use untorn_core::coordinator::{Entry, Item, LocalItem, LocalSettings};
+use untorn_core::local::TransactionOutcome;
+use untorn_core::record::{HybridTime, LogPosition};
+use untorn_txn_log::MemoryLog;
 
 /// Each transaction's commit time, keyed by the time and node of its ID.
 pub(super) type Commits = BTreeMap<(u64, u64), HybridTime>;

@@ -21,17 +21,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use untorn::applier::local::LocalTables;
-use untorn::applier::{
+use untorn_applier::local::LocalTables;
+use untorn_applier::{
     Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets,
 };
-use untorn::coordinator::{LocalSettings, Settings};
-use untorn::local::{LocalError, Reason};
-use untorn::record::{HybridTime, LocalColumn, TableId};
-use untorn::tablet::engine::TabletOptions;
-use untorn::tablet::keys::{self, KeyKind};
-use untorn::tablet::store::{Read, Space};
-use untorn::txn_log::MemoryLog;
+use untorn_core::coordinator::{LocalSettings, Settings};
+use untorn_core::local::{LocalError, Reason};
+use untorn_core::record::{HybridTime, LocalColumn, TableId};
+use untorn_store::engine::TabletOptions;
+use untorn_store::keys::{self, KeyKind};
+use untorn_store::store::{Read, Space};
+use untorn_txn_log::MemoryLog;
 
 /// The faults that a seed draws from.
 const FAULTS: [FaultKind; 17] = {

@@ -2,7 +2,7 @@
 //! log.
 
 use crate::universe::server::Server;
-use untorn::record::OpId;
+use untorn_core::record::OpId;
 
 /// Returns the violation, if any. The log has the stream up to `checkpoint`, and the server may
 /// discard records up to `upto`.

@@ -2,10 +2,10 @@
 //! retention period, its horizon has advanced.
 
 use crate::universe::storage::SimStore;
-use untorn::record::{HybridTime, LogPosition};
-use untorn::tablet::format::decode;
-use untorn::tablet::keys::KeyKind;
-use untorn::tablet::store::Read;
+use untorn_core::record::{HybridTime, LogPosition};
+use untorn_store::format::decode;
+use untorn_store::keys::KeyKind;
+use untorn_store::store::Read;
 
 /// Returns a violation if the horizon on this disk has not reached `time`.
 pub fn violation(disk: &SimStore, time: HybridTime) -> Option<String> {

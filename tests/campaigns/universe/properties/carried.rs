@@ -5,12 +5,12 @@ use crate::universe::history::{History, RowKey, TABLES, TxnNumber, Value};
 use crate::universe::storage::SimStore;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use untorn::proto::cdc::cdc_record::Record;
-use untorn::proto::cdc::write::Operation;
-use untorn::proto::cdc::{CdcRecord, Write};
-use untorn::record::{HybridTime, OpId};
-use untorn::tablet::change_log::{ChangeLog, ChangeLogError, ReadChanges};
-use untorn::tablet::engine::{Engine, TabletWals};
+use untorn_api::proto::cdc::cdc_record::Record;
+use untorn_api::proto::cdc::write::Operation;
+use untorn_api::proto::cdc::{CdcRecord, Write};
+use untorn_api::tablet::change_log::{ChangeLog, ChangeLogError, ReadChanges};
+use untorn_core::record::{HybridTime, OpId};
+use untorn_store::engine::{Engine, TabletWals};
 
 /// When a row was written: the commit's hybrid time, and the index in the tablet's WAL.
 type WriteTime = (u64, u64);

@@ -1,6 +1,6 @@
 //! An idle system retains nothing: no transaction record and no provisional record.
 
-use untorn::tablet::TabletStats;
+use untorn_api::tablet::TabletStats;
 
 /// Returns the violation, if any.
 pub fn violation(transactions: usize, tablets: &[TabletStats]) -> Option<String> {

@@ -22,8 +22,8 @@ pub mod whole;
 use super::history::{ENTRIES, MARKERS, RowKey, TABLES, TxnNumber, Value, add_count};
 use super::shapes::cell;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn::record::{Cell, Column, Row, TableSchema};
-use untorn::tablet::VersionedRow;
+use untorn_api::tablet::VersionedRow;
+use untorn_core::record::{Cell, Column, Row, TableSchema};
 
 /// Everything that a reader saw at one read point.
 #[derive(Clone, Default)]

@@ -5,7 +5,7 @@
 use super::Snapshot;
 use crate::universe::history::{History, MARKERS, TxnNumber, VisibleParts};
 use std::collections::BTreeSet;
-use untorn::record::HybridTime;
+use untorn_core::record::HybridTime;
 
 /// The consistency that a read guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,8 +3,8 @@
 
 use crate::universe::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn::coordinator::{Entry, Item, ReadPoint};
-use untorn::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TransactionId};
+use untorn_core::coordinator::{Entry, Item, ReadPoint};
+use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TransactionId};
 
 /// The notable state that is reached when a stream leaves.
 pub const STREAM_LEAVES: &str = "a stream leaves";

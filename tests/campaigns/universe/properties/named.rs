@@ -1,7 +1,7 @@
 //! A leader has exactly the streams in its configuration.
 
 use std::collections::BTreeSet;
-use untorn::applier::Inspector;
+use untorn_applier::Inspector;
 
 /// Returns the violation, if any.
 pub async fn violation(leader: Inspector, configured: BTreeSet<String>) -> Option<String> {

@@ -1,9 +1,9 @@
 //! While a replica tablet rejects a write, the streams that carried its transaction to that tablet
 //! are stopped, and no other stream stops because of it.
 
-use untorn::applier::Inspector;
-use untorn::coordinator::Coordinator;
-use untorn::record::TransactionId;
+use untorn_applier::Inspector;
+use untorn_core::coordinator::Coordinator;
+use untorn_core::record::TransactionId;
 
 /// Returns the violation, if any. Returns `None` if no tablet is rejecting a write.
 pub async fn violation(inspector: &Inspector) -> Option<String> {

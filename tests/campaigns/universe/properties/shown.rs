@@ -1,7 +1,7 @@
 //! Only durable state is visible: no read point is beyond the end of the log.
 
 use super::monotone::LogWatch;
-use untorn::applier::ReadState;
+use untorn_applier::ReadState;
 
 /// Returns the violation, if any.
 pub fn violation(state: &ReadState, log: &LogWatch) -> Option<String> {

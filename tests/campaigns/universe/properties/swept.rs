@@ -7,20 +7,20 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use untorn::coordinator::{Decided, ReadPoint, Work};
-use untorn::mvcc::VersionMeta;
-use untorn::record::{
+use untorn_api::tablet::{
+    ApplyBatch, BranchWrites, ProvisionalBatch, ReadRequest, TabletError, TabletLeader,
+};
+use untorn_core::coordinator::{Decided, ReadPoint, Work};
+use untorn_core::mvcc::VersionMeta;
+use untorn_core::record::{
     BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row,
     SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
 };
-use untorn::tablet::engine::{Engine, TabletOptions, start};
-use untorn::tablet::format::{StoredSwitch, StoredVersion, decode};
-use untorn::tablet::keys::{self, KeyKind, KeyReader, VersionKey};
-use untorn::tablet::memory::MemoryStore;
-use untorn::tablet::store::{Read, Store, StoreBatch};
-use untorn::tablet::{
-    ApplyBatch, BranchWrites, ProvisionalBatch, ReadRequest, TabletError, TabletLeader,
-};
+use untorn_store::engine::{Engine, TabletOptions, start};
+use untorn_store::format::{StoredSwitch, StoredVersion, decode};
+use untorn_store::keys::{self, KeyKind, KeyReader, VersionKey};
+use untorn_store::memory::MemoryStore;
+use untorn_store::store::{Read, Store, StoreBatch};
 
 /// A table, a stream and a log that are new to the tablet. They receive filler writes, because
 /// writes drive the sweep.

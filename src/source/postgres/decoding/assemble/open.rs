@@ -1,9 +1,9 @@
 //! Lets other modules inspect and annotate the transaction whose changes are being sent.
 
 use super::{Change, TransactionAssembler};
-use crate::record::SourceTransactionId;
-use crate::source::postgres::decoding::transaction::OpenTransaction;
-use crate::source::postgres::decoding::tuple::UnreadableChange;
+use crate::postgres::decoding::transaction::OpenTransaction;
+use crate::postgres::decoding::tuple::UnreadableChange;
+use untorn_core::record::SourceTransactionId;
 
 impl TransactionAssembler {
     /// Returns the transaction's XID.

@@ -1,9 +1,9 @@
 use super::*;
-use crate::record::{Column, StagedChunk, TableId, TableSchema, Write};
-use crate::source::OpenBranch;
-use crate::source::postgres::decoding::tuple::ReplicaIdentity;
+use crate::postgres::decoding::tuple::ReplicaIdentity;
 use pg_walstream::protocol::{ColumnData, TupleData};
 use proptest::prelude::*;
+use untorn_api::source::OpenBranch;
+use untorn_core::record::{Column, StagedChunk, TableId, TableSchema, Write};
 
 const ACCOUNTS: u32 = 1;
 const EVENTS: u32 = 2;

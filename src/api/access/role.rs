@@ -1,0 +1,177 @@
+//! Roles, and what each may call.
+
+use serde::{Deserialize, Serialize};
+
+/// What a peer may do. Each role includes the ones before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// May read status information, but cannot read rows or change anything.
+    Viewer,
+    /// May read rows and perform reversible operations.
+    Operator,
+    /// May write and perform irreversible operations.
+    Admin,
+}
+
+impl Role {
+    /// Returns the role's name as written in the configuration.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Viewer => "viewer",
+            Self::Operator => "operator",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+/// One `[[….access]]` entry, which grants a role to a name in a certificate.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Grant {
+    /// A subject alternative name (DNS, URI or email address), or the common name of a certificate
+    /// that has none.
+    pub identity: String,
+    /// The role granted to that name.
+    pub role: Role,
+}
+
+/// The role required by each gRPC method. A method or path that is not listed requires
+/// [`Role::Admin`].
+const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
+    (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting"]),
+    (
+        Role::Operator,
+        "untorn.admin.v1.AdminService",
+        &["Scan", "LogFilter", "VerifyTables", "Verify", "Retry", "Recopy", "Cut", "WaitFor"],
+    ),
+    (Role::Admin, "untorn.admin.v1.AdminService", &["Skip"]),
+    (Role::Viewer, "untorn.cdc.v1.CdcService", &["ListTablets"]),
+    (
+        Role::Operator,
+        "untorn.cdc.v1.CdcService",
+        &["GetCdcRecords", "CheckTransactions", "Subscribe", "GetRows"],
+    ),
+    (Role::Viewer, "untorn.local.v1.LocalService", &["ListTables", "GetOutcome"]),
+    (
+        Role::Operator,
+        "untorn.local.v1.LocalService",
+        &["Begin", "Get", "Scan", "Put", "Delete", "Commit", "Rollback", "Batch", "Trim"],
+    ),
+    (Role::Admin, "untorn.local.v1.LocalService", &["CreateTable", "DropTable"]),
+    (Role::Viewer, "untorn.tablet.v1.TabletService", &["Stats", "Binding"]),
+    (Role::Operator, "untorn.tablet.v1.TabletService", &["Read", "ReadLocal"]),
+    (
+        Role::Admin,
+        "untorn.tablet.v1.TabletService",
+        &[
+            "Announce",
+            "AnnouncePuller",
+            "WriteProvisional",
+            "StageChunk",
+            "DropChunks",
+            "Fill",
+            "CopyRows",
+            "Apply",
+            "Sync",
+            "StoreLocal",
+            "TrimLocal",
+        ],
+    ),
+    (Role::Viewer, "untorn.transaction.v1.TransactionService", &["GetTransactionRecord"]),
+    (
+        Role::Admin,
+        "untorn.transaction.v1.TransactionService",
+        &[
+            "OpenStream",
+            "Report",
+            "Table",
+            "Slot",
+            "Published",
+            "CopyBegun",
+            "Copied",
+            "LeaveOut",
+            "LacksRow",
+            "Notify",
+            "SetStreamState",
+        ],
+    ),
+];
+
+/// The first segments of the HTTP paths that a viewer may request.
+const VIEWER_PAGES: &[&str] =
+    &["", "status", "explain", "waiting", "history", "livez", "readyz", "metrics"];
+
+/// Returns the role required for a request path.
+#[must_use]
+pub fn required_role(path: &str) -> Role {
+    let Some((first, rest)) = path.trim_start_matches('/').split_once('/') else {
+        let first = path.trim_start_matches('/');
+        return if VIEWER_PAGES.contains(&first) { Role::Viewer } else { Role::Admin };
+    };
+    let listed = REQUIRED_ROLES
+        .iter()
+        .find(|(_, service, methods)| *service == first && methods.contains(&rest));
+    match listed {
+        Some((role, ..)) => *role,
+        None if VIEWER_PAGES.contains(&first) => Role::Viewer,
+        None => Role::Admin,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unlisted_paths_require_admin() {
+        assert_eq!(required_role("/status"), Role::Viewer);
+        assert_eq!(required_role("/"), Role::Viewer);
+        assert_eq!(required_role("/explain/order-7"), Role::Viewer);
+        assert_eq!(required_role("/untorn.admin.v1.AdminService/Scan"), Role::Operator);
+        assert_eq!(required_role("/untorn.tablet.v1.TabletService/Apply"), Role::Admin);
+        for unknown in [
+            "/untorn.admin.v1.AdminService/Erase",
+            "/elsewhere",
+            "//",
+            "/untorn.admin.v1.AdminService",
+        ] {
+            assert!(unknown == "//" || required_role(unknown) == Role::Admin, "{unknown}");
+        }
+    }
+
+    /// Adding a gRPC method requires an explicit decision about who may call it.
+    #[test]
+    fn every_method_of_every_service_is_listed() {
+        let protos = [
+            include_str!("../../../proto/untorn/admin/v1/admin.proto"),
+            include_str!("../../../proto/untorn/cdc/v1/cdc.proto"),
+            include_str!("../../../proto/untorn/local/v1/local.proto"),
+            include_str!("../../../proto/untorn/tablet/v1/tablet.proto"),
+            include_str!("../../../proto/untorn/transaction/v1/transaction.proto"),
+        ];
+        for proto in protos {
+            let after = |line: &str, word: &str| {
+                let rest = line.trim().strip_prefix(word)?;
+                rest.split([' ', '(', ';', '{']).next().map(str::to_owned)
+            };
+            let package = proto.lines().find_map(|line| after(line, "package ")).unwrap();
+            let mut service = String::new();
+            for line in proto.lines() {
+                if let Some(name) = after(line, "service ") {
+                    service = format!("{package}.{name}");
+                }
+                if let Some(method) = after(line, "rpc ") {
+                    let listed = REQUIRED_ROLES.iter().filter(|(_, listed_service, methods)| {
+                        *listed_service == service && methods.contains(&method.as_str())
+                    });
+                    assert_eq!(
+                        listed.count(),
+                        1,
+                        "{service}/{method} stands once in the list of what calls need"
+                    );
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! The transaction leader as pullers see it: in this process, or over gRPC.
+
+use crate::proto::transaction::TransactionRecord;
+use crate::source::Resume;
+use async_trait::async_trait;
+use untorn_core::coordinator::{
+    CommitOrder, Notice, NoticeResult, PublishedTable, Refused, RelationInfo, Report, StreamTerms,
+    TabletMap,
+};
+use untorn_core::problem::Problem;
+use untorn_core::record::{
+    Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
+    TableSchema, TransactionId,
+};
+
+/// What a puller learns when it opens its stream.
+#[derive(Clone, PartialEq, Debug)]
+pub struct StreamOpened {
+    /// The stream's ID in the transaction log.
+    pub stream: SourceTabletId,
+    /// The puller epoch, higher than every earlier one of this stream.
+    pub puller: Epoch,
+    /// The owner's epoch, which every call to a tablet carries.
+    pub owner: Epoch,
+    /// The transaction log's ID, to which tablets are bound.
+    pub log_id: String,
+    /// The key → tablet map.
+    pub map: TabletMap,
+    /// Every stream by name, since Commit records name the involved streams.
+    pub streams: Vec<(String, SourceTabletId)>,
+    /// The order in which transactions are decided. [`CommitOrder::Atomic`] needs the tablets to
+    /// report conflicts.
+    pub commit_order: CommitOrder,
+    /// Whether the stream's slot already exists.
+    pub slot_exists: bool,
+    pub resume: Resume,
+    /// The position stored at each tablet according to the transaction log. A tablet with a lower
+    /// watermark has lost acknowledged writes (rule "map in the log").
+    pub stored: Vec<(ReplicaTabletId, OpId)>,
+}
+
+/// A puller's request to take ownership of a stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OpenStreamRequest {
+    /// The human-readable name of the puller's process.
+    pub puller: String,
+    /// The epoch under which this puller owned the stream before. If another puller has taken the
+    /// stream since and is alive, this one is fenced, so that two pullers do not take a stream from
+    /// each other forever.
+    pub previous_epoch: Option<Epoch>,
+    /// The slot that existed before this process requested one, or why that cannot be determined
+    /// now. A slot that the transaction log never requested may belong to another untorn, so it is
+    /// neither read nor dropped.
+    pub existing_slot: Result<Option<String>, Problem>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PullerId {
+    pub stream: SourceTabletId,
+    pub epoch: Epoch,
+}
+
+/// A slot that has been created.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CreatedSlot {
+    /// The slot carries the transactions that commit after this position.
+    pub start: OpId,
+    /// See [`crate::source::NewSlot::identity`].
+    pub identity: String,
+    /// The tables in the slot's snapshot.
+    pub tables: Vec<PublishedTable>,
+}
+
+/// A table's copy whose rows are all durable.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CopyFinished {
+    /// `schema.table`.
+    pub table: String,
+    /// The time at which the copied rows are stored.
+    pub base: HybridTime,
+    /// The copy contains the transactions that committed at or before this position.
+    pub snapshot: OpId,
+    /// The number of rows.
+    pub rows: u64,
+}
+
+/// Changes to a table that its source cannot send, and that the stream omits.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeftOut {
+    /// `schema.table`.
+    pub table: String,
+    /// The end of their transaction; `None` if it is only prepared.
+    pub end: Option<OpId>,
+    /// Why the changes cannot be sent.
+    pub cause: Problem,
+    /// Whether to request a copy, unless an existing one contains the changes.
+    pub requests_copy: bool,
+}
+
+/// The response to a report, sent once the report is durable in the transaction log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Reported {
+    pub checkpoint: OpId,
+    /// The position that may be acknowledged to the source.
+    pub acknowledge: OpId,
+}
+
+/// Why a call to the leader failed.
+#[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
+pub enum LeaderError {
+    /// The report does not follow the stored checkpoint, and had no effect. The puller must reopen
+    /// the stream.
+    #[error("the log holds {held}, the report follows {follows}")]
+    OutOfOrder {
+        held: OpId,
+        /// The position that the report follows.
+        follows: OpId,
+    },
+    /// Another puller owns this stream, or another leader owns the transaction log. The call had no
+    /// effect.
+    #[error("fenced: {0}")]
+    Fenced(String),
+    /// The report is inconsistent. The stream stops with an explicit error until an operator fixes
+    /// the cause.
+    #[error("{0}")]
+    Stop(Problem),
+    /// The stream is blocked until an external cause is fixed: a replica tablet refuses its
+    /// changes, or its slot belongs to another untorn. The puller should retry soon.
+    #[error("{0}")]
+    Refused(Problem),
+    /// The leader is unreachable or not ready to respond. The puller must reopen the stream.
+    #[error("the transaction leader is unavailable: {0}")]
+    Unavailable(String),
+}
+
+/// The transaction leader, which owns the transaction log and decides transactions.
+#[async_trait]
+pub trait TransactionLeader: Send + Sync {
+    /// Gives a puller ownership of a stream. Returns once the puller's epoch is durable in the
+    /// transaction log.
+    async fn open_stream(
+        &self,
+        name: &str,
+        request: OpenStreamRequest,
+    ) -> Result<StreamOpened, LeaderError>;
+
+    /// Reports facts, and returns once they and their checkpoint are durable in the transaction
+    /// log. The reports of one stream must be submitted in order, and several may be in flight. A
+    /// report is submitted when its future is first polled.
+    async fn report(&self, report: Report) -> Result<Reported, LeaderError>;
+
+    /// Resolves a table's schema; see [`crate::source::Catalog`].
+    async fn table(
+        &self,
+        stream: SourceTabletId,
+        name: &str,
+        columns: Vec<Column>,
+        relation_info: Option<RelationInfo>,
+    ) -> Result<TableSchema, LeaderError>;
+
+    /// Records that the stream's slot exists and that these tables are being copied from its
+    /// snapshot. Returns the base time of their rows.
+    async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError>;
+
+    /// Reports the tables in the stream's publication, which was read before its server had flushed
+    /// this position. Returns the tables that may be copied now.
+    async fn published(
+        &self,
+        puller: PullerId,
+        flushed: OpId,
+        tables: Vec<PublishedTable>,
+    ) -> Result<Vec<String>, LeaderError>;
+
+    /// Starts copies of these tables, and returns the base time of their rows. The snapshot must be
+    /// taken after this returns.
+    async fn copy_begun(
+        &self,
+        puller: PullerId,
+        tables: Vec<String>,
+    ) -> Result<HybridTime, LeaderError>;
+
+    /// Reports that every row of a table's copy is durable at the replica tablets.
+    async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Result<(), LeaderError>;
+
+    /// Succeeds if the changes may be omitted because a requested copy contains them; see
+    /// [`crate::source::Catalog::leave_out`].
+    async fn leave_out(&self, _puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {
+        Err(LeaderError::Stop(left_out.cause))
+    }
+
+    /// Reports that a replica tablet lacks a row that the stream changes. Once this returns, the
+    /// table will be copied again.
+    async fn lacks_row(&self, _stream: SourceTabletId, table: TableId) -> Result<(), LeaderError> {
+        Err(LeaderError::Stop(
+            format!(
+                "a row of table {table} is missing, and this transaction leader has no copies made"
+            )
+            .into(),
+        ))
+    }
+
+    /// Forwards a CDC service's notice, and returns once it is in the transaction log.
+    async fn notify(
+        &self,
+        _puller: PullerId,
+        _notice: Notice,
+    ) -> Result<NoticeResult, LeaderError> {
+        Err(LeaderError::Stop("this transaction leader takes only records of a CDC service".into()))
+    }
+
+    /// Reports the stream's state, which `status` and `explain` display. Returns the leader's
+    /// directives for the puller, or [`LeaderError::Refused`] if the stream is blocked.
+    async fn stream_state(
+        &self,
+        stream: SourceTabletId,
+        puller: Epoch,
+        state: StreamState,
+    ) -> Result<Directives, LeaderError>;
+
+    /// Returns the transaction record, or `None` if the transaction is unknown or was
+    /// garbage-collected.
+    async fn transaction_record(
+        &self,
+        transaction: TransactionId,
+    ) -> Result<Option<TransactionRecord>, LeaderError>;
+}
+
+/// The leader's instructions to a stream's puller.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Directives {
+    /// Pause pulling, because the stream is too far ahead of this replica tablet or stream
+    /// (rule "bounded").
+    pub pause_for: Option<String>,
+    /// Ask the source whether these transactions are still running, and report those that are not
+    /// (rule "aborts are facts").
+    pub check_running: Vec<SourceTransactionId>,
+    pub terms: StreamTerms,
+}
+
+/// What a stream's puller is doing.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum StreamState {
+    /// Set by the leader until a puller opens the stream. The daemon is not ready in this state.
+    #[default]
+    NotPolled,
+    /// Set by the copier while tables are being copied and records are arriving.
+    Copying {
+        rows: u64,
+        /// The total number of rows, if known.
+        total: Option<u64>,
+    },
+    /// Set by the puller while records are arriving.
+    Running,
+    /// Set by the puller while it tries to reconnect.
+    Waiting { cause: Problem },
+    /// Set by the puller while a replica tablet does not accept its writes, or while the stream is
+    /// too far ahead.
+    BackPressure {
+        /// The name of the replica tablet, or of the stream that is behind.
+        tablet: String,
+    },
+    /// Set by the puller until an operator fixes the cause.
+    Stopped { cause: Problem },
+}
+
+impl From<Refused> for LeaderError {
+    fn from(refused: Refused) -> Self {
+        match refused {
+            Refused::OutOfOrder { held, follows } => Self::OutOfOrder { held, follows },
+            Refused::Fenced { .. } => Self::Fenced(refused.to_string()),
+            Refused::Inconsistent(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
+            Refused::ForeignSlot(_) => Self::Refused(refused.to_string().into()),
+            Refused::UnknownStream(_)
+            | Refused::CopyRequestedAgain(_)
+            | Refused::CopyInProgress(_) => Self::Unavailable(refused.to_string()),
+        }
+    }
+}

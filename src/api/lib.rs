@@ -1,0 +1,17 @@
+//! The interfaces between untorn's crates and between its processes.
+//!
+//! **Owns** the traits that the applier calls ([`source`], [`tablet`], [`txn_log`], [`leader`]),
+//! their gRPC messages ([`proto`]), authentication and roles ([`access`]), and the names of the
+//! [`metrics`]. The traits are implemented in other crates, which therefore do not depend on each
+//! other.
+//!
+//! **Uses** `untorn-core`.
+
+pub mod access;
+pub mod leader;
+pub mod limits;
+pub mod metrics;
+pub mod proto;
+pub mod source;
+pub mod tablet;
+pub mod txn_log;

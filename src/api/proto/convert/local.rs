@@ -1,0 +1,172 @@
+//! Conversions for the messages of `local.proto`, and between errors and gRPC statuses.
+
+use crate::proto::local as pb;
+use crate::proto::transport::describe;
+use bytes::Bytes;
+use prost::Message;
+use tonic::{Code, Status};
+use untorn_core::local::{LocalError, Reason, TransactionOutcome, Values};
+use untorn_core::record::{HybridTime, LocalTable};
+
+const REASONS: [(Reason, pb::Reason, Code); 21] = [
+    (Reason::Conflict, pb::Reason::Conflict, Code::Aborted),
+    (Reason::Expired, pb::Reason::Expired, Code::Aborted),
+    (Reason::Aborted, pb::Reason::Aborted, Code::Aborted),
+    (Reason::AlreadyCommitted, pb::Reason::AlreadyCommitted, Code::FailedPrecondition),
+    (Reason::OutcomeUnknown, pb::Reason::OutcomeUnknown, Code::Unknown),
+    (Reason::UnknownTransaction, pb::Reason::UnknownTransaction, Code::NotFound),
+    (Reason::UnknownTable, pb::Reason::UnknownTable, Code::NotFound),
+    (Reason::TableExists, pb::Reason::TableExists, Code::AlreadyExists),
+    (Reason::Replicated, pb::Reason::Replicated, Code::FailedPrecondition),
+    (Reason::PostgresReplica, pb::Reason::PostgresReplica, Code::FailedPrecondition),
+    (Reason::DuplicateKey, pb::Reason::DuplicateKey, Code::AlreadyExists),
+    (Reason::NullValue, pb::Reason::NullValue, Code::InvalidArgument),
+    (Reason::BadValue, pb::Reason::BadValue, Code::InvalidArgument),
+    (Reason::OutOfRange, pb::Reason::OutOfRange, Code::InvalidArgument),
+    (Reason::TooLong, pb::Reason::TooLong, Code::InvalidArgument),
+    (Reason::TooLarge, pb::Reason::TooLarge, Code::InvalidArgument),
+    (Reason::BadRequest, pb::Reason::BadRequest, Code::InvalidArgument),
+    (Reason::TimeNotKept, pb::Reason::TimeNotKept, Code::OutOfRange),
+    (Reason::Exhausted, pb::Reason::Exhausted, Code::ResourceExhausted),
+    (Reason::ClockOffset, pb::Reason::ClockOffset, Code::FailedPrecondition),
+    (Reason::Unavailable, pb::Reason::Unavailable, Code::Unavailable),
+];
+
+/// The maximum length of the texts in a status, in characters. They are sent in headers, which
+/// clients limit to 8 KiB.
+const STATUS_CHARS_MAX: usize = 320;
+
+fn wire_reason(reason: Reason) -> (pb::Reason, Code) {
+    let found = REASONS.iter().find(|(candidate, ..)| *candidate == reason);
+    found.map_or((pb::Reason::Unspecified, Code::Internal), |(_, reason, code)| (*reason, *code))
+}
+
+/// Shortens a text by removing its middle. The end is kept because it contains the remedy.
+fn shortened(text: &str, max_chars: usize) -> String {
+    let characters = text.chars().count();
+    if characters <= max_chars {
+        return text.to_owned();
+    }
+    text.chars()
+        .take(max_chars / 2)
+        .chain(['…'])
+        .chain(text.chars().skip(characters - max_chars / 2))
+        .collect()
+}
+
+impl From<LocalError> for pb::Error {
+    fn from(error: LocalError) -> Self {
+        let (key, winner) =
+            error.conflict.map(|conflict| (pb::Key { values: conflict.0 }, conflict.1)).unzip();
+        Self {
+            reason: wire_reason(error.reason).0.into(),
+            message: error.message,
+            key,
+            winner: winner.flatten().unwrap_or_default(),
+        }
+    }
+}
+
+impl From<pb::Error> for LocalError {
+    fn from(error: pb::Error) -> Self {
+        let reason = REASONS
+            .iter()
+            .find(|(_, candidate, _)| *candidate == error.reason())
+            .map_or(Reason::Unavailable, |(reason, ..)| *reason);
+        let winner = Some(error.winner).filter(|winner| !winner.is_empty());
+        Self {
+            reason,
+            message: error.message,
+            conflict: error.key.map(|key| Box::new((key.values, winner))),
+        }
+    }
+}
+
+/// Converts an error to a status that carries it in its details.
+pub fn to_status(error: LocalError) -> Status {
+    let ((reason, code), mut details) = (wire_reason(error.reason), pb::Error::from(error));
+    details.message = shortened(&details.message, STATUS_CHARS_MAX);
+    if let Some(pb::Key { values }) = &mut details.key {
+        let max_chars = STATUS_CHARS_MAX / values.len().max(1);
+        values.iter_mut().for_each(|value| *value = shortened(value, max_chars));
+    }
+    let text =
+        format!("{}: {}", reason.as_str_name().trim_start_matches("REASON_"), details.message);
+    Status::with_details(code, text, details.encode_to_vec().into())
+}
+
+/// Converts a status to an error. A status without details did not come from the service and gets
+/// the reason `fallback`, unless the call was rejected before it reached the service.
+pub fn from_status(status: &Status, fallback: Reason) -> LocalError {
+    match (pb::Error::decode(status.details()), status.code()) {
+        (Ok(error), _) if error.reason != 0 => error.into(),
+        (_, Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented) => {
+            Reason::BadRequest.error(describe(status))
+        }
+        (_, Code::OutOfRange) => Reason::TooLarge.error(describe(status)),
+        _ => fallback.error(describe(status)),
+    }
+}
+
+impl From<&LocalTable> for pb::Table {
+    fn from(table: &LocalTable) -> Self {
+        Self {
+            name: table.name.clone(),
+            columns: table.columns.iter().cloned().map(Into::into).collect(),
+        }
+    }
+}
+
+pub fn row<'a>(cells: impl IntoIterator<Item = Option<&'a [u8]>>) -> pb::Row {
+    let mut row = pb::Row::default();
+    for (column, cell) in (0..).zip(cells) {
+        row.values.push(String::from_utf8_lossy(cell.unwrap_or_default()).into_owned());
+        row.null_columns.extend(cell.is_none().then_some(column));
+    }
+    row
+}
+
+pub fn cells(row: pb::Row) -> Result<Vec<Option<String>>, LocalError> {
+    let mut cells: Vec<_> = row.values.into_iter().map(Some).collect();
+    for column in row.null_columns {
+        let cell =
+            cells.get_mut(column as usize).filter(|cell| cell.as_deref().is_none_or(str::is_empty));
+        *cell.ok_or_else(|| {
+            Reason::BadRequest.error(format!(
+                "null_columns names column {column}, whose place in values must hold an empty text"
+            ))
+        })? = None;
+    }
+    Ok(cells)
+}
+
+pub fn values(row: pb::Row) -> Result<Values, LocalError> {
+    Ok(cells(row)?.into_iter().map(|cell| cell.map(Bytes::from)).collect())
+}
+
+pub fn key(key: pb::Key) -> Vec<Bytes> {
+    key.values.into_iter().map(Bytes::from).collect()
+}
+
+impl From<TransactionOutcome> for pb::GetOutcomeResponse {
+    fn from(outcome: TransactionOutcome) -> Self {
+        let (outcome, time) = match outcome {
+            TransactionOutcome::Open => (pb::Outcome::Open, HybridTime::MIN),
+            TransactionOutcome::Committed(time) => (pb::Outcome::Committed, time),
+            TransactionOutcome::Aborted => (pb::Outcome::Aborted, HybridTime::MIN),
+            TransactionOutcome::TooLongAgo => (pb::Outcome::TooLongAgo, HybridTime::MIN),
+        };
+        Self { outcome: outcome.into(), hybrid_time: time.to_u64() }
+    }
+}
+
+impl From<pb::GetOutcomeResponse> for TransactionOutcome {
+    fn from(response: pb::GetOutcomeResponse) -> Self {
+        match response.outcome() {
+            pb::Outcome::Open => Self::Open,
+            pb::Outcome::Committed => Self::Committed(HybridTime::from_u64(response.hybrid_time)),
+            pb::Outcome::Aborted => Self::Aborted,
+            pb::Outcome::TooLongAgo | pb::Outcome::Unspecified => Self::TooLongAgo,
+        }
+    }
+}

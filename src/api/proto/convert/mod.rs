@@ -1,0 +1,140 @@
+//! Conversions between untorn's types and their messages. This file has those that several services
+//! share. Received messages are validated: a missing or invalid field yields [`Malformed`], which
+//! names the field.
+
+pub mod admin;
+pub mod leader;
+pub mod local;
+pub mod problem;
+mod tablet;
+mod tablet_local;
+
+use super::cdc as pb;
+use bytes::Bytes;
+use std::borrow::Cow;
+use untorn_core::record::{Cell, Column, OpId, Row, SourceTransactionId};
+
+/// A message with a missing or invalid field.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("malformed message: field `{field}` {fault}")]
+pub struct Malformed {
+    /// The field, as a path within its message.
+    pub field: &'static str,
+    /// What is wrong with the field.
+    pub fault: Cow<'static, str>,
+}
+
+impl Malformed {
+    pub fn new(field: &'static str, fault: impl Into<Cow<'static, str>>) -> Self {
+        Self { field, fault: fault.into() }
+    }
+}
+
+impl From<std::convert::Infallible> for Malformed {
+    fn from(never: std::convert::Infallible) -> Self {
+        match never {}
+    }
+}
+
+/// Returns the value of a required field, or [`Malformed`] if it is missing.
+pub fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Malformed> {
+    value.ok_or_else(|| Malformed::new(field, "is missing"))
+}
+
+/// Returns a required position, or [`Malformed`] if it is missing.
+pub fn op_id(field: &'static str, value: Option<pb::OpId>) -> Result<OpId, Malformed> {
+    required(field, value).map(OpId::from)
+}
+
+impl From<OpId> for pb::OpId {
+    fn from(at: OpId) -> Self {
+        Self { term: at.term, index: at.index }
+    }
+}
+
+impl From<pb::OpId> for OpId {
+    fn from(at: pb::OpId) -> Self {
+        Self { term: at.term, index: at.index }
+    }
+}
+
+impl From<&SourceTransactionId> for pb::SourceTransactionId {
+    fn from(transaction: &SourceTransactionId) -> Self {
+        Self { id: Bytes::copy_from_slice(&transaction.id), incarnation: transaction.incarnation }
+    }
+}
+
+impl From<pb::SourceTransactionId> for SourceTransactionId {
+    fn from(transaction: pb::SourceTransactionId) -> Self {
+        Self { id: transaction.id[..].into(), incarnation: transaction.incarnation }
+    }
+}
+
+impl From<Column> for pb::Column {
+    fn from(column: Column) -> Self {
+        Self { name: column.name, type_name: column.type_name, key: column.key }
+    }
+}
+
+impl From<pb::Column> for Column {
+    fn from(column: pb::Column) -> Self {
+        Self { name: column.name, type_name: column.type_name, key: column.key }
+    }
+}
+
+impl From<Row> for pb::Row {
+    /// Converts the row, leaving `old_key` empty.
+    fn from(row: Row) -> Self {
+        let mut out = Self { schema_version: row.schema_version, ..Self::default() };
+        out.values.reserve_exact(row.cells.len());
+        for (column, cell) in (0..).zip(row.cells) {
+            out.values.push(match cell {
+                Cell::Text(text) => text,
+                Cell::Null => {
+                    out.null_columns.push(column);
+                    Bytes::new()
+                }
+                Cell::Unchanged => {
+                    out.unchanged_columns.push(column);
+                    Bytes::new()
+                }
+            });
+        }
+        out
+    }
+}
+
+impl TryFrom<pb::Row> for Row {
+    type Error = Malformed;
+
+    /// Converts the row. Its `old_key` is ignored, so the caller must check it first.
+    fn try_from(row: pb::Row) -> Result<Self, Malformed> {
+        let mut cells: Vec<Cell> = row.values.into_iter().map(Cell::Text).collect();
+        let named = [
+            ("row.null_columns", row.null_columns, Cell::Null),
+            ("row.unchanged_columns", row.unchanged_columns, Cell::Unchanged),
+        ];
+        for (field, columns, value) in named {
+            for column in columns {
+                match cells.get_mut(column as usize) {
+                    Some(cell @ Cell::Text(_)) if *cell == Cell::Text(Bytes::new()) => {
+                        *cell = value.clone()
+                    }
+                    Some(_) => {
+                        return Err(Malformed::new(
+                            field,
+                            format!("names column {column}, which has a value"),
+                        ));
+                    }
+                    None => {
+                        return Err(Malformed::new(
+                            field,
+                            format!("names column {column}, which the row has not"),
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(Self { schema_version: row.schema_version, cells })
+    }
+}

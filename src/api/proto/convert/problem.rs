@@ -1,0 +1,76 @@
+//! Converts a [`Problem`] to its protobuf message and back.
+
+use crate::proto::admin as pb;
+use untorn_core::problem::{Details, Kind, Problem, Server};
+
+impl From<Problem> for pb::Problem {
+    fn from(problem: Problem) -> Self {
+        let Details {
+            kind,
+            server,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        } = problem.into_details();
+        let (server, label) = server.map(|Server { name, label }| (name, label)).unzip();
+        let (kind, server_label) = (kind.name().to_owned(), label.unwrap_or_default());
+        Self {
+            kind,
+            server,
+            server_label,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        }
+    }
+}
+
+impl From<pb::Problem> for Problem {
+    fn from(problem: pb::Problem) -> Self {
+        let pb::Problem {
+            kind,
+            server,
+            server_label,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        } = problem;
+        let (kind, server) =
+            (Kind::named(&kind), server.map(|name| Server { name, label: server_label }));
+        Details {
+            kind,
+            server,
+            table,
+            transaction,
+            message,
+            remedy,
+            sql,
+            sql_server,
+            commands,
+            offline,
+        }
+        .into()
+    }
+}
+
+/// Returns the received problem, or builds one from the text, which is all that an older version
+/// sends.
+#[must_use]
+pub fn received(problem: Option<pb::Problem>, text: String) -> Problem {
+    problem.map_or_else(|| text.into(), Problem::from)
+}

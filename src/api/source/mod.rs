@@ -1,0 +1,428 @@
+//! The interface of a source of change streams.
+//!
+//! A [`Source`] opens streams and answers queries about its server. A [`Stream`] yields what its
+//! source tablet sent, in order. It keeps its connection alive even while it is not polled, because
+//! a stalled applier must not look like a dead client. For this, `open` returns a future that the
+//! applier spawns.
+
+pub mod tables;
+pub mod wal;
+
+use async_trait::async_trait;
+use std::any::Any;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use untorn_core::coordinator::{Notice, PublishedTable, RelationInfo, StreamTerms};
+use untorn_core::flow::Retention;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{
+    Column, DroppedChunks, HybridTime, Key, OpId, Row, SourceBatch, SourceTabletId,
+    SourceTransactionId, StagedChunk, TableSchema, XidSnapshot,
+};
+
+/// Where and how to resume a stream.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Resume {
+    /// The stream's ID in the transaction log, which is part of its branch IDs.
+    pub stream: SourceTabletId,
+    /// [`NewSlot::identity`] as of the slot's creation, or empty if unknown. A different server at
+    /// the same address is rejected. For a CDC service, it consists of the names of the reader and
+    /// the history.
+    pub identity: String,
+    /// The stream resumes strictly after this position.
+    pub after: OpId,
+    /// The branches that are open at that position. The source must be able to identify them when
+    /// they end.
+    pub open_branches: Vec<OpenBranch>,
+    /// The highest position that a replica tablet has stored. Greater than `after` if a report was
+    /// interrupted.
+    pub stored: OpId,
+    /// The highest position of this server that the transaction log relies on. A server that takes
+    /// over must have reached it.
+    pub relied_on: OpId,
+    /// The last commit at or before `after`, if the transaction log has recorded one.
+    pub last_commit: Option<untorn_core::record::LastCommit>,
+    /// The streams that records may refer to.
+    pub streams: Vec<String>,
+    pub terms: StreamTerms,
+}
+
+/// A branch that was reported and has not ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OpenBranch {
+    /// The transaction's ID in the stream.
+    pub transaction: SourceTransactionId,
+    /// The name under which the source ends the branch, if that is not the transaction's ID. See
+    /// [`untorn_core::record::Record::Applying`].
+    pub label: Option<String>,
+    pub opened: OpId,
+    /// How many of its Write records have been processed.
+    pub records: u64,
+    /// Whether its Applying record has been processed.
+    pub applying: bool,
+}
+
+/// An item that a stream yields.
+#[derive(Clone, PartialEq, Debug)]
+pub enum StreamEvent {
+    /// A run of records with positions.
+    Batch(SourceBatch),
+    /// A chunk of a transaction that has not ended.
+    Chunk(StagedChunk),
+    /// Chunks that were yielded earlier and must be discarded.
+    Dropped(DroppedChunks),
+    /// Information that must be in the transaction log before the next batch.
+    Notice(Notice),
+}
+
+/// Why a stream cannot continue.
+#[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
+pub enum SourceError {
+    /// A transient error: the server is down, the slot is in use, or a password is being changed.
+    /// The problem says what failed, where, and how to fix it.
+    #[error("{0}")]
+    Retry(Problem),
+    /// An error that an operator must fix: corrupt data, a lost checkpoint, a missing publication.
+    /// The stream stops, and the problem says what failed, where, and how to fix it.
+    #[error("{0}")]
+    Stop(Problem),
+}
+
+impl SourceError {
+    #[must_use]
+    pub fn into_problem(self) -> Problem {
+        match self {
+            Self::Retry(problem) => problem.or_kind(Kind::SourceUnavailable),
+            Self::Stop(problem) => problem.or_kind(Kind::SourceError),
+        }
+    }
+}
+
+/// The table catalog in the transaction log. A stream consults it before it yields the first write
+/// under a new schema.
+#[async_trait]
+pub trait Catalog: Send + Sync {
+    /// Returns the ID and version of a table with these columns, which the transaction log assigns
+    /// if they are new. `relation_info` is the stream's description of the table if it is about to
+    /// send changes, and `None` for a copy.
+    async fn table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        relation_info: Option<RelationInfo>,
+    ) -> Result<TableSchema, SourceError>;
+
+    /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
+    /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
+    /// been requested, or is requested by this call (`requests_copy`). The table is then hidden
+    /// until that copy completes.
+    async fn leave_out(
+        &self,
+        _table: &str,
+        _end: Option<OpId>,
+        (cause, _requests_copy): (&Problem, bool),
+    ) -> Result<(), SourceError> {
+        Err(SourceError::Stop(cause.clone()))
+    }
+}
+
+/// The future that drives a stream's connection. The applier spawns it, and it ends when the stream
+/// is dropped.
+pub type ConnectionTask = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+#[async_trait]
+pub trait Stream: Send {
+    /// Waits for the next event. Cancel-safe.
+    async fn next(&mut self) -> Result<StreamEvent, SourceError>;
+
+    /// Reports that everything up to this position is durable on the replica and in the transaction
+    /// log, so the source may discard it.
+    fn acknowledge(&mut self, upto: OpId);
+
+    /// Returns the position that has actually been acknowledged to the source. Never greater than
+    /// the last `acknowledge`.
+    fn acknowledged(&self) -> OpId;
+
+    /// Returns the [`NewSlot::identity`] of the connected server. It may differ from
+    /// [`Resume::identity`] even though the stream continues, because a standby took over.
+    fn identity(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns where the stream starts, if that is after [`Resume::after`] with nothing in between:
+    /// the server was upgraded and its positions jumped. The transaction log must record this
+    /// before any record is processed.
+    fn start(&self) -> Option<OpId> {
+        None
+    }
+
+    /// Returns where the server's WAL ended when the stream was opened.
+    fn backlog_end(&self) -> OpId {
+        OpId::ZERO
+    }
+}
+
+/// A published table and its estimated size.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotTable {
+    /// The server's description of the table.
+    pub published: PublishedTable,
+    /// The estimated row count, if known.
+    pub estimate: Option<u64>,
+}
+
+/// A server's data as of one position of its stream. The snapshot exists until this value is
+/// dropped.
+#[async_trait]
+pub trait SourceSnapshot: Send + Sync {
+    /// The snapshot contains exactly the transactions that committed at or before this position.
+    fn position(&self) -> OpId;
+
+    /// The same set of transactions, by the XIDs that the server assigns and the stream passes on.
+    fn visible_xids(&self) -> &XidSnapshot;
+
+    /// The publication's tables as of the snapshot.
+    fn tables(&self) -> &[SnapshotTable];
+
+    /// Starts reading a table over a dedicated connection.
+    async fn read(
+        &self,
+        table: &str,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<Box<dyn CopyReader>, SourceError>;
+}
+
+/// A table of a snapshot that is being read.
+#[async_trait]
+pub trait CopyReader: Send {
+    fn schema(&self) -> &TableSchema;
+
+    /// Other versions of the table's columns that rows may follow.
+    fn other_schemas(&self) -> &[TableSchema] {
+        &[]
+    }
+
+    /// The estimated row count, if known.
+    fn estimate(&self) -> Option<u64>;
+
+    /// Returns the next rows and their approximate size on the wire, or `None` after the last row.
+    async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError>;
+}
+
+/// A newly created slot, with the snapshot for copying the data that precedes it.
+pub struct NewSlot {
+    /// The stream carries every transaction that commits after this position. All others are in the
+    /// copy.
+    pub start: OpId,
+    /// Distinguishes this server from a replacement, or (`cdc`) this replica from the server's
+    /// other readers.
+    pub identity: String,
+    /// The server's data as of `start`. `None` if the stream carries everything.
+    pub snapshot: Option<Box<dyn SourceSnapshot>>,
+    /// Prevents other processes from recreating the slot, which looks like the leftover of an
+    /// interrupted copy until it is read. A deposed process may also have been asked to create it,
+    /// and not yet know of the takeover.
+    pub creation_guard: SlotCreationGuard,
+}
+
+/// See [`NewSlot::creation_guard`]. `None` if the slot cannot be mistaken for a leftover.
+pub type SlotCreationGuard = Option<Box<dyn Any + Send>>;
+
+/// A session that uses a stream's slot, as its server identifies it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SlotSession(pub String);
+
+/// A prepared transaction on a server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Prepared {
+    pub gid: String,
+    /// The transaction ID that the stream would derive from the gid.
+    pub transaction: SourceTransactionId,
+    /// When it was prepared.
+    pub since: HybridTime,
+}
+
+/// Queries to a source server, outside of its stream.
+#[async_trait]
+pub trait Probe: Send + Sync {
+    /// Returns the server's WAL, if it is a PostgreSQL server.
+    fn wal(&self) -> Option<&dyn wal::Wal> {
+        None
+    }
+
+    /// Checks that the server responds to this process.
+    async fn ping(&self) -> Result<(), SourceError> {
+        self.flushed().await.map(drop)
+    }
+
+    /// Returns a position that the server has flushed, for discovery rounds and fences. Returns
+    /// `None` for sources with a common clock, which need neither.
+    async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
+        Ok(None)
+    }
+
+    /// Returns the transactions that are currently prepared in this stream's database. Always empty
+    /// with a common clock.
+    async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns which of these transactions are no longer running at the source, and the stream's
+    /// position at that time. Once the stream has passed that position, their Commit records can no
+    /// longer arrive (rule "aborts are facts").
+    async fn not_running(
+        &self,
+        transactions: Vec<SourceTransactionId>,
+    ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError>;
+
+    /// Returns what the server retains for this stream, or `None` if there is nothing to report.
+    async fn retention(&self) -> Result<Option<Retention>, SourceError> {
+        Ok(None)
+    }
+
+    /// Returns why an open stream delivers nothing, if its server has not responded for a while.
+    fn stall_reason(&self) -> Option<Problem> {
+        None
+    }
+
+    /// Returns how long the server has had flushed changes that the stream has not read.
+    fn lag(&self) -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
+
+    /// Returns the server's tables, if it is a PostgreSQL server.
+    fn tables(&self) -> Option<&dyn tables::SourceTables> {
+        None
+    }
+
+    /// Checks that the server's tables can be recopied now.
+    async fn check_copies(&self) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    /// Returns a warning for operators that does not stop the stream.
+    fn warning(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the names of the published tables, or `None` for sources whose rows can only be read
+    /// as a stream.
+    async fn published_tables(&self) -> Result<Option<Vec<String>>, SourceError> {
+        Ok(None)
+    }
+
+    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
+    /// those rows. Returns `None` if the server does not publish the table.
+    async fn rows(
+        &self,
+        _table: &str,
+        _keys: Option<&[Key]>,
+    ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
+        Ok(None)
+    }
+
+    /// Returns the XID of the oldest open transaction, including prepared ones, and the next XID.
+    /// Once the oldest XID reaches an earlier call's next XID, every transaction that was open at
+    /// that call has ended.
+    async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {
+        Ok((0, 0))
+    }
+
+    /// Advances a stream that does not reach a requested position even though the server has
+    /// flushed it. For PostgreSQL, writes an empty transactional message.
+    async fn nudge(&self) -> Result<(), SourceError> {
+        Ok(())
+    }
+}
+
+/// The source of one stream. There is one for each configured source server or tablet.
+#[async_trait]
+pub trait Source: Probe {
+    /// The source tablet's name in the configuration.
+    fn name(&self) -> &str;
+
+    /// Returns a description of the stream's slot, if it exists. A slot that the transaction log
+    /// never requested belongs to someone else.
+    async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
+        Ok(None)
+    }
+
+    /// Returns untorn's sessions that lock others out of the stream's slot. [`Source::create_slot`]
+    /// never drops a slot that was created after this call.
+    async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    /// Terminates these sessions, if they still exist.
+    async fn terminate_sessions(&self, _sessions: &[SlotSession]) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    /// Ensures that the stream can be read from its start, and takes the snapshot for the initial
+    /// copy. An existing slot that the transaction log has not recorded is dropped and recreated,
+    /// because its creation was interrupted.
+    async fn create_slot(&self) -> Result<NewSlot, SourceError>;
+
+    /// With a common clock, the equivalent of creating a slot: asks the source to retain its log
+    /// for the reader named in `identity`. Returns `None` if the source does not implement the
+    /// call.
+    async fn subscribe(&self, _identity: &str) -> Result<Option<Notice>, SourceError> {
+        Ok(None)
+    }
+
+    /// With a common clock: returns the tablet's data as of this time.
+    async fn snapshot_at(&self, _time: HybridTime) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+        self.snapshot().await
+    }
+
+    /// Returns the source of a stream that is not configured, but was announced by this source's
+    /// service.
+    fn adopted_source(&self, _name: &str) -> Option<Arc<dyn Source>> {
+        None
+    }
+
+    /// Takes a snapshot now. Its position is after the end of every transaction that was prepared
+    /// at the time of the call.
+    async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+        Err(SourceError::Stop(
+            format!("{} has nothing to copy: its stream carries everything", self.name()).into(),
+        ))
+    }
+
+    /// Returns the publication's current tables, and a position that the server flushed after they
+    /// were read. Returns `None` for sources whose streams carry everything from the first record.
+    async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
+        Ok(None)
+    }
+
+    /// Opens the stream. The caller must spawn the returned task.
+    async fn open(
+        &self,
+        resume: Resume,
+        catalog: Arc<dyn Catalog>,
+    ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError>;
+
+    /// Sets the server that the transaction log follows, as given by [`NewSlot::identity`] or
+    /// [`Stream::identity`]. Responses from any other server are rejected from then on: after a
+    /// failover the old primary may still respond, and a transaction that is unknown to it may
+    /// still be open.
+    fn set_expected_identity(&self, _identity: &str) {}
+
+    /// Returns an updated identity for the transaction log to store, as in [`Stream::identity`], or
+    /// `None` if there is no update.
+    fn identity_update(&self) -> Option<String> {
+        None
+    }
+
+    /// Called when an operator retries the stopped stream, thereby confirming that the reported
+    /// problem is fixed.
+    fn on_operator_retry(&self) {}
+
+    /// Called just before the slot from [`Source::create_slot`] is recorded in the transaction log.
+    /// It must no longer be abandoned.
+    fn keep_slot(&self) {}
+
+    /// Drops the slot from [`Source::create_slot`] after its copy failed. Best effort.
+    async fn abandon_slot(&self) {}
+}

@@ -1,0 +1,41 @@
+//! A source's table definitions, against which the replica is checked.
+
+use super::SourceError;
+use async_trait::async_trait;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::Problem;
+
+/// Why a previously replicated table is no longer published.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Absence {
+    /// The server has no table of that name.
+    Dropped,
+    /// The configuration excludes it, or its rows are sent under another name, such as that of its
+    /// partitioned table.
+    Intended,
+    Unpublished(Problem),
+}
+
+#[async_trait]
+pub trait SourceTables: Send + Sync {
+    /// Returns the currently published tables. The same `Arc` is returned while nothing changes.
+    async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError>;
+
+    /// Returns the last result of [`Self::definitions`] or [`super::Source::publication`], without
+    /// querying the server.
+    fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
+
+    /// How long ago a table was last seen with changed columns, in the stream or in those
+    /// definitions.
+    fn altered_ago(&self) -> Option<Duration>;
+
+    /// Returns why each of these tables has left the publication.
+    async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError>;
+
+    /// Returns the problem to report when the publication has stopped sending some kinds of
+    /// changes.
+    fn restricted_problem(&self) -> Problem;
+}

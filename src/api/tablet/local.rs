@@ -1,0 +1,103 @@
+//! A tablet's request and response types for local tables.
+
+use super::{ReadPage, TabletError};
+use bytes::Bytes;
+use serde::Serialize;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::record::{Key, LogPosition, PackedRow, PackedRows, Row, TableId};
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LocalRead {
+    pub table: TableId,
+    /// The time determines what is visible. The position is only waited for: no later commit wrote
+    /// these rows at or before that time.
+    pub at: ReadPoint,
+    pub rows: LocalRows,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LocalRows {
+    /// The visible version of each key, in the given order, including deletes. Row contents are
+    /// omitted unless `with_rows` is set.
+    Keys { keys: Vec<Key>, with_rows: bool },
+    /// A page of rows, in key order.
+    Range { range: KeyRange, max_rows: usize, max_bytes: usize },
+}
+
+/// A range of keys. Each bound is a key or its leading columns.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct KeyRange {
+    pub from: Key,
+    /// The last key of the previous page. Overrides `from`.
+    pub after: Option<Key>,
+    pub below: Option<Key>,
+}
+
+/// One step of an on-demand garbage collection.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct TrimStep {
+    /// The tablet waits until it has received the transaction log up to this position.
+    pub wait_for: LogPosition,
+    /// The resume key that the previous step returned. Empty for the first step.
+    pub from: Bytes,
+}
+
+/// How much was garbage-collected, and how many versions remain besides the current rows.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Trimmed {
+    pub versions: u64,
+    pub bytes: u64,
+    /// Versions retained because of `max_versions` or the retention period.
+    pub recent: u64,
+    /// Versions retained only because something still needs them.
+    pub pinned: u64,
+    /// Human-readable descriptions of what pins them. A tablet omits the transaction leader's
+    /// snapshots.
+    pub pinned_by: Vec<String>,
+}
+
+impl Trimmed {
+    pub fn add(&mut self, more: Self) {
+        self.versions += more.versions;
+        self.bytes += more.bytes;
+        self.recent += more.recent;
+        self.pinned += more.pinned;
+        self.pinned_by.extend(more.pinned_by);
+        self.pinned_by.sort_unstable();
+        self.pinned_by.dedup();
+    }
+}
+
+pub(super) fn no_local_tables() -> TabletError {
+    TabletError::Refused("it holds no tables of one's own".into())
+}
+
+impl From<ReadPage> for PackedRows {
+    fn from(page: ReadPage) -> Self {
+        let mut packed = Self::default();
+        for row in &page.rows {
+            let bytes = row.row.as_ref().map(Row::packed).unwrap_or_default();
+            packed.push(PackedRow { key: &row.key.0, row: &bytes, time: row.time });
+        }
+        packed.more = page.more_after.is_some();
+        packed
+    }
+}
+
+impl From<&PackedRows> for ReadPage {
+    /// Converts rows of a local table.
+    fn from(packed: &PackedRows) -> Self {
+        let key = |row: PackedRow<'_>| Key(Bytes::copy_from_slice(row.key));
+        let versioned = |row: PackedRow<'_>| super::VersionedRow {
+            key: key(row),
+            row: (!row.row.is_empty()).then(|| row.cells().into_row()),
+            time: row.time,
+            position: LogPosition(0),
+            stream: untorn_core::record::SourceTabletId::LOCAL,
+        };
+        Self {
+            rows: packed.iter().map(versioned).collect(),
+            more_after: packed.last().filter(|_| packed.more).map(key),
+        }
+    }
+}

@@ -1,0 +1,501 @@
+//! The interface of a replica tablet.
+//!
+//! A tablet stores the writes of undecided transactions as **provisional records**, keyed by
+//! branch, and turns them into **versions** when it receives the decision. Neither carries a
+//! "committed" flag. Instead, the tablet receives decisions in log order, and each read names the
+//! transaction log position that it must see ([`ReadPoint`]) and waits until the tablet has
+//! received the log up to there. A read point that is fixed before the first tablet is read
+//! therefore sees, on every tablet, exactly the transactions decided at or before it
+//! (rule "one commit").
+//!
+//! A tablet's input is ordered in two ways. The writes of one stream arrive in stream order, and
+//! each batch names the position that it follows (rule "exactly once"). Decisions arrive in log
+//! order, and each batch names the log position that it follows.
+
+pub mod change_log;
+mod local;
+pub mod positions;
+pub mod schema;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+pub use local::{KeyRange, LocalRead, LocalRows, TrimStep, Trimmed};
+use std::sync::Arc;
+pub use untorn_core::coordinator::{Applied, Decided, JointCommitId, ReadPoint, TableSwitch, Work};
+use untorn_core::problem::{Kind, Problem, Server};
+pub use untorn_core::record::{
+    Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch,
+};
+use untorn_core::record::{
+    Epoch, HybridTime, Key, LocalBatch, LogPosition, OpId, PackedRows, ReplicaTabletId, Row,
+    SourceTabletId, TableId, TableSchema, TransactionId, XidSnapshot,
+};
+
+/// The result of most tablet calls.
+pub type Result<T = (), E = TabletError> = std::result::Result<T, E>;
+
+/// A stream's watermark: how far a tablet has stored the stream, and its highest puller epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StreamWatermark {
+    pub stream: SourceTabletId,
+    /// The highest durably stored position. Records at or before it are ignored.
+    pub stored: OpId,
+    /// The highest puller epoch seen. Batches with a lower epoch are rejected.
+    pub puller: Epoch,
+}
+
+/// A tablet's response to a new owner's announcement.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Announced {
+    /// One watermark for each stream that has ever written to the tablet, sorted by stream.
+    pub watermarks: Vec<StreamWatermark>,
+    /// The tablet has received the transaction log up to this position, so reads up to it do not
+    /// wait.
+    pub received: LogPosition,
+    /// The tablet has *durably* applied the transaction log up to this position.
+    pub applied: LogPosition,
+}
+
+/// The transaction log that a tablet belongs to, and how much of it the tablet has received.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogBinding {
+    pub log_id: String,
+    /// The highest owner epoch seen.
+    pub owner: Epoch,
+    pub received: LogPosition,
+}
+
+/// The confirmation that a provisional batch is durable.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Stored {
+    /// The position up to which the stream is now stored.
+    pub watermark: OpId,
+    /// The batch's conflicts, if they were requested.
+    pub conflicts: Vec<Conflict>,
+}
+
+/// A batch of copied rows for one tablet. The rows become versions immediately, at the copy's base
+/// time, and stay hidden until the tablet receives [`TableSwitch::Visible`]. Each attempt has its own
+/// base, so a copier that has been replaced does no harm.
+#[derive(Clone, PartialEq, Debug)]
+pub struct CopyBatch {
+    /// The stream whose source server the rows were read from.
+    pub stream: SourceTabletId,
+    pub owner: Epoch,
+    /// The hybrid time of the rows.
+    pub base: HybridTime,
+    /// Whether the base is a time of the source's clock. If so, a transaction may have committed at
+    /// exactly that time, and a restarted copy reuses the base because its rows are the same.
+    pub at_source_time: bool,
+    /// Whether this is the copy's last batch for this tablet. If so, cells that were waiting for
+    /// the copied rows are filled.
+    pub last: bool,
+    /// How many rows of this copy were sent to the tablet before this batch, or `None` if the
+    /// sender does not count them.
+    pub follows: Option<u64>,
+    /// Which of the stream's transactions the copy's snapshot includes. Their writes are not
+    /// applied on top of the copy.
+    pub seen: XidSnapshot,
+    pub schema: TableSchema,
+    pub rows: Vec<(Key, Row)>,
+}
+
+/// A sequence of decisions for one tablet, in log order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ApplyBatch {
+    pub owner: Epoch,
+    /// The log position that this batch follows: how far the tablet must have received the
+    /// transaction log.
+    pub follows: LogPosition,
+    /// Every decision for this tablet at or before this position is in this batch or an earlier
+    /// one.
+    pub through: LogPosition,
+    /// The newest safe read point at or before `through` that depends only on decisions already
+    /// sent to the tablet. Used for the tablet's WAL and for garbage collection.
+    pub safe: Option<ReadPoint>,
+    /// Whether each key may have only one writer, because no common clock orders two. If so, a
+    /// stream that puts a row under a key where another stream has one is rejected from then on
+    /// ([`TabletError::WrittenTwice`]), and a delete removes only its own stream's row.
+    pub one_writer: bool,
+    /// Table parts whose missing rows will be supplied by a copy that a later log entry requests.
+    /// No reader sees those rows before then.
+    pub awaited: Vec<(TableId, SourceTabletId)>,
+    /// The decisions, in ascending order of position.
+    pub work: Vec<Decided>,
+}
+
+/// Which rows to read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReadRequest {
+    pub table: TableId,
+    pub at: ReadPoint,
+    pub key: Option<Key>,
+    /// Restricts the read to keys after this one, the last key of the previous page.
+    pub after: Option<Key>,
+    /// Whether to return every version up to the read point (newest first for each key, including
+    /// deletes) instead of only the newest. For a single `key`, only the newest versions that fit
+    /// in `max_bytes` are returned, and `more_after` indicates that older ones exist.
+    pub history: bool,
+    /// The approximate size limit of the response. At least one row is returned if there is one.
+    pub max_bytes: usize,
+}
+
+/// A version as a reader sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct VersionedRow {
+    pub key: Key,
+    /// The row, or `None` for a delete, which only a history read returns.
+    pub row: Option<Row>,
+    /// The commit's hybrid time.
+    pub time: HybridTime,
+    /// The decision's log position; 0 for copied rows.
+    pub position: LogPosition,
+    /// The stream that wrote it.
+    pub stream: SourceTabletId,
+}
+
+/// A page of rows in key order.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ReadPage {
+    pub rows: Vec<VersionedRow>,
+    /// Set if there may be more rows. Pass it as `after` to read the next page.
+    pub more_after: Option<Key>,
+}
+
+/// A tablet's storage statistics, for status and metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TabletStats {
+    /// Branches with provisional records.
+    pub provisional_branches: u64,
+    /// Provisional writes, including those in staged chunks.
+    pub provisional_records: u64,
+    pub provisional_bytes: u64,
+    /// Total bytes on disk.
+    pub disk_bytes: u64,
+}
+
+/// The error of a tablet call. "Determinate" means that the call's outcome is known.
+#[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
+pub enum TabletError {
+    /// Determinate: the batch does not follow the stored position, and nothing was stored. Resend
+    /// from the stored position.
+    #[error("the tablet holds {stored}, the batch follows {follows}")]
+    OutOfOrder {
+        stored: OpId,
+        /// The position that the batch follows.
+        follows: OpId,
+    },
+    /// Determinate: the apply batch does not follow the received log position, and nothing was
+    /// applied. Resend from that position.
+    #[error("the tablet has heard the log up to {received}, the batch follows {follows}")]
+    ApplyOutOfOrder {
+        /// How far the tablet has received the transaction log.
+        received: LogPosition,
+        /// The position that the batch follows.
+        follows: LogPosition,
+    },
+    /// Determinate: the tablet has seen a higher epoch (of an owner, or of this stream's puller).
+    /// Nothing was done.
+    #[error("fenced: epoch {epoch} was seen")]
+    Fenced { epoch: Epoch },
+    /// Determinate: the chunk or the adoption does not match the staged chunks. The connection must
+    /// be restarted.
+    #[error("staged chunks do not match: {0}")]
+    ChunksLost(String),
+    /// Determinate: the request can never succeed (wrong transaction log, malformed batch, unknown
+    /// table, …).
+    #[error("the tablet refuses: {0}")]
+    Refused(Problem),
+    /// Determinate: the replica rejected a write of a decided transaction. The same batch is
+    /// retried, and succeeds once the cause is fixed or an operator skips the transaction.
+    #[error("{0}")]
+    RefusedWrite(Box<RefusedWrite>),
+    /// Determinate: the replica rejected the initial copies, regardless of which decisions
+    /// accompany them.
+    #[error("the tablet refuses: {0}")]
+    RefusedCopies(Problem),
+    /// Determinate: a write needs a row that the tablet does not have, such as one that was added
+    /// with a partition or by a wider row filter, which no source sends. A copy of the table
+    /// supplies the row, and the write may then wait for it ([`ApplyBatch::awaited`]).
+    #[error(
+        "the row {key} of table {table} is not here, from which cells of stream {stream} are to \
+         be taken that did not change"
+    )]
+    MissingRow {
+        stream: SourceTabletId,
+        table: TableId,
+        /// The row's key, in human-readable form.
+        key: String,
+    },
+    /// Determinate: this stream put a row under a key where another stream had one, and their order
+    /// is unknown. Nothing more is accepted from this stream while the other row exists.
+    #[error("key {key} of {table} was written by stream {first} as well")]
+    WrittenTwice {
+        table: String,
+        /// The key, in human-readable form.
+        key: String,
+        /// The stream whose row already existed.
+        first: SourceTabletId,
+    },
+    /// Determinate: the read point is older than the oldest one that the tablet retains.
+    #[error("the read point {requested} lies below {oldest}, the oldest that is kept")]
+    TooOld {
+        /// The requested read point.
+        requested: String,
+        /// The oldest available read point.
+        oldest: String,
+    },
+    /// The outcome is unknown. Retry with the same batch: the watermarks make that harmless.
+    #[error("the tablet did not answer: {0}")]
+    Indeterminate(Problem),
+    /// An I/O error or a failed sync. Fatal for the process that hosts the tablet
+    /// (rule "failed barrier").
+    #[error("the tablet's storage failed: {0}")]
+    Poisoned(String),
+}
+
+/// A write that a replica refuses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedWrite {
+    pub transaction: TransactionId,
+    /// The log position of the transaction's decision.
+    pub position: LogPosition,
+    /// The row's table and key. Empty if the error is not about a single row.
+    pub key: String,
+    pub problem: Problem,
+}
+
+impl std::fmt::Display for RefusedWrite {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.problem.fmt(f)
+    }
+}
+
+/// What a skipped transaction affects.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SkipEffects {
+    /// The tables that it wrote to.
+    pub tables: Vec<String>,
+    /// Later transactions that wrote some of the same rows.
+    pub dependents: Vec<TransactionId>,
+}
+
+impl TabletError {
+    /// Converts the error to the problem that status reports for the named tablet.
+    #[must_use]
+    pub fn problem(&self, tablet: &str) -> Problem {
+        let tablet = Server::tablet(tablet);
+        match self {
+            Self::RefusedCopies(problem) => problem.clone(),
+            Self::RefusedWrite(write) => write.problem.clone(),
+            Self::Refused(problem) if problem.server.is_some() => problem.clone(),
+            Self::Indeterminate(problem) if problem.server.is_some() => {
+                problem.clone().or_kind(Kind::ReplicaUnavailable)
+            }
+            Self::Indeterminate(_) => tablet.problem(Kind::ReplicaUnavailable, self.to_string()),
+            Self::Refused(problem) => problem.clone().at(&tablet),
+            _ => tablet.problem(Kind::Other, self.to_string()),
+        }
+    }
+}
+
+/// A snapshot of a table, read page by page.
+#[async_trait]
+pub trait TabletSnapshot: Send {
+    /// Returns the next rows in key order, or none at the end.
+    async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError>;
+}
+
+/// Access to the joint commit decisions in the transaction log (see [`JointCommitId`]).
+#[async_trait]
+pub trait JointCommitLog: Send + Sync {
+    /// Returns the tablet's last decided joint commit. When it returns, everything submitted for
+    /// the tablet earlier is durable.
+    ///
+    /// # Errors
+    /// The transaction log has another owner, or is unreachable.
+    async fn last(&self, tablet: ReplicaTabletId) -> Result<Option<JointCommitId>, TabletError>;
+
+    /// Decides a joint commit that every server has prepared, and returns once the decision is
+    /// durable.
+    ///
+    /// # Errors
+    /// The outcome is indeterminate: [`JointCommitLog::last`] resolves it.
+    async fn decide(
+        &self,
+        tablet: ReplicaTabletId,
+        joint_commit: JointCommitId,
+        through: LogPosition,
+    ) -> Result<(), TabletError>;
+}
+
+/// The leader of one replica tablet. Many tasks may call it concurrently, but the batches of one
+/// stream are sent sequentially, and so are apply batches. A call that is cancelled takes effect
+/// completely or not at all.
+#[async_trait]
+pub trait TabletLeader: Send + Sync {
+    /// Announces a new owner's epoch, which the owner must do *before* it reads the tablet's state
+    /// (rule "fencing"). Binds a new tablet to the transaction log. A tablet that is bound to
+    /// another log rejects the call.
+    async fn announce(
+        &self,
+        log_id: &str,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced, TabletError>;
+
+    /// Announces a puller's epoch, before each connection, and returns its stream's watermark.
+    /// Discards unadopted chunks that earlier connections staged.
+    async fn announce_puller(
+        &self,
+        stream: SourceTabletId,
+        owner: Epoch,
+        puller: Epoch,
+    ) -> Result<StreamWatermark, TabletError>;
+
+    /// Stores provisional records and the watermark in one atomic batch, and returns once they are
+    /// durable.
+    async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError>;
+
+    /// Stages a chunk, whose writes must already be filled.
+    async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError>;
+
+    /// Discards staged chunks, if there are any. This need not be durable: the next puller's
+    /// announcement discards whatever a crash restores.
+    async fn drop_chunks(&self, drop: DropChunks) -> Result<(), TabletError>;
+
+    /// Returns the row with its unchanged cells filled. All earlier records of the stream must
+    /// already be stored.
+    async fn fill(&self, request: FillRequest) -> Result<Row, TabletError>;
+
+    /// Stores rows of a copy. All of them are durable once the call for the last batch returns. A
+    /// tablet that loses some before then detects the gap in the row count and rejects the next
+    /// batch, which restarts the copy. If the sender does not count rows, a loss would go
+    /// unnoticed, so each batch is durable when its call returns.
+    async fn copy_rows(&self, batch: CopyBatch) -> Result<(), TabletError>;
+
+    /// Applies decisions. Idempotent per transaction: a branch that no longer exists has been
+    /// applied. The returned position may be before the end of the batch, in which case the caller
+    /// resends the rest: a large local transaction takes many calls.
+    async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError>;
+
+    /// Reads a page of rows, after waiting until the tablet has received the transaction log up to
+    /// the read point.
+    async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError>;
+
+    /// Like [`Self::read`], but returns packed rows and does not support history reads.
+    async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows, TabletError> {
+        self.read(request).await.map(PackedRows::from)
+    }
+
+    /// Stores a provisional record of a local transaction.
+    async fn store_local(&self, _batch: LocalBatch) -> Result<(), TabletError> {
+        Err(local::no_local_tables())
+    }
+
+    /// Reads a local table.
+    async fn read_local(&self, _request: LocalRead) -> Result<PackedRows, TabletError> {
+        Err(local::no_local_tables())
+    }
+
+    /// Runs one step of garbage collection on the local tables. Also returns the key to resume
+    /// from, if there is more to do.
+    async fn trim_local(&self, _step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
+        Err(local::no_local_tables())
+    }
+
+    /// Returns the applied changes as a change stream, if the tablet stores versions.
+    fn change_log(&self) -> Option<Arc<dyn change_log::ChangeLog>> {
+        None
+    }
+
+    /// Makes everything applied so far durable, and returns the position reached.
+    async fn sync(&self) -> Result<Applied, TabletError>;
+
+    /// Returns storage statistics.
+    async fn stats(&self) -> Result<TabletStats, TabletError>;
+
+    /// Returns the transaction log that the tablet belongs to, or `None` if no owner has announced
+    /// itself yet. Read-only.
+    async fn binding(&self) -> Result<Option<LogBinding>, TabletError> {
+        Err(TabletError::Refused("it does not say which log it belongs to".into()))
+    }
+
+    /// Skips the transaction that [`TabletError::RefusedWrite`] named, in the next [`Self::apply`].
+    /// Returns the later transactions that wrote the same rows, among those that the tablet has
+    /// been given so far.
+    async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
+        Err(TabletError::Refused(
+            format!("it refuses no transaction, and {transaction} is not to be skipped").into(),
+        ))
+    }
+
+    /// Sets where joint commit decisions are recorded. An owner calls this before it announces
+    /// itself. A tablet that makes rows visible on a single server has no joint commits.
+    fn set_joint_commit_log(&self, _log: Arc<dyn JointCommitLog>) {}
+
+    /// Sets the names of the streams whose transactions the tablet receives in stream order. An
+    /// owner calls this before it announces itself. A tablet whose readers bypass untorn uses the
+    /// names to publish each stream's progress.
+    fn set_stream_names(&self, _names: &[(SourceTabletId, String)]) {}
+
+    /// Runs background work for as long as the owner polls the future. Dropping the future loses
+    /// only that work.
+    async fn run_background_work(&self) {
+        std::future::pending().await
+    }
+
+    /// Opens the table in which readers look up the sources' positions, waiting until the tablet
+    /// has made something visible. Returns `None` if readers go through untorn.
+    async fn position_table(&self) -> Option<Result<Box<dyn positions::PositionTable>, String>> {
+        None
+    }
+
+    /// Whether readers see the transaction log up to this position. Always true if readers supply a
+    /// read point, because they wait for it.
+    fn is_visible_through(&self, _position: LogPosition) -> bool {
+        true
+    }
+
+    /// Whether the tablet stores versions, so that [`Self::read`] serves any read point. Otherwise
+    /// use [`Self::snapshot`].
+    fn keeps_versions(&self) -> bool {
+        true
+    }
+
+    /// Whether the tablet serves readers yet. One that stores no versions makes nothing visible
+    /// before the first cut.
+    fn is_readable(&self) -> bool {
+        true
+    }
+
+    /// Returns the tables that a crash emptied, which must be copied again.
+    fn emptied_tables(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Waits until the emptied tables differ from the known ones, and returns them.
+    async fn wait_for_emptied_change(&self, _known: &[String]) -> Vec<String> {
+        std::future::pending().await
+    }
+
+    /// Takes a snapshot of a table at or after a log position, on a tablet that stores no versions.
+    /// The snapshot covers all rows, or only the given keys.
+    async fn snapshot(
+        &self,
+        table: TableSchema,
+        at: LogPosition,
+        _keys: Option<&[Key]>,
+    ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
+        Err(TabletError::Refused(
+            format!("table {} at {at}: it keeps versions, which are read page by page", table.name)
+                .into(),
+        ))
+    }
+
+    /// Returns access to the table definitions if they are managed externally, as on a PostgreSQL
+    /// server.
+    fn schema(&self) -> Option<&dyn schema::ReplicaSchema> {
+        None
+    }
+}

@@ -1,0 +1,57 @@
+//! Comparing the tables of a replica server with those of the sources.
+
+use async_trait::async_trait;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::Problem;
+use untorn_core::record::TableId;
+
+/// Problems by table name.
+pub type TableProblems = BTreeMap<String, Problem>;
+
+/// A table as one source defines it.
+#[derive(Clone, Copy)]
+pub struct ExpectedTable<'a> {
+    pub id: TableId,
+    pub definition: &'a TableDefinition,
+    /// Whether the table has been copied to the replica, and so must exist there.
+    pub is_copied: bool,
+}
+
+/// The result of comparing a replica's table with a source's.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SchemaComparison {
+    /// The replica's table has the source's columns, and preserves their values.
+    Same,
+    /// The result cannot be determined until the table is copied.
+    Unknown,
+    /// The table was altered at the replica, and its rows may be wrong for the given reason.
+    NeedsCopy(&'static str),
+    Different(Problem),
+}
+
+#[async_trait]
+pub trait ReplicaSchema: Send + Sync {
+    /// Reads the catalog again if it has changed, and returns whether it has.
+    async fn refresh(&self) -> Result<bool, Problem>;
+
+    /// Compares each table with the catalog as of the last [`Self::refresh`]. Adds missing columns
+    /// if configured to.
+    async fn compare(&self, tables: &[ExpectedTable<'_>])
+    -> Result<Vec<SchemaComparison>, Problem>;
+
+    /// Stores the layouts that were compared. Call it once every [`SchemaComparison::NeedsCopy`]
+    /// has been acted on.
+    async fn save_layouts(&self) -> Result<(), Problem>;
+
+    /// Returns the problem for a table that no source has any more, if the replica still has it.
+    async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
+
+    /// The tables in which two source servers had the same key.
+    fn overlaps(&self) -> Arc<TableProblems>;
+
+    /// Returns, by server name, the SQL that resets each server so that a new data directory can
+    /// copy to it.
+    fn reset_sql(&self) -> Vec<(String, String)>;
+}

@@ -1,0 +1,309 @@
+//! The runtime: the async shell around the pure state machines. It performs their I/O, executes
+//! their outputs, and starts the replication tasks.
+//!
+//! [`Applier::start`] starts the task that owns the coordinator, the thread that owns the
+//! transaction log, an executor for each replica tablet, and a puller for each stream. The
+//! [`Applier`] owns all of them, and they stop with it.
+//!
+//! **Owns** these tasks, and reads of the replica at a read point ([`Reader`], [`local`]).
+//!
+//! **Uses** `untorn-core`, and the traits of `untorn-api`. It does not know which source, replica
+//! or transaction log is behind them, so the simulator can substitute its own.
+
+mod backup_cut;
+mod exit;
+mod host;
+mod inspector;
+pub mod leader;
+mod leader_task;
+pub mod limits;
+pub mod local;
+mod positions;
+mod pull;
+mod read_state;
+mod reader;
+mod refusals;
+mod scan_at;
+mod table_check;
+mod tablets;
+
+pub use backup_cut::{BackupCut, ServerCut};
+pub use exit::ExitReason;
+pub use host::{Clock, Host};
+pub use inspector::Inspector;
+pub use leader::LeaderHandle;
+pub use leader_task::{MovedEntry, recover};
+pub use leader_task::{RecoveryError, ReplayedLog, StartError, Succession};
+pub use pull::{CopyOptions, CopyProgress, StreamProgress};
+pub use read_state::{ReadState, SchemaVersions};
+pub use reader::{NotReady, Reader, TableScan};
+pub use refusals::{Retried, Skipped, TransactionName};
+pub use scan_at::ScanAt;
+pub use table_check::{StreamCheck, TableCheck, TableChecks};
+pub use tablets::{ApplyFailure, NamedTablet, Tablets};
+
+use crate::limits::APPLIER_DRAIN_MS;
+use leader::LeaderCommand;
+use leader_task::LocalLeader;
+use pull::{ApplyBacklog, Copier, Puller, SharedBudget, StreamContext, Streams, drain_requested};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinSet};
+use untorn_api::leader::TransactionLeader;
+use untorn_api::source::Source;
+use untorn_api::txn_log::TransactionLog;
+use untorn_core::coordinator::{Settings, StreamPhase};
+
+/// Which process is the transaction leader.
+pub enum Leadership {
+    /// This process leads, using this transaction log.
+    Local {
+        /// The transaction log, not yet opened.
+        log: Box<dyn TransactionLog>,
+        /// How transactions are decided.
+        settings: Settings,
+    },
+    /// This process leads, using a shared log whose previous owner may still be running.
+    Elected { log: Box<dyn TransactionLog>, settings: Settings, succession: Box<Succession> },
+    /// Another process leads.
+    Remote(Arc<dyn TransactionLeader>),
+}
+
+/// Everything that is needed to start an applier.
+pub struct Components {
+    pub leadership: Leadership,
+    pub tablets: Tablets,
+    /// The source tablets. The leader queries their servers even if other processes pull them.
+    pub sources: Vec<Arc<dyn Source>>,
+    /// The names of the streams that this process pulls; `None` means all.
+    pub pull: Option<Vec<String>>,
+    /// How tables are copied.
+    pub copy: CopyOptions,
+    /// Maximum bytes of records in flight, across all streams.
+    pub memory_budget: usize,
+    /// A human-readable name of this process.
+    pub owner: String,
+}
+
+/// A running applier. Dropping it aborts all its tasks at once, like a crash; see
+/// [`Applier::drain`] for a clean shutdown.
+pub struct Applier {
+    leader: Arc<dyn TransactionLeader>,
+    local_leader: Option<LocalLeader>,
+    inspector: Inspector,
+    draining: watch::Sender<bool>,
+    pullers: JoinSet<Result<(), ExitReason>>,
+}
+
+impl Applier {
+    /// Starts an applier, and returns once it has taken over the transaction log and all tasks are
+    /// running. Must be called within a tokio runtime.
+    pub async fn start(components: Components) -> Result<Self, StartError> {
+        Self::start_on(Host::default(), components).await
+    }
+
+    /// Like [`Applier::start`], on the given host.
+    pub async fn start_on(host: Host, components: Components) -> Result<Self, StartError> {
+        let Components { leadership, tablets, sources, pull, copy, memory_budget, owner } =
+            components;
+        let streams: Vec<_> =
+            sources.into_iter().map(|source| Arc::new(StreamContext::new(source))).collect();
+        let has_shared_log = matches!(leadership, Leadership::Elected { .. });
+        let start = |log, settings, succession| {
+            LocalLeader::start(&host, log, settings, succession, &tablets, &streams, &owner)
+        };
+        let as_local = |local: LocalLeader| {
+            (Arc::new(local.view.leader.clone()) as Arc<dyn TransactionLeader>, Some(local))
+        };
+        let (leader, local_leader) = match leadership {
+            Leadership::Remote(leader) => (leader, None),
+            Leadership::Local { log, settings } => as_local(start(log, settings, None).await?),
+            Leadership::Elected { log, settings, succession } => {
+                as_local(start(log, settings, Some(succession)).await?)
+            }
+        };
+        let (draining, drain) = watch::channel(false);
+        let budget = Arc::new(SharedBudget::new(memory_budget, streams.len()));
+        let backlog = ApplyBacklog::of(
+            local_leader.as_ref().map_or(&[], |local_leader| &local_leader.queues),
+        );
+        let all_streams = Streams::new(&streams);
+        let mut pullers = JoinSet::new();
+        let is_pulled =
+            |context: &StreamContext| pull.as_ref().is_none_or(|pull| pull.contains(&context.name));
+        for (index, context) in streams.iter().enumerate().filter(|(_, context)| is_pulled(context))
+        {
+            let puller = Puller {
+                context: Arc::clone(context),
+                index,
+                leader: Arc::clone(&leader),
+                tablets: tablets.clone(),
+                budget: Arc::clone(&budget),
+                backlog: Arc::clone(&backlog),
+                draining: drain.clone(),
+                puller: owner.clone(),
+                clock: host.clock.clone(),
+                has_shared_log,
+            };
+            pullers.spawn(puller.clone().run(host.seed(index)));
+            pullers.spawn(Copier::for_puller(&puller, copy).run(host.seed(index)));
+            pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, host.seed(index)));
+        }
+        let (checks, table_checks) = watch::channel(TableChecks::default());
+        let inspector = Inspector {
+            table_checks,
+            local_leader: local_leader.as_ref().map(|local_leader| local_leader.view.clone()),
+            streams: all_streams,
+            budget,
+            clock: host.clock,
+        };
+        if let Some(view) = inspector
+            .local_leader
+            .clone()
+            .filter(|_| streams.iter().any(|stream| stream.source.tables().is_some()))
+        {
+            let (checker, mut drain) = (
+                table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks),
+                drain,
+            );
+            pullers.spawn(async move {
+                tokio::select! {
+                    () = checker.run() => Ok(()),
+                    () = drain_requested(&mut drain) => Ok(()),
+                }
+            });
+        }
+        Ok(Self { leader, local_leader, inspector, draining, pullers })
+    }
+
+    /// Returns the transaction leader that this applier's pullers report to, so that it can be
+    /// served to other processes.
+    #[must_use]
+    pub fn leader(&self) -> Arc<dyn TransactionLeader> {
+        Arc::clone(&self.leader)
+    }
+
+    /// Returns a handle for querying this applier.
+    #[must_use]
+    pub fn inspector(&self) -> Inspector {
+        self.inspector.clone()
+    }
+
+    /// Returns a reader of the replica, or `None` if another process leads.
+    #[must_use]
+    pub fn reader(&self) -> Option<Reader> {
+        self.inspector.reader()
+    }
+    /// Waits until the applier exits by itself, and returns the reason.
+    pub async fn wait(&mut self) -> ExitReason {
+        let Some(local_leader) = &mut self.local_leader else {
+            return first_failure(&mut self.pullers).await;
+        };
+        tokio::select! {
+            biased;
+            exit = local_leader.task.join_next() => match exit {
+                Some(exit) => exit.unwrap_or_else(panicked),
+                None => ExitReason::Failed("the transaction leader has ended".into()),
+            },
+            exit = first_failure(&mut local_leader.executors) => exit,
+            exit = first_failure(&mut self.pullers) => exit,
+        }
+    }
+
+    /// Stops pulling, and returns once everything in flight is stored, reported, decided as far as
+    /// possible, applied, and durable. Work that is not drained in time is resumed at the next
+    /// start.
+    pub async fn drain(mut self) -> ExitReason {
+        let timed_out = |what: &str| ExitReason::NotDrained(what.to_owned());
+        let deadline = tokio::time::Instant::now() + Duration::from_millis(APPLIER_DRAIN_MS);
+        self.draining.send_replace(true);
+        match tokio::time::timeout_at(deadline, join_tasks(&mut self.pullers)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(exit)) => return exit,
+            Err(_) => return timed_out("a stream's last batch"),
+        }
+        let Some(mut local_leader) = self.local_leader.take() else { return ExitReason::Drained };
+        // Everything reported so far must be in the transaction log and in the tablets' queues
+        // before those are closed. This needs a timeout, because pullers in other processes keep
+        // running and the log may be unreachable.
+        if tokio::time::timeout_at(deadline, local_leader.view.leader.flush()).await.is_err() {
+            return timed_out("the log's last entries");
+        }
+        local_leader.queues.iter().for_each(|queue| queue.close());
+        match tokio::time::timeout_at(deadline, join_tasks(&mut local_leader.executors)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(exit)) => return exit,
+            Err(_) => return timed_out("a replica tablet's last decisions"),
+        }
+        local_leader.view.leader.send(LeaderCommand::Stop).await;
+        match tokio::time::timeout_at(deadline, local_leader.task.join_next()).await {
+            Ok(Some(exit)) => exit.unwrap_or_else(panicked),
+            Ok(None) => ExitReason::Drained,
+            Err(_) => timed_out("the log's last entry"),
+        }
+    }
+}
+
+/// Pulls the streams that were adopted from a configured stream, each until it is finished.
+async fn pull_adopted(
+    root: Puller,
+    streams: Streams,
+    copy: CopyOptions,
+    seed: u64,
+) -> Result<(), ExitReason> {
+    let (mut terms, mut draining, mut tasks) =
+        (root.context.terms.subscribe(), root.draining.clone(), JoinSet::new());
+    loop {
+        let names = terms.borrow_and_update().adopted.clone();
+        let new = names.iter().filter(|name| streams.named(name).is_none());
+        for source in new.filter_map(|name| root.context.source.adopted_source(name)) {
+            let (context, streams) = (Arc::new(StreamContext::new(source)), streams.clone());
+            let index = streams.add(Arc::clone(&context));
+            root.budget.admit(index);
+            let puller = Puller { context: Arc::clone(&context), index, ..root.clone() };
+            let (copier, seed) =
+                (Copier::for_puller(&puller, copy), seed.wrapping_add(index as u64));
+            tasks.spawn(async move {
+                let exit = tokio::select! {
+                    exit = Box::pin(puller.run(seed)) => exit,
+                    Err(exit) = Box::pin(copier.run(seed)) => Err(exit),
+                    () = context.until(|terms| terms.phase == StreamPhase::Finished) => Ok(()),
+                };
+                streams.remove(index);
+                exit
+            });
+        }
+        tokio::select! {
+            biased;
+            () = drain_requested(&mut draining) => return join_tasks(&mut tasks).await,
+            exit = first_failure(&mut tasks) => return Err(exit),
+            _ = terms.changed() => {}
+        }
+    }
+}
+
+/// Waits for the first task that fails, which ends the applier. Tasks that finish normally are
+/// ignored.
+async fn first_failure(tasks: &mut JoinSet<Result<(), ExitReason>>) -> ExitReason {
+    while let Some(exit) = tasks.join_next().await {
+        match exit {
+            Ok(Ok(())) => {}
+            Ok(Err(exit)) => return exit,
+            Err(error) => return panicked(error),
+        }
+    }
+    std::future::pending().await
+}
+
+/// Waits until all tasks have finished, or one fails.
+async fn join_tasks(tasks: &mut JoinSet<Result<(), ExitReason>>) -> Result<(), ExitReason> {
+    while let Some(exit) = tasks.join_next().await {
+        exit.unwrap_or_else(|error| Err(panicked(error)))?;
+    }
+    Ok(())
+}
+
+fn panicked(error: JoinError) -> ExitReason {
+    ExitReason::Failed(format!("a task failed: {error}"))
+}

@@ -1,0 +1,159 @@
+//! The transaction leader's protocol, as a state machine without I/O: it receives facts, and
+//! returns what must be made durable and what must be done. It has no clock, tasks or randomness;
+//! the same inputs give the same outputs.
+//!
+//! `log` defines the entries, `state` the state that they build, and `machine` the actions taken on
+//! that state. Each module uses only those before it. Only `machine/pending_log.rs` changes the
+//! state, by adding items to the log.
+//!
+//! Inputs and queries are methods of [`Coordinator`], with one file per subject, and calls between
+//! the files go in one direction only. State that is not in the log lives in small types
+//! (`Delivery`, `SourceQueries`, `Groups`, `Backpressure`, `ReadPoints`, `Pullers`). The logic in
+//! `deciding`, `backpressure`, `copy_requests`, `replacing` and `distributed` borrows only what it
+//! needs. The handlers have access to the whole machine.
+//!
+//! # The problem
+//!
+//! A source transaction wrote to several source tablets. Each sends its own ordered stream, and the
+//! streams run at their own pace. The replica must make the transaction visible atomically or not
+//! at all, whichever process crashes.
+//!
+//! # The protocol
+//!
+//! **Facts first.** A puller stores a run of its stream's writes at the replica tablets as
+//! provisional records, waits until they are durable, and only then reports the run's facts: which
+//! branches wrote how many records to which replica tablets, and which Applying, Commit and Aborted
+//! records arrived ([`Report`]). The facts and the stream's new checkpoint go into the transaction
+//! log in one entry. So everything that the log records as received can be applied.
+//!
+//! **The gate** ([`Missing`]) opens when the transaction's Commit record is known and every
+//! involved source tablet has reported its Applying record with the right count. If the source has
+//! a common clock, the Commit record lists the involved tablets; PostgreSQL servers do not know of
+//! each other, so for them the list is discovered (`state/discovery.rs`). The machine then appends
+//! the **decision**. That append is the commit: nothing else makes a write visible, and the first
+//! decision for a transaction is final.
+//!
+//! **Apply.** Every replica tablet receives the decisions in log order and turns provisional
+//! records into versions. This is idempotent, so after a crash it is simply repeated. A reader
+//! fixes a log position before it reads the first tablet, and each tablet waits until it has
+//! received the log up to that position; so a reader sees the same decisions at every tablet.
+//!
+//! **Joint commits.** A replica tablet that consists of several servers makes new decisions visible
+//! on all of them together: all prepare, a `Released` entry records the decision, all commit
+//! (`machine/joint_commits.rs`).
+//!
+//! A tablet that stalls or rejects a decision blocks only itself and its readers
+//! ([`Coordinator::must_stop`] identifies the streams that carried what it rejects). When too many
+//! transactions are held in memory, streams that run ahead are asked to pause, but never a stream
+//! that something waits for ([`Coordinator::must_pause`]).
+//!
+//! **Eviction.** Once all tablets that a transaction wrote to have durably applied it, and every
+//! stream that carried it has acknowledged it to its source, none of its records can arrive again,
+//! and the transaction is evicted ([`State`] stays proportional to the outstanding work).
+//!
+//! # States
+//!
+//! | [`TransactionStatus`] | set by | waits for |
+//! |---|---|---|
+//! | `CREATED_COMMENT` | a Created record or a first write | an Applying or Commit record |
+//! | `PENDING` | a Pending record | the same |
+//! | `WAITING_TO_COMMIT` | the first Applying or Commit record | its gate; its cut if there is no common clock |
+//! | `COMMITTED` | the decision | the replica tablets |
+//! | `APPLIED` | the last tablet to apply it durably | acknowledgement to the source, then it is evicted |
+//! | `ABORTED` | the decision to abort, as reported by the source | the same |
+//!
+//! # Order
+//!
+//! With a common clock ([`CommitOrder::CommonClock`]) a transaction is decided when its gate opens,
+//! at the source's commit time, and readers at **safe time** see a prefix of the source's history:
+//! safe time is the smallest SafeTime of all streams, and stays before every undecided commit.
+//!
+//! Without one, [`CommitOrder::Ordered`] decides the largest consistent **cut**. In a stream, a
+//! transaction spans from its PREPARE to its COMMIT PREPARED. Each stream queues these events
+//! ([`CutEvent`]): a PREPARE at the front is passed unconditionally; a commit at the front is
+//! passed when its transaction is decided, which may happen once its gate is open and all its
+//! PREPAREs are passed. An application that prepares every branch before committing any cannot
+//! create a cycle of such waits (ordering by the real time of each first commit satisfies all of
+//! them), so passing greedily reaches the largest cut, and the order of the decisions preserves the
+//! order within every stream. [`CommitOrder::Atomic`] decides as soon as the gate opens; a
+//! transaction then waits only for earlier ones that wrote one of its keys.
+//!
+//! One branch may end with an ordinary COMMIT, as on the Citus node where the transaction began.
+//! Both of its events are at that position. It is the transaction's first commit, so it cannot
+//! close a cycle either.
+//!
+//! # Markers
+//!
+//! An application without two-phase commit marks each single-server transaction as a part of a
+//! larger one. With [`CommitOrder::Atomic`] a part waits until all parts have arrived
+//! (`state/markers.rs`) or been abandoned (`machine/marked_parts.rs`). Transactions that then wait
+//! for each other are committed by one decision, and applied as one transaction
+//! (`machine/groups.rs`).
+//!
+//! # Copies, and streams that join and leave
+//!
+//! Tables are copied and recopied while replication continues: `state/copies.rs` has the rule and
+//! its reasons. A stream that the log does not know **joins**: its tables are copied and its stream
+//! is pulled, with nothing of it visible; then discovery rounds include its server, and a start
+//! fence is taken for it; once the fence is passed and everything that any stream had carried by
+//! then is decided, all of its tables become visible in one entry, at a recorded time after safe
+//! time ([`Joining`]). If a transaction was decided without its branch on that server, because it
+//! committed before rounds included the server, that branch has ended before this entry: a reader
+//! who sees one half also sees the other. A stream that is no longer in the configuration
+//! **leaves**: its rows are hidden from that entry on, and its unfinished branches are discarded.
+//!
+//! With a common clock all tablets are copied as of one source time, and their streams join
+//! together ([`Generation`]). A tablet that the service announces is **adopted**: it holds back
+//! safe time from that entry on, which precedes the Split record that retires its parent. Records
+//! that contradict each other are corrected or skipped ([`Disputes`]).
+//!
+//! # Local tables
+//!
+//! A local transaction belongs to no stream and has no gate: the leader has seen its provisional
+//! records become durable, and appends its decision (`machine/local.rs`). Apply and recovery work
+//! as for any other transaction. [`crate::local`] covers the steps before the decision.
+//!
+//! # Recovery
+//!
+//! The state is rebuilt by replaying the log: [`State`] contains what the log records and nothing
+//! else, and changes only by applying items. A live machine applies an item as soon as it produces
+//! it, so it runs ahead of the log by the entries in flight, and every response carries the
+//! position that must be durable first ([`Promise`]; the machine delays outputs itself). If an
+//! append fails, the machine is discarded and the next one replays what is in the log. Therefore:
+//!
+//! - after a crash before the facts are durable, the stream still has its old checkpoint, the run
+//!   is read again, and the tablets use their watermarks to skip what they already have;
+//! - after a crash between the facts and the decision, replay leaves the transaction open, and its
+//!   gate is checked again;
+//! - after a crash between the decision and the end of its apply, the decision is still in the work
+//!   queue, where it stays until the log records that every tablet has applied it; the whole queue
+//!   is delivered again;
+//! - after a later crash, the transaction waits to be evicted, and eviction is part of replay.
+//!
+//! # Invariants
+//!
+//! I1 to I9 in [`invariants`], one function each. The expensive ones run in tests and in the
+//! simulator.
+
+mod log;
+mod machine;
+mod state;
+
+pub use log::*;
+pub use machine::{
+    Cause, Coordinator, CountsView, InvolvedView, NewTablets, Notice, NoticeResult, OpenBranchView,
+    Output, Promise, Settings, SkipResult, StreamOpening, StreamPhase, StreamTerms, StreamView,
+    Subscription, TransactionView, Wait, dispute_remedies,
+};
+pub use machine::{
+    CreateTableError, CutBounds, LocalSettings, SourcePositions, StreamCut, invariants,
+};
+pub use state::{
+    Absence, Applied, Branch, BranchExtra, CommitRecord, CutEvent, Decided, Decision, Disputes,
+    ForeignSlot, Generation, Joining, Marked, MarkedPart, MarkerError, Missing, ReadPoint, Refused,
+    SNAPSHOT_VERSION, StartPhase, State, StreamRecord, TableCopy, TableSwitch, Transaction,
+    TransactionStatus, Transactions, Work,
+};
+pub use state::{
+    Incidents, LocalOutcome, LocalState, PartialTransactions, TableEvent, TableIncident,
+};

@@ -1,0 +1,109 @@
+//! The log's tables: each has an ID, a name, and every version of its columns.
+
+use crate::record::{Column, TableId, TableSchema};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A table as the log knows it.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    pub name: String,
+    /// The columns of version 1, 2, ….
+    versions: Vec<Vec<Column>>,
+}
+
+impl Table {
+    pub(crate) fn columns(&self, version: u32) -> Option<&[Column]> {
+        self.versions.get((version as usize).checked_sub(1)?).map(Vec::as_slice)
+    }
+
+    pub(crate) fn newest(&self) -> Option<&[Column]> {
+        self.versions.last().map(Vec::as_slice)
+    }
+
+    /// Returns the version that has these columns, or the next unused version if none has.
+    pub(crate) fn version_of(&self, columns: &[Column]) -> u32 {
+        self.versions.iter().position(|known| known == columns).unwrap_or(self.versions.len())
+            as u32
+            + 1
+    }
+}
+
+#[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
+pub struct Tables {
+    tables: Vec<Table>,
+    /// Tables that have reverted to the columns of an earlier version, and that version. Serialized
+    /// separately in a snapshot.
+    #[serde(skip)]
+    pub(super) reverted: BTreeMap<TableId, u32>,
+    /// See [`crate::coordinator::CdcItem::Columns`]. Serialized separately in a snapshot.
+    #[serde(skip)]
+    pub(crate) source_versions: BTreeMap<TableId, (u32, u32)>,
+}
+
+impl Tables {
+    pub fn get(&self, table: TableId) -> Option<&Table> {
+        self.tables.get(table.0 as usize)
+    }
+
+    pub(crate) fn find(&self, name: &str) -> Option<(TableId, &Table)> {
+        let index = self.tables.iter().position(|table| table.name == name)?;
+        Some((TableId(index as u32), &self.tables[index]))
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = TableId> + use<> {
+        (0..self.tables.len() as u32).map(TableId)
+    }
+
+    /// Returns the ID that the next new table gets.
+    pub(crate) fn next_id(&self) -> TableId {
+        TableId(self.tables.len() as u32)
+    }
+
+    /// Returns a table's ID, assigning one if it has none.
+    pub(super) fn get_or_assign_id(&mut self, name: &str) -> TableId {
+        if let Some((known, _)) = self.find(name) {
+            return known;
+        }
+        let new = self.next_id();
+        self.tables.push(Table { name: name.to_owned(), versions: Vec::new() });
+        new
+    }
+
+    /// Adds a new version of a table's columns, which differs from all earlier versions.
+    pub(super) fn add_version(&mut self, table: TableId, name: &str, columns: &[Column]) {
+        if table == self.next_id() {
+            self.tables.push(Table { name: name.to_owned(), versions: Vec::new() });
+        }
+        if let Some(known) = self.tables.get_mut(table.0 as usize) {
+            known.versions.push(columns.to_vec());
+        }
+        self.reverted.remove(&table);
+    }
+
+    /// Records that a stream switched to this version of a table's columns. The version becomes
+    /// current unless the stream merely lags behind another: it `leads` if it is the first to
+    /// report the table, or itself reverts to an earlier version.
+    pub(super) fn observe_version(&mut self, table: TableId, version: u32, leads: bool) {
+        if self.get(table).is_some_and(|known| known.versions.len() as u32 == version) {
+            self.reverted.remove(&table);
+        } else if leads || self.reverted.get(&table).is_some_and(|now| version > *now) {
+            self.reverted.insert(table, version);
+        }
+    }
+
+    /// Returns every version of a table's schema, with the current one last.
+    pub(crate) fn schemas(&self, table: TableId) -> Vec<TableSchema> {
+        let Some(Table { name, versions }) = self.get(table) else { return Vec::new() };
+        let schema = |(version, columns): (u32, &Vec<Column>)| TableSchema {
+            table,
+            name: name.clone(),
+            version,
+            columns: columns.clone(),
+        };
+        let mut schemas: Vec<_> = (1..).zip(versions).map(schema).collect();
+        let current = self.reverted.get(&table);
+        schemas.sort_by_key(|schema| Some(&schema.version) == current);
+        schemas
+    }
+}

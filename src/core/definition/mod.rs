@@ -1,0 +1,40 @@
+//! The current definition of a published table at its source. The replica's table is compared with
+//! it.
+
+pub mod column_types;
+
+use crate::record::Column;
+use column_types::ColumnType;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TableDefinition {
+    /// The name on the replica, as `schema.table`.
+    pub name: String,
+    pub columns: Vec<ColumnDefinition>,
+    pub partition: Option<Partition>,
+    /// The quoted names of its UNLOGGED partitions, whose changes are not replicated.
+    pub unlogged: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ColumnDefinition {
+    /// The column as the transaction log describes it.
+    pub column: Column,
+    pub exact: ColumnType,
+    /// The statement that creates the column's type, unless the type is built in.
+    pub create_type: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Partition {
+    /// The partitioned table's name on the replica.
+    pub parent: String,
+    /// `FOR VALUES …` or `DEFAULT`.
+    pub bound: String,
+}
+
+impl TableDefinition {
+    pub fn logged_columns(&self) -> impl Iterator<Item = &Column> {
+        self.columns.iter().map(|defined| &defined.column)
+    }
+}

@@ -1,0 +1,22 @@
+//! The protocol, as pure state machines, and the types that all other crates share.
+//!
+//! **Owns** the records ([`record`]), the decisions about them ([`coordinator`]), and the rules for
+//! routing, batching and visibility ([`router`], [`flow`], [`mvcc`], [`local`]).
+//!
+//! **Uses** no other crate of untorn, and no async runtime. Time and randomness are arguments, and
+//! the caller performs all I/O, so the simulator can run this code deterministically. The lints in
+//! `.clippy.toml` enforce that.
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod coordinator;
+pub mod definition;
+pub mod flow;
+pub mod limits;
+pub mod local;
+pub mod mvcc;
+pub mod pg_text;
+pub mod planted;
+pub mod problem;
+pub mod record;
+pub mod router;

@@ -1,0 +1,107 @@
+//! The limits of this crate, with their units and reasons.
+
+use std::time::Duration;
+
+/// Maximum elements of an array that is written to a local table or that a statement parses. Each
+/// takes about 70 bytes meanwhile.
+pub const ARRAY_ELEMENTS_MAX: usize = 1 << 20;
+/// Maximum depth of a JSON document that is normalized to `jsonb`. Each level reads the levels
+/// below it again.
+pub const JSONB_DEPTH_MAX: usize = 128;
+/// Maximum Commit records below safe time that are tracked. One is enough to detect a clock that
+/// went back.
+pub const REPEATED_COMMITS_MAX: usize = 1_024;
+/// Size at which a log entry is closed and the next one is started. etcd rejects requests above 1.5
+/// MiB.
+pub const ENTRY_BYTES: usize = 1 << 20;
+/// Maximum streams per daemon. Each takes a connection, a few tasks, and a label value in about a
+/// dozen metrics.
+pub const STREAMS_MAX: usize = 1024;
+/// How long connecting to a server may take, TLS and login included.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default of `replica.parts_within`: how long a part of a marked transaction may take to arrive.
+pub const PARTS_WITHIN: Duration = Duration::from_secs(10);
+/// How many IDs of complete marked transactions are remembered, and likewise of abandoned ones.
+/// Each takes 9 bytes in a snapshot.
+pub const MARKER_IDS_REMEMBERED: usize = 1 << 16;
+/// Maximum finished two-phase transactions that are retained while `cut` waits for the streams: a
+/// few seconds' worth, about 40 MiB.
+pub const CUT_TRANSACTIONS_MAX: usize = 100_000;
+/// Discovery rounds retained while a stream lags. Each costs 24 bytes per stream. Thinning them out
+/// only makes a transaction wait for a slightly later round.
+pub const ROUNDS_KEPT: usize = 256;
+/// Interval between nudges of a stream that stays behind its server's flush position. A ping is
+/// answered in 0.1 ms, so a stream that is still behind by then needs the nudge.
+pub const NUDGE_AFTER_MS: u64 = 100;
+/// With a common clock, every source tablet writes a new safe time to its WAL within this interval.
+/// The branch names of aborted transactions are retained for this long.
+pub const SAFE_TIME_INTERVAL_MICROS: u64 = 10_000_000;
+/// Maximum names of aborted branches retained per stream, at about 100 bytes each. If the oldest is
+/// evicted, a tablet may keep a few bytes of invisible data.
+pub const OPEN_NAMES_MAX: usize = 1 << 14;
+/// How long a transaction is open before its source is asked whether it still exists, and the
+/// interval between such checks. Age only triggers the check (rule "aborts are facts").
+pub const ORPHAN_CHECK_AFTER_MS: u64 = 10_000;
+/// Maximum transactions per check: as many as fit in a small message.
+pub const ORPHAN_CHECK_MAX: usize = 1000;
+/// How many branches per stream are remembered after their Applying record was processed, to
+/// recognize duplicates. A source repeats only what it sent recently.
+pub const APPLIED_BRANCHES_REMEMBERED: usize = 1 << 14;
+/// How late a source's commits may arrive before its stream's runs are delayed. A walsender wakes
+/// up and sends within this time.
+pub const LATE_AFTER: Duration = Duration::from_millis(4);
+/// The longest that a stream's runs are delayed, to make each one larger, while its source lags. A
+/// backlog is then applied in transactions of thousands of rows. Commits that are late by less than
+/// twice this are delayed less.
+pub const LINGER_MAX: Duration = Duration::from_millis(60);
+/// Maximum decisions in flight to one replica tablet, that is, handed out but not durably applied.
+/// Each takes about 200 bytes; later decisions are stored only once, in the coordinator's state.
+/// More than a tablet applies between two syncs.
+pub const APPLY_WINDOW: usize = 1 << 16;
+/// Number of transactions in memory above which streams that run ahead are paused. A record takes
+/// about 400 bytes.
+pub const TRANSACTIONS_HELD: usize = 1 << 20;
+/// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
+/// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest
+/// is listed.
+pub const WAITING_LISTED: usize = 20;
+/// Default of `local.max_transaction_duration`. A lost client's row locks are released after this
+/// time.
+pub const LOCAL_TRANSACTION_DURATION: Duration = Duration::from_secs(60);
+/// Default of `local.max_versions`.
+pub const LOCAL_VERSIONS: u32 = 3;
+/// Default of `local.max_clock_offset`: far more than a time server corrects in one step.
+pub const LOCAL_CLOCK_OFFSET: Duration = Duration::from_secs(300);
+/// Default of `local.memory`: enough for more than ten million small rows.
+pub const LOCAL_MEMORY_BYTES: usize = 2 << 30;
+/// The leader's memory overhead per write, in addition to the key and row: its entry in the
+/// transaction's write set, and its row lock.
+pub const LOCAL_WRITE_OVERHEAD_BYTES: usize = 144;
+/// Bytes of recently committed writes that the leader caches. Conflicts with an older snapshot are
+/// looked up at the tablets.
+pub const LOCAL_RECENT_BYTES: usize = 64 << 20;
+/// Size of one provisional record of a local transaction. A tablet applies one record at a time, in
+/// a few milliseconds, and serves other calls in between.
+pub const LOCAL_RECORD_BYTES: usize = 64 << 10;
+/// Maximum size of a row of a local table, so that it fits in a change stream record.
+pub const LOCAL_ROW_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of the text of a row's key columns, so that they fit in `KEY_BYTES_MAX` even if
+/// every byte is escaped.
+pub const LOCAL_KEY_BYTES_MAX: usize = 8 << 10;
+/// Maximum number of local tables. Every snapshot of the transaction log contains all of them.
+pub const LOCAL_TABLES_MAX: usize = 10_000;
+/// Maximum columns of a local table, as in PostgreSQL.
+pub const LOCAL_COLUMNS_MAX: usize = 1_600;
+/// Maximum length of the name of a local table or a column, as in PostgreSQL.
+pub const LOCAL_NAME_BYTES_MAX: usize = 63;
+/// Maximum total size of a local table's column defaults, which are stored in one transaction log
+/// entry.
+pub const LOCAL_DEFAULTS_BYTES_MAX: usize = 256 << 10;
+/// Maximum open local transactions: about 50 MB without their writes.
+pub const LOCAL_OPEN_MAX: usize = 100_000;
+/// How often the horizon of open local transactions is written to the transaction log while there
+/// are any, and how often safe time advances if there is no source.
+pub const LOCAL_HORIZON_EVERY: Duration = Duration::from_secs(1);
+/// How far ahead the transaction log reserves IDs: several times [`LOCAL_HORIZON_EVERY`], so that a
+/// busy leader never waits for a reservation.
+pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);

@@ -1,0 +1,109 @@
+//! A row's key as bytes.
+
+use bytes::Bytes;
+use memchr::memchr;
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use std::fmt;
+
+/// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream
+/// carries them; a router hashes or compares these bytes and nothing else.
+///
+/// Layout: for each key column, its text with every 0x00 escaped as 0x00 0xFF, followed by 0x00
+/// 0x01. So keys sort column by column, and no key is a prefix of another. The synthetic key of a
+/// row in a table without a key starts with 0x00 0x02 (see [`Key::of_content`]).
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct Key(pub Bytes);
+
+impl Key {
+    /// Whether the bytes are a valid key: every column is terminated, so no key is a
+    /// prefix of another.
+    #[must_use]
+    pub fn is_well_formed(key: &[u8]) -> bool {
+        let key = Self::strip_content_prefix(key);
+        let mut at = 0;
+        let mut column_open = false;
+        while let Some(&byte) = key.get(at) {
+            column_open = true;
+            if byte == 0 {
+                match key.get(at + 1) {
+                    Some(0xFF) => {}
+                    Some(1) => column_open = false,
+                    _ => return false,
+                }
+                at += 1;
+            }
+            at += 1;
+        }
+        !column_open && !key.is_empty()
+    }
+
+    /// Builds a key from these column texts, in key order.
+    #[must_use]
+    pub fn from_columns<'a>(columns: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        // Keys are usually short, in which case only the final copy is allocated.
+        let mut out = SmallVec::<[u8; 64]>::new();
+        for column in columns {
+            let mut rest = column;
+            while let Some(zero) = memchr(0, rest) {
+                let (text, tail) = rest.split_at(zero + 1);
+                out.extend_from_slice(text);
+                out.push(0xFF);
+                rest = tail;
+            }
+            out.extend_from_slice(rest);
+            out.extend_from_slice(&[0, 1]);
+        }
+        Self(Bytes::copy_from_slice(&out))
+    }
+
+    /// Returns the key's column texts, or `None` if the bytes are not a valid key.
+    #[must_use]
+    pub fn columns(&self) -> Option<Vec<Vec<u8>>> {
+        let mut columns = Vec::new();
+        let mut current = Vec::new();
+        let mut bytes = Self::strip_content_prefix(&self.0).iter();
+        while let Some(&byte) = bytes.next() {
+            if byte != 0 {
+                current.push(byte);
+                continue;
+            }
+            match bytes.next()? {
+                0xFF => current.push(0),
+                1 => columns.push(std::mem::take(&mut current)),
+                _ => return None,
+            }
+        }
+        current.is_empty().then_some(columns)
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.columns() {
+            Some(columns) => {
+                let texts: Vec<_> = columns.iter().map(|c| String::from_utf8_lossy(c)).collect();
+                write!(f, "({})", texts.join(","))
+            }
+            None => write!(f, "{:?}", self.0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn columns_come_back_and_order_is_kept(a: Vec<Vec<u8>>, b: Vec<Vec<u8>>) {
+            let (ka, kb) = (Key::from_columns(a.iter().map(Vec::as_slice)), Key::from_columns(b.iter().map(Vec::as_slice)));
+            prop_assert_eq!(ka.columns(), Some(a.clone()));
+            prop_assert_eq!(a == b, ka == kb);
+            if a.len() == b.len() {
+                prop_assert_eq!(a.cmp(&b), ka.cmp(&kb));
+            }
+        }
+    }
+}

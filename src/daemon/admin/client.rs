@@ -1,0 +1,279 @@
+//! The admin API client that the command line uses.
+
+use super::explain::Explanation;
+use super::scan::{ScanAt, ScanRow};
+use super::status::Status;
+use super::verify;
+use super::wire::BadMessage;
+use std::time::Duration;
+use tonic::Streaming;
+use tonic::transport::Channel;
+use untorn_api::access::Address;
+use untorn_api::proto::admin as proto;
+use untorn_api::proto::admin::admin_service_client::AdminServiceClient;
+use untorn_core::record::Column;
+use untorn_store::limits::GRPC_ROWS_BYTES_MAX;
+
+/// Why an admin call failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    #[error(
+        "no daemon answers at {url} ({error}); is it running, and is --admin right? It does not \
+         answer while it recovers"
+    )]
+    Unreachable { url: String, error: String },
+    /// The daemon rejected the request, for the given reason.
+    #[error("{0}")]
+    Refused(String),
+    /// The response ended before it was complete.
+    #[error("the answer was cut off: {0}")]
+    Truncated(String),
+    /// The connection closed during a call. This is also the first sign that the peer rejects the
+    /// certificate.
+    #[error(
+        "the connection broke: {0}. If every call fails, either the daemon rejects this \
+         certificate (its log says why) or only one side uses TLS"
+    )]
+    Broken(String),
+    /// The response could not be written to the output.
+    #[error("the output failed: {0}")]
+    Output(std::io::Error),
+    /// The response could not be decoded.
+    #[error(transparent)]
+    Malformed(#[from] BadMessage),
+}
+
+/// A connection to a daemon.
+pub struct AdminClient(AdminServiceClient<Channel>);
+
+impl AdminClient {
+    /// Connects to a daemon.
+    ///
+    /// # Errors
+    /// [`ClientError::Unreachable`].
+    pub async fn connect(daemon: impl Into<Address>) -> Result<Self, ClientError> {
+        let daemon = daemon.into();
+        let unreachable = |error| ClientError::Unreachable { url: daemon.to_string(), error };
+        let channel = daemon.connect().await.map_err(unreachable)?;
+        Ok(Self(AdminServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX)))
+    }
+
+    /// Returns the daemon's current status.
+    pub async fn status(&mut self) -> Result<Status, ClientError> {
+        let response = self.0.status(proto::StatusRequest {}).await.map_err(client_error)?;
+        Ok(response.into_inner().try_into()?)
+    }
+
+    /// Explains every transaction that matches. The result is never empty.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if none matches.
+    pub async fn explain(&mut self, transaction: &str) -> Result<Vec<Explanation>, ClientError> {
+        let request = proto::ExplainRequest { transaction: transaction.to_owned() };
+        let response = self.0.explain(request).await.map_err(client_error)?;
+        let explanations = response.into_inner().explanations;
+        Ok(explanations.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
+    }
+
+    /// Skips a transaction that the replica rejects. The response lists it and the later
+    /// transactions that wrote the same rows, each with untorn's ID and the source's ID.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the replica is not rejecting that transaction.
+    pub async fn skip(
+        &mut self,
+        request: proto::SkipRequest,
+    ) -> Result<proto::SkipResponse, ClientError> {
+        Ok(self.0.skip(request).await.map_err(client_error)?.into_inner())
+    }
+
+    /// Immediately retries everything that is waiting or stopped, and returns the names. Retried
+    /// copies are described in the list of streams.
+    pub async fn retry(&mut self) -> Result<proto::RetryResponse, ClientError> {
+        let mut retried =
+            self.0.retry(proto::RetryRequest {}).await.map_err(client_error)?.into_inner();
+        let copies = std::mem::take(&mut retried.copies);
+        retried.streams.extend(copies.into_iter().map(|copy| format!("the copy of {copy}")));
+        Ok(retried)
+    }
+
+    /// Returns the transactions that have waited longest to commit, oldest first.
+    pub async fn waiting(&mut self) -> Result<Vec<Explanation>, ClientError> {
+        let response = self.0.waiting(proto::WaitingRequest {}).await.map_err(client_error)?;
+        let explanations = response.into_inner().explanations;
+        Ok(explanations.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
+    }
+
+    /// Sets the daemon's log filter if one is given, and returns the filter in effect.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the filter is invalid.
+    pub async fn log_filter(&mut self, filter: Option<&str>) -> Result<String, ClientError> {
+        let request = proto::LogFilterRequest { filter: filter.map(str::to_owned) };
+        Ok(self.0.log_filter(request).await.map_err(client_error)?.into_inner().filter)
+    }
+
+    /// Requests a recopy of a source tablet, of a table, or of one table on one source tablet.
+    /// Returns the requested copies as (source tablet, table) pairs.
+    pub async fn recopy(
+        &mut self,
+        tablet: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<Vec<(String, String)>, ClientError> {
+        let request = proto::RecopyRequest {
+            tablet: tablet.map(str::to_owned),
+            table: table.map(str::to_owned),
+        };
+        let response = self.0.recopy(request).await.map_err(client_error)?;
+        Ok(response.into_inner().tables.into_iter().map(|copy| (copy.tablet, copy.table)).collect())
+    }
+
+    /// Takes a consistent cut for backups.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], including on timeout.
+    pub async fn cut(
+        &mut self,
+        no_archive_wait: bool,
+        timeout: Duration,
+    ) -> Result<proto::CutResponse, ClientError> {
+        let request = proto::CutRequest { no_archive_wait, timeout_ms: millis(timeout) };
+        Ok(self.0.cut(request).await.map_err(client_error)?.into_inner())
+    }
+
+    /// Waits until scans see everything that the source servers committed up to these positions.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], including on timeout.
+    pub async fn wait_for(
+        &mut self,
+        positions: &[proto::ServerPosition],
+        timeout: Duration,
+    ) -> Result<(), ClientError> {
+        let request =
+            proto::WaitForRequest { positions: positions.to_vec(), timeout_ms: millis(timeout) };
+        self.0.wait_for(request).await.map(drop).map_err(client_error)
+    }
+
+    /// Returns the tables that can be compared with their sources.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], with `not ready: …` before the first safe point.
+    pub async fn verify_tables(&mut self) -> Result<Vec<String>, ClientError> {
+        Ok(self
+            .0
+            .verify_tables(proto::VerifyTablesRequest {})
+            .await
+            .map_err(client_error)?
+            .into_inner()
+            .tables)
+    }
+
+    /// Compares a table with its sources.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], including while another verification is running.
+    pub async fn verify(&mut self, table: &str) -> Result<Verification, ClientError> {
+        let request = proto::VerifyRequest { table: table.to_owned() };
+        Ok(Verification(self.0.verify(request).await.map_err(client_error)?.into_inner()))
+    }
+
+    /// Scans all rows of a table.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], with `not ready: …` before the first safe point.
+    pub async fn scan(&mut self, table: &str, at: ScanAt) -> Result<Rows, ClientError> {
+        let at = match at {
+            ScanAt::Safe => proto::scan_request::At::Safe(proto::Safe {}),
+            ScanAt::Latest => proto::scan_request::At::Latest(proto::Latest {}),
+            ScanAt::Time(time) => proto::scan_request::At::HybridTime(time.to_u64()),
+        };
+        let request = proto::ScanRequest { table: table.to_owned(), at: Some(at) };
+        let mut parts = self.0.scan(request).await.map_err(client_error)?.into_inner();
+        match next_part(&mut parts).await? {
+            proto::scan_response::Part::Header(header) => Ok(Rows {
+                columns: header.columns.into_iter().map(Into::into).collect(),
+                parts,
+                received: 0,
+            }),
+            _ => Err(ClientError::Truncated("it does not begin with a header".into())),
+        }
+    }
+}
+
+/// The event stream of a running verification.
+pub struct Verification(Streaming<proto::VerifyResponse>);
+
+impl Verification {
+    /// Returns the next event. The last event of a verification is its result.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`], or [`ClientError::Truncated`] if the stream ends without a result.
+    pub async fn next(&mut self) -> Result<verify::Event, ClientError> {
+        let message = self.0.message().await.map_err(client_error)?;
+        Ok(message
+            .ok_or_else(|| ClientError::Truncated("the stream ended without a verdict".into()))?
+            .try_into()?)
+    }
+}
+
+/// The row stream of a scan.
+pub struct Rows {
+    /// The columns of every row.
+    pub columns: Vec<Column>,
+    parts: Streaming<proto::ScanResponse>,
+    received: u64,
+}
+
+impl Rows {
+    /// Returns the next batch of rows, or `None` only once every row has arrived.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] or [`ClientError::Truncated`]. The rows received so far are then
+    /// incomplete.
+    pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>, ClientError> {
+        match next_part(&mut self.parts).await? {
+            proto::scan_response::Part::Rows(rows) => {
+                self.received += rows.rows.len() as u64;
+                Ok(Some(rows.rows.into_iter().map(Into::into).collect()))
+            }
+            proto::scan_response::Part::End(end) if end.rows == self.received => Ok(None),
+            proto::scan_response::Part::End(end) => Err(ClientError::Truncated(format!(
+                "{} rows were sent and {} came",
+                end.rows, self.received
+            ))),
+            proto::scan_response::Part::Header(_) => {
+                Err(ClientError::Truncated("a second header came".into()))
+            }
+        }
+    }
+}
+
+async fn next_part(
+    parts: &mut Streaming<proto::ScanResponse>,
+) -> Result<proto::scan_response::Part, ClientError> {
+    let part = parts.message().await.map_err(client_error)?.and_then(|response| response.part);
+    part.ok_or_else(|| ClientError::Truncated("the end marker is missing".into()))
+}
+
+/// Converts a request timeout to milliseconds. Returns at least 1, because 0 means the maximum.
+fn millis(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
+fn client_error(status: tonic::Status) -> ClientError {
+    match status.code() {
+        tonic::Code::Cancelled | tonic::Code::Unknown | tonic::Code::Internal => {
+            ClientError::Broken(status.message().to_owned())
+        }
+        tonic::Code::Unimplemented if status.message().contains("HTTP status code 404") => ClientError::Refused(
+            "this is not untorn's admin address; give --admin the address of admin.listen, not \
+             of metrics.listen"
+                .into(),
+        ),
+        tonic::Code::Unimplemented => {
+            ClientError::Refused("the daemon does not know this call; upgrade it, or check --admin".into())
+        }
+        _ => ClientError::Refused(status.message().to_owned()),
+    }
+}

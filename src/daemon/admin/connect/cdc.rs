@@ -1,0 +1,208 @@
+//! The checks of CDC services in `untorn check --connect`: what each tablet sends, and the most
+//! common implementation mistakes.
+
+use super::ConnectReport;
+use super::dry_run::{DryRun, RESPONSE_TIMEOUT, TabletSample};
+use crate::config::CdcTabletConfig;
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use untorn_api::access::Keyring;
+use untorn_api::source::{Source, SourceError};
+use untorn_applier::Host;
+use untorn_core::coordinator::Coordinator;
+use untorn_core::problem::Kind;
+use untorn_core::record::{HybridTime, OpId};
+use untorn_source::cdc::CdcSource;
+
+const KEY: &str = "source.tablets";
+/// How far a service's clock may be ahead of this machine's before a warning is given.
+const AHEAD_SECONDS: f64 = 60.0;
+/// How many tables are named in a tablet's summary. The rest are only counted.
+const TABLES_NAMED: usize = 5;
+
+impl ConnectReport {
+    /// Reads and checks a few pages of each tablet. `log` is the state in the data directory;
+    /// without it, the daemon may be further along than this check assumes.
+    pub(super) async fn check_cdc_services(
+        &mut self,
+        entries: &[CdcTabletConfig],
+        log: Option<&Coordinator>,
+    ) {
+        let (now, names) = (
+            Host::default().clock.now(),
+            entries.iter().map(|entry| &*entry.name).collect::<Vec<_>>(),
+        );
+        // A failure here has already been reported as an error in the configuration or the data
+        // directory.
+        let Ok(sources) = CdcTabletConfig::sources(entries, &mut Keyring::default()) else {
+            return;
+        };
+        let Ok(dry_run) = DryRun::new(log, &names, now) else { return };
+        let lists = join_all(sources.iter().map(CdcSource::list)).await;
+        let sources: Vec<Arc<dyn Source>> =
+            sources.into_iter().map(|source| Arc::new(source.peeking()) as _).collect();
+        let all_tablets = lists
+            .iter()
+            .flatten()
+            .flat_map(|listed| &listed.all_tablets)
+            .map(String::as_str)
+            .collect();
+        for (name, sample) in dry_run.run(&sources, &all_tablets).await {
+            let index = names.iter().position(|known| *known == name);
+            let key = index.map_or_else(|| KEY.to_owned(), |place| format!("{KEY}[{place}]"));
+            self.check_sample(&key, &name, &sample, now);
+            match sample.error {
+                None => self.servers.push(summary(&name, &sample, now)),
+                Some(error) => {
+                    let stream = log.and_then(|log| log.state().stream_named(&name));
+                    let is_new = stream.is_none_or(|stream| stream.checkpoint == OpId::ZERO)
+                        && !sample.serves_copies;
+                    self.add_stream_error(&key, error, log.is_some(), is_new);
+                }
+            }
+        }
+        if let Some((_, cause)) = dry_run.coordinator.lock().overdue() {
+            self.add_stream_error(KEY, SourceError::Stop(cause), true, false);
+        }
+        let is_read = |tablet: &String| {
+            entries.iter().any(|entry| entry.tablet == *tablet)
+                || log.is_some_and(|log| log.state().adopted.contains_key(tablet))
+        };
+        let listed = lists.iter().flatten().filter(|listed| listed.all_tablets.is_empty());
+        for tablet in listed
+            .flat_map(|listed| &listed.tablets)
+            .filter(|tablet| !is_read(tablet))
+            .collect::<BTreeSet<_>>()
+        {
+            let is_named =
+                log.is_none() || dry_run.coordinator.lock().state().adopted.contains_key(tablet);
+            let list = if is_named { &mut self.warnings } else { &mut self.faults };
+            list.push(
+                KEY,
+                format!(
+                    "the service lists tablet {tablet:?}, and no entry reads it: its rows are \
+                     missing until a record names it"
+                ),
+                "add an entry for it, or let ListTablets fill `all_tablets`",
+            );
+        }
+    }
+
+    fn check_sample(&mut self, key: &str, name: &str, sample: &TabletSample, now: HybridTime) {
+        match sample.safe_time {
+            None if sample.has_caught_up => self.faults.push(
+                key,
+                format!(
+                    "{name} has sent no SafeTime record in {} s, so nothing can be read (rule \
+                     \"safe time\")",
+                    RESPONSE_TIMEOUT.as_secs()
+                ),
+                "let every tablet send one several times a second, also while nothing is written",
+            ),
+            None => {}
+            Some(time) => match plain_unit(time, now) {
+                Some(unit) => self.faults.push(
+                    key,
+                    format!("the SafeTime of {name}, {time}, is in plain {unit}"),
+                    "send hybrid times everywhere: microseconds since 1970, shifted left by 12 \
+                     bits",
+                ),
+                None if now.seconds_behind(time) > AHEAD_SECONDS => self.warnings.push(
+                    key,
+                    format!(
+                        "the SafeTime of {name} lies {:.0} s ahead, and nothing may commit below \
+                         it",
+                        now.seconds_behind(time)
+                    ),
+                    "set the clocks right",
+                ),
+                None => {}
+            },
+        }
+        if sample.has_gone_back {
+            let what = format!(
+                "the SafeTime of {name} goes back, and its highest counts (rule \"safe time\")"
+            );
+            self.warnings.push(key, what, "take times from a clock that never goes back");
+        }
+        if !sample.has_history && sample.error.is_none() {
+            let what = format!(
+                "{name} names no history, so untorn cannot notice a failover or a restore by \
+                 itself"
+            );
+            self.warnings.push(
+                key,
+                what,
+                "fill `history` in every answer, or keep the rule that stands there in cdc.proto",
+            );
+        }
+    }
+
+    /// Reports an error that would stop a stream or make it wait. `is_new` is whether the stream
+    /// has not consumed anything yet.
+    fn add_stream_error(
+        &mut self,
+        key: &str,
+        error: SourceError,
+        is_log_known: bool,
+        is_new: bool,
+    ) {
+        let problem = error.into_problem();
+        let (what, remedy) =
+            (problem.description(), problem.remedy.as_deref().unwrap_or("fix the service"));
+        match problem.kind {
+            Kind::SourceCertificate => self.faults.push(&format!("{key}.tls"), what, remedy),
+            Kind::SourceUnavailable => self.faults.push(
+                &format!("{key}.url"),
+                what,
+                "start the server, or correct the URL",
+            ),
+            Kind::CheckpointLost if is_new => {
+                let list = if is_log_known { &mut self.faults } else { &mut self.warnings };
+                list.push(
+                    key,
+                    format!("a new replica cannot begin: {what}"),
+                    "let the service serve Subscribe and GetRows",
+                );
+            }
+            _ => self.faults.push(key, what, remedy),
+        }
+    }
+}
+
+/// If `time` looks like the current time as a plain Unix timestamp rather than a hybrid time,
+/// returns its unit.
+fn plain_unit(time: HybridTime, now: HybridTime) -> Option<&'static str> {
+    let units =
+        [("seconds", 1e-6), ("milliseconds", 1e-3), ("microseconds", 1.0), ("nanoseconds", 1e3)];
+    let is_now = |per_micro: f64| {
+        (0.9..1.1).contains(&(time.to_u64() as f64 / (now.micros() as f64 * per_micro)))
+    };
+    units.into_iter().find(|(_, per_micro)| is_now(*per_micro)).map(|(unit, _)| unit)
+}
+
+fn summary(name: &str, sample: &TabletSample, now: HybridTime) -> String {
+    let join_or = |parts: Vec<String>, none: &str| {
+        if parts.is_empty() { none.to_owned() } else { parts.join(", ") }
+    };
+    let kinds = join_or(
+        sample.kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect(),
+        "no records",
+    );
+    let more = sample
+        .tables
+        .len()
+        .checked_sub(TABLES_NAMED + 1)
+        .map(|more| format!("{} more tables", more + 1));
+    let tables = join_or(
+        sample.tables.iter().take(TABLES_NAMED).cloned().chain(more).collect(),
+        "no tables",
+    );
+    let safe = sample.safe_time.map_or("no SafeTime".to_owned(), |time| {
+        format!("SafeTime {:.1} s behind", time.seconds_behind(now))
+    });
+    let history = if sample.has_history { "names its history" } else { "no history" };
+    let copies = if sample.serves_copies { "serves copies" } else { "no copies" };
+    format!("{name}: {kinds}; {tables}; {safe}; {history}; {copies}")
+}

@@ -1,0 +1,588 @@
+//! The admin view of an applier, built from one snapshot of the coordinator and from the pullers'
+//! progress.
+
+mod explanation;
+mod remedies;
+mod rows;
+mod tables;
+
+use super::explain::Explanation;
+use super::scan::{Scan, ScanAt, ScanError};
+use super::status::{
+    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus,
+    TransactionCounts,
+};
+use super::verify::{Event, Verifier, VerifyError};
+use super::{Inspect, RecopyError, gauges};
+use crate::limits::{SILENT_AFTER, TABLE_CHECK_EXPIRES};
+use async_trait::async_trait;
+use explanation::transaction_snapshots;
+use futures::stream::BoxStream;
+use remedies::Installation;
+use rows::{local_rows, rows};
+use std::collections::{BTreeMap, BTreeSet};
+use tables::Evidence;
+use untorn_api::leader::StreamState;
+use untorn_applier::limits::COUNTED_TRANSACTIONS;
+use untorn_applier::local::AnyTable;
+use untorn_applier::{CopyProgress, Inspector, NotReady, Reader, Retried, Skipped, StreamProgress};
+use untorn_core::coordinator::{
+    self, CommitOrder, Coordinator, CopyState, Incidents, StreamView, TableCopy,
+};
+use untorn_core::limits::WAITING_LISTED;
+use untorn_core::pg_text::timestamp;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{HybridTime, LogPosition, OpId, SourceTabletId, matches_table};
+
+/// The admin view of a running applier.
+pub struct InspectedApplier {
+    inspector: Inspector,
+    uses_lsn: bool,
+    gauges: gauges::Gauges,
+}
+
+/// The coordinator's state at one point in time.
+struct CoordinatorSnapshot {
+    now: HybridTime,
+    commit_order: CommitOrder,
+    /// Whether a CDC service's streams are still waiting for their copy.
+    is_joining: bool,
+    held_by: Option<SourceTabletId>,
+    streams: Vec<StreamView>,
+    /// The streams that must stop, each with the reason.
+    stopped: BTreeMap<SourceTabletId, Problem>,
+    skipped: BTreeSet<String>,
+    incidents: Incidents,
+    data_dir: String,
+    config_file: Option<String>,
+    counts: coordinator::CountsView,
+    oldest_invisible: Option<HybridTime>,
+}
+
+impl CoordinatorSnapshot {
+    fn of(coordinator: &Coordinator, now: HybridTime) -> Self {
+        let streams = coordinator.streams();
+        let must_stop =
+            |view: &StreamView| Some((view.stream, coordinator.must_stop(view.stream)?));
+        Self {
+            now,
+            commit_order: coordinator.state().commit_order,
+            is_joining: coordinator.state().generation.is_joining(),
+            held_by: coordinator.safe_time_blocker(),
+            stopped: coordinator
+                .overdue()
+                .into_iter()
+                .chain(streams.iter().filter_map(must_stop))
+                .collect(),
+            skipped: coordinator
+                .state()
+                .disputes
+                .skipped()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            incidents: coordinator.state().incidents.clone(),
+            data_dir: coordinator.data_dir().to_owned(),
+            config_file: coordinator.config_file().map(str::to_owned),
+            streams,
+            counts: coordinator.transaction_counts(),
+            oldest_invisible: coordinator.oldest_invisible(),
+        }
+    }
+}
+
+impl InspectedApplier {
+    /// `uses_lsn` is whether stream positions are PostgreSQL LSNs.
+    #[must_use]
+    pub fn new(inspector: Inspector, uses_lsn: bool) -> Self {
+        Self { inspector, uses_lsn, gauges: gauges::Gauges::default() }
+    }
+
+    fn position(&self, at: OpId) -> Position {
+        if self.uses_lsn { Position::Lsn(at.term) } else { Position::OpId(at) }
+    }
+
+    /// Returns the age of a stream's last response in seconds. If this process has received none,
+    /// uses the time that the stream's puller reported.
+    fn response_age(&self, stream: SourceTabletId, name: &str, now: HybridTime) -> f64 {
+        let responded_at = self.inspector.progress(name).map(|progress| progress.responded_at);
+        let local = responded_at.filter(|at| *at > HybridTime::MIN);
+        local
+            .or_else(|| self.inspector.source_responded_at(stream))
+            .map_or(0.0, |at| at.seconds_behind(now))
+    }
+
+    /// Returns a stream's lag in seconds, which is the greatest of three ages: that of its last
+    /// response, of the oldest WAL that it has not read, and of the oldest invisible commit if
+    /// `held_back` names this stream as the cause.
+    fn lag(
+        &self,
+        stream: SourceTabletId,
+        name: &str,
+        held_back: Option<(SourceTabletId, HybridTime)>,
+        now: HybridTime,
+    ) -> f64 {
+        let held_back = held_back
+            .filter(|(by, _)| *by == stream)
+            .map_or(0.0, |(_, time)| time.seconds_behind(now));
+        let lateness = self.inspector.progress(name).unwrap_or_default().lateness;
+        let unread = self.inspector.source_lag(name).as_secs_f64();
+        (self.response_age(stream, name, now) + lateness.as_secs_f64()).max(held_back).max(unread)
+    }
+
+    fn stream_status(
+        &self,
+        snapshot: &CoordinatorSnapshot,
+        view: &StreamView,
+        read_position: Option<LogPosition>,
+        problems: &mut Vec<Problem>,
+    ) -> StreamStatus {
+        let progress = self.inspector.progress(&view.name).unwrap_or_default();
+        let (mut state, mut cause) = self.effective_state(snapshot, view);
+        let is_first = |copy: &TableCopy| {
+            copy.visible_base.is_none() && !matches!(copy.state, CopyState::Done { .. })
+        };
+        let is_first_copy = view.copies.iter().any(is_first) || snapshot.is_joining;
+        if matches!(state, StreamCondition::Running | StreamCondition::Copying) {
+            state = if is_first_copy { StreamCondition::Copying } else { StreamCondition::Running };
+        }
+        if view.lacks_safe_time && cause.is_none() {
+            cause = Some(
+                "its service has sent no SafeTime record yet, and safe time waits for one".into(),
+            );
+        }
+        if !view.has_joined && cause.is_none() {
+            cause = Some(
+                "it joins: its tables appear when all are copied and earlier prepared \
+                 transactions have ended"
+                    .into(),
+            );
+        }
+        let awaits_slot = !view.has_slot && self.uses_lsn && self.inspector.has_puller(view.stream);
+        if awaits_slot && cause.as_ref().is_some_and(|cause| cause.kind == Kind::Starting) {
+            let problem = Problem::new(
+                Kind::Starting,
+                "its slot is being created, which waits for the transactions that are open at \
+                 its server",
+            );
+            cause = Some(problem.with_remedy(
+                "SELECT pid, xact_start FROM pg_stat_activity WHERE backend_xid IS NOT NULL \
+                     names them",
+            ));
+        }
+        let is_visible = |copy: &TableCopy| {
+            copy.is_complete()
+                && read_position.is_some_and(|seen_at| copy.visible_at <= seen_at)
+                && self.inspector.is_visible(copy.visible_at)
+        };
+        let mut copied = copy_status(
+            &view.copies,
+            &progress.copy,
+            view.has_slot,
+            read_position.map(|_| &is_visible),
+        );
+        copied.cause = copied.cause.or_else(|| {
+            view.copy_awaited.clone().map(|cause| Problem::new(Kind::CopyWaits, cause))
+        });
+        let checks = self.inspector.table_checks();
+        let (check, needs_no_check) =
+            (checks.streams.get(&view.name), !self.inspector.checks_tables(&view.name));
+        let check_age = check.map(|check| check.as_of.seconds_behind(snapshot.now));
+        let valid_for = self
+            .inspector
+            .altered_ago(&view.name)
+            .unwrap_or(TABLE_CHECK_EXPIRES)
+            .min(TABLE_CHECK_EXPIRES);
+        let has_check_expired = check_age.is_some_and(|age| age > valid_for.as_secs_f64());
+        // A stream that is not running already reports its own cause.
+        if state == StreamCondition::Running
+            && (has_check_expired || check.is_none())
+            && !needs_no_check
+        {
+            problems.extend(progress.publication_error.clone().or_else(|| checks.error.clone()));
+        }
+        let open = snapshot
+            .incidents
+            .tables
+            .iter()
+            .filter(|((stream, _), incident)| *stream == view.stream && incident.is_open);
+        let incidents = open.map(|((_, table), incident)| (&**table, &incident.event)).collect();
+        let blocking = cause.as_ref().and_then(|cause| cause.table.clone());
+        let blocking = blocking.as_deref();
+        let evidence = Evidence {
+            blocking,
+            copies: &view.copies,
+            incidents,
+            overlaps: &self.inspector.overlaps(),
+            progress: &progress,
+            needs_no_check,
+            check,
+            has_check_expired,
+        };
+        let installation = Installation {
+            data_dir: &snapshot.data_dir,
+            config_file: snapshot.config_file.as_deref(),
+            reset_sql: self.inspector.reset_sql(),
+        };
+        StreamStatus {
+            name: view.name.clone(),
+            state,
+            cause: cause.map(|cause| installation.with_copy_remedy(cause, &view.name)),
+            tables: evidence.states(is_visible, problems),
+            tables_checked_seconds: check_age,
+            received: self.position(view.received.max(progress.received)),
+            durable: self.position(view.durable),
+            checkpointed: self.position(view.checkpointed),
+            lag_seconds: self.lag(
+                view.stream,
+                &view.name,
+                snapshot.held_by.zip(snapshot.oldest_invisible),
+                snapshot.now,
+            ),
+            backlog_bytes: progress.backlog_bytes(view.durable.max(progress.durable)),
+            records_total: progress.records,
+            copy: copied,
+        }
+    }
+
+    /// Returns a stream's state and cause, overridden if its data is not being accepted. A decision
+    /// that the replica rejects stops the streams that carried it, and an unavailable transaction
+    /// log or replica makes all streams wait.
+    fn effective_state(
+        &self,
+        snapshot: &CoordinatorSnapshot,
+        view: &StreamView,
+    ) -> (StreamCondition, Option<Problem>) {
+        if let Some(cause) = snapshot.stopped.get(&view.stream) {
+            return (StreamCondition::Stopped, Some(cause.clone()));
+        }
+        let (state, cause) = stream_condition(self.inspector.stream_state(view.stream, &view.name));
+        if let Some((_, stall)) =
+            self.inspector.log_stall().filter(|_| state != StreamCondition::Stopped)
+        {
+            return (StreamCondition::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
+        }
+        match self.inspector.apply_failures().into_iter().next() {
+            Some(hold) if state == StreamCondition::Running => (
+                if hold.stopped { StreamCondition::Stopped } else { StreamCondition::Waiting },
+                Some(hold.cause),
+            ),
+            _ => (state, cause),
+        }
+    }
+
+    /// Explains the transactions that `select` picks from the coordinator. Empty if another process
+    /// is the leader.
+    async fn explanations(
+        &self,
+        select: impl FnOnce(&Coordinator) -> Vec<coordinator::TransactionView> + Send + 'static,
+    ) -> Vec<Explanation> {
+        let found = self
+            .inspector
+            .query(move |coordinator, now| {
+                transaction_snapshots(coordinator, now, select(coordinator))
+            })
+            .await;
+        found.unwrap_or_default().into_iter().map(|explained| self.explanation(explained)).collect()
+    }
+
+    /// Whether this process pulls at least one stream, and none of its streams is waiting or
+    /// stopped.
+    fn is_pulling(&self) -> bool {
+        let states = self.inspector.all_progress().map(|(_, progress)| progress.state);
+        // Streams that other processes pull are `NotPolled` here.
+        let mut local = states.filter(|state| *state != StreamState::NotPolled).peekable();
+        local.peek().is_some()
+            && local.all(|state| {
+                !matches!(state, StreamState::Waiting { .. } | StreamState::Stopped { .. })
+            })
+    }
+
+    /// Returns the status of a process that pulls for a remote leader.
+    fn follower_status(&self) -> Status {
+        let progress: Vec<_> = self.inspector.all_progress().collect();
+        let stream = |(name, progress): &(String, StreamProgress)| {
+            let (state, cause) = stream_condition(progress.state.clone());
+            StreamStatus {
+                name: name.clone(),
+                state,
+                cause,
+                received: self.position(progress.received),
+                durable: self.position(progress.durable),
+                checkpointed: self.position(progress.checkpointed),
+                lag_seconds: 0.0,
+                backlog_bytes: progress.backlog_bytes(progress.durable),
+                records_total: progress.records,
+                copy: copy_status(&[], &progress.copy, true, None::<fn(&TableCopy) -> bool>),
+                tables: Vec::new(),
+                tables_checked_seconds: None,
+            }
+        };
+        Status {
+            ready: false,
+            role: DaemonRole::Standby,
+            epoch: progress.iter().map(|(_, progress)| progress.owner).max().unwrap_or_default(),
+            safe_time: None,
+            safe_time_lag_seconds: 0.0,
+            held_by: None,
+            streams: progress.iter().map(stream).collect(),
+            transactions: TransactionCounts::default(),
+            warnings: self.inspector.source_warnings(),
+            problems: Vec::new(),
+            leadership: None,
+        }
+    }
+}
+
+#[async_trait]
+impl Inspect for InspectedApplier {
+    async fn set_gauges(&self) {
+        self.gauges.set(&self.status().await);
+        self.inspector.set_gauges().await;
+    }
+
+    async fn readiness(&self) -> Result<String, String> {
+        let status = self.status().await;
+        // If another process is the leader, it serves the reads. This process is then ready as long
+        // as all its streams are being pulled.
+        if self.inspector.epoch().is_none() && self.is_pulling() {
+            return Ok("ready: it pulls its streams for a leader elsewhere\n".into());
+        }
+        if status.ready { Ok(status.readiness()) } else { Err(status.readiness()) }
+    }
+
+    async fn status(&self) -> Status {
+        let Ok(snapshot) = self.inspector.query(CoordinatorSnapshot::of).await else {
+            return self.follower_status();
+        };
+        let safe = self.inspector.reader().and_then(|reader| reader.safe().ok());
+        let read_position = safe.map(|safe| safe.position);
+        let name = |stream| {
+            snapshot.streams.iter().find(|view| view.stream == stream).map(|view| view.name.clone())
+        };
+        let mut problems = Vec::new();
+        let streams: Vec<_> = snapshot
+            .streams
+            .iter()
+            .map(|view| self.stream_status(&snapshot, view, read_position, &mut problems))
+            .collect();
+        problems.extend(snapshot.incidents.partial.as_ref().map(remedies::partially_visible));
+        let any_stream = streams.first().map_or("NAME", |stream| &stream.name);
+        problems.extend(
+            snapshot.skipped.iter().map(|transaction| remedies::skipped(transaction, any_stream)),
+        );
+        let invisible =
+            snapshot.oldest_invisible.map_or(0.0, |time| time.seconds_behind(snapshot.now));
+        let lag = match (snapshot.commit_order, safe) {
+            // With a common clock, safe time follows the source's clock even when nothing is
+            // committed.
+            (CommitOrder::CommonClock, Some(safe)) if safe.time < HybridTime::MAX => {
+                safe.time.seconds_behind(snapshot.now)
+            }
+            _ => streams.iter().map(|stream| stream.lag_seconds).fold(invisible, f64::max),
+        };
+        let lag =
+            self.inspector.log_stall().map_or(lag, |(stalled, _)| lag.max(stalled.as_secs_f64()));
+        // A silent server holds back safe time even when no transaction is waiting, because its
+        // writes since then are unknown.
+        let silent =
+            streams.iter().filter(|stream| stream.lag_seconds > SILENT_AFTER.as_secs_f64());
+        let silent = silent
+            .max_by(|a, b| a.lag_seconds.total_cmp(&b.lag_seconds))
+            .map(|stream| stream.name.clone());
+        let [committed_total, aborted_total] = self.inspector.finished();
+        // Tablet problems normally appear as the cause of a stream. Without streams, they must be
+        // reported as warnings.
+        let mut warnings = if streams.is_empty() {
+            self.inspector.tablet_problems().await
+        } else {
+            self.inspector.source_warnings()
+        };
+        warnings.extend(self.inspector.ignored_markers());
+        Status {
+            ready: safe.is_some(),
+            role: DaemonRole::Leader,
+            epoch: self.inspector.epoch().unwrap_or_default(),
+            safe_time: safe.map(|safe| safe.time),
+            safe_time_lag_seconds: lag,
+            held_by: snapshot.held_by.and_then(name).or(silent),
+            streams,
+            transactions: TransactionCounts {
+                pending: snapshot.counts.pending,
+                waiting_to_commit: snapshot.counts.waiting_to_commit,
+                committed_not_applied: snapshot.counts.committed_not_applied,
+                oldest_waiting_seconds: snapshot
+                    .counts
+                    .oldest_waiting
+                    .map_or(0.0, |at| at.seconds_behind(snapshot.now)),
+                committed_total,
+                aborted_total,
+            },
+            warnings,
+            problems,
+            leadership: None,
+        }
+    }
+
+    fn wal_retained(&self) -> Vec<(String, u64)> {
+        let retained =
+            |(name, progress): (String, StreamProgress)| Some((name, progress.wal_retained?));
+        self.inspector.all_progress().filter_map(retained).collect()
+    }
+
+    async fn explain(&self, transaction: &str) -> Vec<Explanation> {
+        let transaction = transaction.to_owned();
+        self.explanations(move |coordinator| coordinator.explain(&transaction)).await
+    }
+
+    async fn waiting(&self) -> Vec<Explanation> {
+        let oldest = |coordinator: &Coordinator| {
+            let few = coordinator.state().transactions.len() <= COUNTED_TRANSACTIONS;
+            coordinator.longest_waiting(if few { WAITING_LISTED } else { 1 })
+        };
+        self.explanations(oldest).await
+    }
+
+    async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
+        self.inspector.skip(transaction).await
+    }
+
+    fn applier(&self) -> Result<Inspector, String> {
+        Ok(self.inspector.clone())
+    }
+
+    async fn retry(&self) -> Retried {
+        self.inspector.retry().await
+    }
+
+    async fn recopy(
+        &self,
+        tablet: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<Vec<(String, String)>, RecopyError> {
+        let result = self.inspector.recopy(tablet, table).await;
+        result
+            .map_err(|error| RecopyError::NotLeader(error.to_string()))?
+            .map_err(RecopyError::Refused)
+    }
+
+    async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
+        let reader = self.inspector.reader();
+        let reader = reader
+            .ok_or_else(|| ScanError::NotReady("another process leads; ask that one".into()))?;
+        if let Ok(tables) = self.inspector.local_tables()
+            && let Some(local) =
+                tables.all_local().into_iter().find(|own| matches_table(table, &own.table.name))
+        {
+            return local_rows(&tables, AnyTable::Local(local), at);
+        }
+        let point = reader.point(at).map_err(scan_error)?;
+        let schema =
+            reader.table(table).ok_or_else(|| unknown_table(&self.inspector, &reader, table))?;
+        let point = self
+            .inspector
+            .readable_point(&schema.name, point, at == ScanAt::Safe)
+            .await
+            .map_err(scan_error)?;
+        Ok(rows(reader, schema, point))
+    }
+
+    async fn verify_tables(&self) -> Result<Vec<String>, VerifyError> {
+        Verifier::new(self.inspector.clone()).tables().await
+    }
+
+    fn verify(&self, table: &str) -> BoxStream<'static, Result<Event, VerifyError>> {
+        Verifier::new(self.inspector.clone()).verify(table.to_owned())
+    }
+}
+
+fn scan_error(error: NotReady) -> ScanError {
+    match error {
+        NotReady::AboveSafeTime { asked, safe } => {
+            let [asked, safe] =
+                [asked, safe].map(|time| format!("{} ({time})", timestamp::utc(time.micros())));
+            ScanError::NotServed(format!(
+                "{asked} lies above safe time, which is {safe}; --at safe reads the newest state"
+            ))
+        }
+        error if error.is_transient() => ScanError::NotReady(error.to_string()),
+        error => ScanError::NotServed(error.to_string()),
+    }
+}
+
+/// Builds the error for an unknown table, and suggests a similar name: omitting the schema is the
+/// likeliest mistake.
+fn unknown_table(inspector: &Inspector, reader: &Reader, table: &str) -> ScanError {
+    let (schemas, local_tables) = (
+        reader.schemas(),
+        inspector.local_tables().map(|tables| tables.all_local()).unwrap_or_default(),
+    );
+    let mut names = schemas
+        .iter()
+        .map(|schema| &schema.name)
+        .chain(local_tables.iter().map(|own| &own.table.name));
+    let suggestion = names.find(|name| name.rsplit('.').next() == table.rsplit('.').next());
+    ScanError::UnknownTable(match suggestion {
+        Some(name) => format!("{table}; there is {name}"),
+        None => table.to_owned(),
+    })
+}
+
+fn stream_condition(state: StreamState) -> (StreamCondition, Option<Problem>) {
+    match state {
+        StreamState::NotPolled => {
+            (StreamCondition::Waiting, Some(Problem::new(Kind::Starting, "nobody pulls it yet")))
+        }
+        StreamState::Copying { .. } => (StreamCondition::Copying, None),
+        StreamState::Running => (StreamCondition::Running, None),
+        StreamState::Waiting { cause } => (StreamCondition::Waiting, Some(cause)),
+        StreamState::BackPressure { tablet } => (
+            StreamCondition::Waiting,
+            Some(Problem::new(Kind::BackPressure, format!("its writes wait for {tablet}"))),
+        ),
+        StreamState::Stopped { cause } => (StreamCondition::Stopped, Some(cause)),
+    }
+}
+
+/// Returns the copy progress of a stream's tables, from each copy's state in the transaction log
+/// and the row counts of the copies in progress. The tables are unknown until the stream's slot
+/// exists. Once reads are served, a copy counts as done only when its rows are visible, because a
+/// user who waits for it intends to read them.
+fn copy_status(
+    copies: &[TableCopy],
+    progress: &CopyProgress,
+    slot_exists: bool,
+    is_visible: Option<impl Fn(&TableCopy) -> bool>,
+) -> CopyStatus {
+    let done = copies.iter().filter_map(|copy| match copy.state {
+        CopyState::Done { rows, .. } if !progress.tables.contains_key(&copy.table) => Some(rows),
+        _ => None,
+    });
+    let done: u64 = done.sum();
+    let (rows, total) = progress.rows();
+    let is_finished = |copy: &&TableCopy| match &is_visible {
+        Some(is_visible) => is_visible(copy),
+        None => matches!(copy.state, CopyState::Done { .. }),
+    };
+    let finished = copies.iter().filter(is_finished).count();
+    let state = if slot_exists && finished == copies.len() && progress.tables.is_empty() {
+        CopyPhase::Done
+    } else if copies.iter().all(|copy| copy.state == CopyState::Pending)
+        && progress.tables.is_empty()
+    {
+        CopyPhase::Pending
+    } else {
+        CopyPhase::Running
+    };
+    let total = if state == CopyPhase::Pending { None } else { total.map(|total| done + total) };
+    CopyStatus {
+        state,
+        rows: done + rows,
+        total,
+        tables_done: finished as u64,
+        tables: copies.len() as u64,
+        rows_per_second: progress.rate,
+        eta_seconds: progress.seconds_left(),
+        cause: progress.cause.clone(),
+    }
+}

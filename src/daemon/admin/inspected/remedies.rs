@@ -1,0 +1,85 @@
+//! Problems whose remedies depend on the installation as a whole, and problems that are stored in
+//! the transaction log.
+
+use untorn_core::coordinator::PartialTransactions;
+use untorn_core::problem::{Details, Kind, Problem, command, shell_word};
+
+/// The details of this installation that are needed to describe how to make a new copy.
+pub(super) struct Installation<'a> {
+    pub(super) data_dir: &'a str,
+    pub(super) config_file: Option<&'a str>,
+    /// For each server of a PostgreSQL replica, the SQL that empties it.
+    pub(super) reset_sql: Vec<(String, String)>,
+}
+
+impl Installation<'_> {
+    /// Adds the instructions for a new copy, if this stream's problem requires one.
+    pub(super) fn with_copy_remedy(&self, problem: Problem, stream: &str) -> Problem {
+        let is_replica_lost = problem.kind == Kind::ReplicaLost;
+        if !problem.kind.needs_new_slot() && !is_replica_lost {
+            return problem;
+        }
+        let otherwise = problem
+            .remedy
+            .as_ref()
+            .map(|remedy| format!("{remedy}; otherwise "))
+            .unwrap_or_default();
+        if self.reset_sql.is_empty() && !is_replica_lost {
+            let remedy = format!("{otherwise}copy this source server again");
+            return problem.with_remedy(remedy).with_command(command("recopy --server", stream));
+        }
+        let loss = match self.reset_sql.len() {
+            0 => "local tables are lost by that; empty the tablet servers' folders, too",
+            1 => "that empties the replica's tables, and keeps the schema untorn",
+            _ => {
+                "that empties the replica's tables, and keeps the schema untorn; the SQL is for \
+                 every replica server"
+            }
+        };
+        let remedy = format!(
+            "{otherwise}start over with a new copy ({loss}; remove a log that is not in data_dir)"
+        );
+        let empty = (!self.data_dir.is_empty())
+            .then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
+        let commands = [command("source drop --config", self.config_file.unwrap_or("FILE"))]
+            .into_iter()
+            .chain(empty)
+            .collect();
+        let (sql_server, sql) = self.reset_sql.first().cloned().unzip();
+        Details {
+            remedy: Some(remedy),
+            sql,
+            sql_server,
+            commands,
+            offline: true,
+            ..problem.into_details()
+        }
+        .into()
+    }
+}
+
+pub(super) fn partially_visible(
+    PartialTransactions { count, latest, message }: &PartialTransactions,
+) -> Problem {
+    let earlier = if *count > 1 {
+        format!(" ({} earlier ones were shown in part, too; the log names them)", count - 1)
+    } else {
+        String::new()
+    };
+    Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
+        .with_transaction(latest)
+        .with_remedy(
+            "complete or undo it at the sources, if the application has not; then accept it",
+        )
+        .with_command(command("skip", latest))
+}
+
+/// Returns the problem for a CDC service's transaction that an operator has skipped.
+pub(super) fn skipped(transaction: &str, stream: &str) -> Problem {
+    Problem::new(
+        Kind::TransactionSkipped,
+        format!("transaction {transaction} was given up, so rows may differ from the source's"),
+    )
+    .with_remedy("copy the source again")
+    .with_command(command("recopy --server", stream))
+}

@@ -1,0 +1,65 @@
+//! Batches of operations that succeed or fail independently. The successful writes share one
+//! commit.
+
+use prost::Message;
+use untorn_api::limits::GRPC_MESSAGE_BYTES_MAX;
+use untorn_api::proto::convert::local as wire;
+use untorn_api::proto::local::operation::Operation;
+use untorn_api::proto::local::{self as pb, OperationResult};
+use untorn_applier::ScanAt;
+use untorn_applier::local::{LocalChange, LocalTables, LocalTransaction};
+use untorn_core::local::{LocalError, Reason};
+
+pub(super) async fn run(
+    tables: &LocalTables,
+    operations: Vec<pb::Operation>,
+) -> Result<Vec<OperationResult>, LocalError> {
+    let transaction = tables.begin(ScanAt::Safe)?;
+    let is_read =
+        |operation: &pb::Operation| matches!(operation.operation, Some(Operation::Get(_)));
+    let mut results = vec![OperationResult::default(); operations.len()];
+    // Run the reads first, so that none of them sees a write whose commit may still fail.
+    let (reads, writes): (Vec<_>, Vec<_>) =
+        operations.into_iter().enumerate().partition(|(_, operation)| is_read(operation));
+    let (mut written, mut bytes) = (Vec::new(), 0);
+    for (index, operation) in reads.into_iter().chain(writes) {
+        let is_write = !is_read(&operation);
+        let result = match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
+            true => {
+                Err(Reason::TooLarge.error("the answer is full; ask for this row in another batch"))
+            }
+            false => run_one(&transaction, operation).await,
+        };
+        match result {
+            Ok(_) if is_write => written.push(index),
+            Ok(row) => results[index].row = row,
+            Err(error) => results[index].error = Some(error.into()),
+        }
+        bytes += results[index].encoded_len();
+        // Yield, because operations that never wait would otherwise monopolize the thread.
+        tokio::task::consume_budget().await;
+    }
+    if let Err(error) = transaction.commit().await {
+        written.into_iter().for_each(|index| results[index].error = Some(error.clone().into()));
+    }
+    Ok(results)
+}
+
+async fn run_one(
+    transaction: &LocalTransaction,
+    operation: pb::Operation,
+) -> Result<Option<pb::Row>, LocalError> {
+    let table = transaction.table(&operation.table)?;
+    let change = match operation.operation.ok_or_else(|| {
+        Reason::BadRequest.error("the operation is none of get, put, insert and delete")
+    })? {
+        Operation::Get(key) => {
+            let row = transaction.get(&table, &table.key(&wire::key(key))?).await?;
+            return Ok(row.map(|row| wire::row(table.cells(&row))));
+        }
+        Operation::Put(row) => LocalChange::Put(wire::values(row)?),
+        Operation::Insert(row) => LocalChange::Insert(wire::values(row)?),
+        Operation::Delete(key) => LocalChange::Delete(wire::key(key)),
+    };
+    transaction.try_write(&table, &[change]).await.map(|()| None)
+}

@@ -1,0 +1,99 @@
+//! The transactions that gRPC clients have started, by ID.
+
+use crate::limits::LOCAL_ENDED_KEPT;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use untorn_applier::local::{LocalTables, LocalTransaction, already_committed};
+use untorn_core::limits::LOCAL_HORIZON_EVERY;
+use untorn_core::local::{LocalError, Reason, TransactionOutcome};
+
+#[derive(Default)]
+pub struct Registry {
+    open: Mutex<HashMap<String, Arc<LocalTransaction>>>,
+    /// The outcomes of the most recently finished transactions that the transaction log has no
+    /// record of. IDs sort by time.
+    finished: Mutex<BTreeMap<String, LocalError>>,
+}
+
+impl Registry {
+    pub(super) fn add(&self, id: String, transaction: Arc<LocalTransaction>) {
+        self.open.lock().insert(id, transaction);
+    }
+
+    /// Returns the transaction if it is open, or else an error that describes its outcome.
+    pub(super) async fn find(
+        &self,
+        tables: &LocalTables,
+        id: &str,
+    ) -> Result<Arc<LocalTransaction>, LocalError> {
+        let found = self.open.lock().get(id).cloned();
+        let outcome = match found {
+            Some(transaction) => match transaction.check_open() {
+                Ok(()) => return Ok(transaction),
+                Err(outcome) => Some(outcome),
+            },
+            None => self.finished.lock().get(id).cloned(),
+        };
+        if let Some(error) = outcome.filter(|ended| ended.reason != Reason::OutcomeUnknown) {
+            return Err(error);
+        }
+        Err(match tables.outcome(id).await? {
+            TransactionOutcome::Committed(time) => already_committed(time),
+            TransactionOutcome::Aborted => Reason::Aborted.error(
+                "the transaction is aborted: it ended a while ago, or with its leader; begin \
+                     another",
+            ),
+            TransactionOutcome::Open => Reason::OutcomeUnknown.error(
+                "the transaction is being committed, or is a console's; ask for its outcome",
+            ),
+            TransactionOutcome::TooLongAgo => {
+                Reason::OutcomeUnknown.error("the transaction ended too long ago to say how")
+            }
+        })
+    }
+
+    /// Whether the transaction committed without writing anything.
+    pub(super) fn committed_read_only(&self, id: &str) -> bool {
+        self.finished
+            .lock()
+            .get(id)
+            .is_some_and(|outcome| outcome.reason == Reason::AlreadyCommitted)
+    }
+
+    /// Removes a transaction. `outcome` is the error that later calls receive, or `None` if the
+    /// transaction log has the outcome.
+    pub(super) fn remove(&self, id: &str, outcome: Option<LocalError>) {
+        if let Some(error) = outcome {
+            let mut finished = self.finished.lock();
+            finished.insert(id.to_owned(), error);
+            if finished.len() > LOCAL_ENDED_KEPT {
+                finished.pop_first();
+            }
+        }
+        let removed = self.open.lock().remove(id);
+        drop(removed);
+    }
+
+    /// Periodically removes transactions that are no longer open, such as those of lost clients.
+    /// Runs for as long as it is polled.
+    pub async fn run_cleanup(&self) {
+        loop {
+            tokio::time::sleep(LOCAL_HORIZON_EVERY).await;
+            let all: Vec<_> = self
+                .open
+                .lock()
+                .iter()
+                .map(|(id, transaction)| (id.clone(), Arc::clone(transaction)))
+                .collect();
+            for (id, transaction) in all {
+                if let Err(outcome) = transaction.check_open() {
+                    self.remove(
+                        &id,
+                        Some(outcome).filter(|ended| ended.reason != Reason::AlreadyCommitted),
+                    );
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! The gRPC handlers of LocalService.
+
+use super::batch;
+use super::registry::Registry;
+use crate::admin::Inspect;
+use futures::stream::{BoxStream, StreamExt, try_unfold};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+use untorn_api::access::{Peer, audit};
+use untorn_api::limits::GRPC_MESSAGE_BYTES_MAX;
+use untorn_api::proto::convert::local::{self as wire, to_status};
+use untorn_api::proto::local as pb;
+use untorn_api::proto::local::local_service_server::{LocalService, LocalServiceServer};
+use untorn_api::tablet::KeyRange;
+use untorn_applier::ScanAt;
+use untorn_applier::local::{AnyTable, LocalChange, LocalTables, LocalTransaction};
+use untorn_core::local::{LocalError, Reason, TransactionOutcome};
+use untorn_core::record::{HybridTime, Key};
+use untorn_store::limits::GRPC_ROWS_BYTES_MAX;
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+pub(in crate::admin) fn local_service(
+    inspect: Arc<dyn Inspect>,
+    registry: Arc<Registry>,
+) -> LocalServiceServer<impl LocalService> {
+    LocalServiceServer::new(LocalHandler { inspect, registry })
+        .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(GRPC_ROWS_BYTES_MAX)
+}
+
+struct LocalHandler {
+    inspect: Arc<dyn Inspect>,
+    registry: Arc<Registry>,
+}
+
+impl LocalHandler {
+    fn tables(&self) -> Result<LocalTables, LocalError> {
+        self.inspect.local_tables()
+    }
+
+    async fn transaction(&self, id: &str) -> Result<Arc<LocalTransaction>, LocalError> {
+        self.registry.find(&self.tables()?, id).await
+    }
+
+    /// Returns the transaction and the table for a read. With an empty ID, starts a snapshot for
+    /// this call alone.
+    async fn open_for_read(
+        &self,
+        id: &str,
+        table: &str,
+    ) -> Result<(Arc<LocalTransaction>, AnyTable), LocalError> {
+        let transaction = if id.is_empty() {
+            self.tables()?.begin(ScanAt::Safe)?
+        } else {
+            self.transaction(id).await?
+        };
+        let table = transaction.table(table)?;
+        Ok((transaction, table))
+    }
+
+    async fn write(
+        &self,
+        id: &str,
+        table: &str,
+        changes: Vec<LocalChange>,
+    ) -> Result<(), LocalError> {
+        let transaction = self.transaction(id).await?;
+        let written = transaction.write(&transaction.table(table)?, &changes).await;
+        written.inspect_err(|error| {
+            if error.reason == Reason::Conflict {
+                self.registry.remove(id, Some(error.clone()));
+            }
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl LocalService for LocalHandler {
+    async fn create_table(&self, request: Request<pb::CreateTableRequest>) -> RpcResult<pb::Table> {
+        let (_, extensions, pb::CreateTableRequest { name, columns }) = request.into_parts();
+        let created = self
+            .tables()
+            .map_err(to_status)?
+            .create_table(&name, columns.into_iter().map(Into::into).collect())
+            .await;
+        audit(extensions.get::<Peer>(), "create-table", &name, &created);
+        Ok(Response::new((&created.map_err(to_status)?.table).into()))
+    }
+
+    async fn drop_table(
+        &self,
+        request: Request<pb::DropTableRequest>,
+    ) -> RpcResult<pb::DropTableResponse> {
+        let name = &request.get_ref().name;
+        let dropped = self.tables().map_err(to_status)?.drop_table(name).await;
+        audit(request.extensions().get::<Peer>(), "drop-table", name, &dropped);
+        dropped.map(|()| Response::new(pb::DropTableResponse {})).map_err(to_status)
+    }
+
+    async fn list_tables(
+        &self,
+        _: Request<pb::ListTablesRequest>,
+    ) -> RpcResult<pb::ListTablesResponse> {
+        Ok(Response::new(pb::ListTablesResponse {
+            tables: self
+                .tables()
+                .map_err(to_status)?
+                .all_local()
+                .iter()
+                .map(|local| (&local.table).into())
+                .collect(),
+        }))
+    }
+
+    async fn begin(&self, request: Request<pb::BeginRequest>) -> RpcResult<pb::BeginResponse> {
+        let (tables, as_of) =
+            (self.tables().map_err(to_status)?, request.get_ref().as_of.map(HybridTime::from_u64));
+        let transaction =
+            tables.begin(as_of.map_or(ScanAt::Safe, ScanAt::Time)).map_err(to_status)?;
+        let (id, snapshot) =
+            (transaction.id().await.map_err(to_status)?, transaction.snapshot().to_u64());
+        self.registry.add(id.clone(), transaction);
+        let duration_ms = u64::try_from(tables.settings().max_transaction_duration.as_millis())
+            .unwrap_or(u64::MAX);
+        Ok(Response::new(pb::BeginResponse { transaction: id, snapshot, duration_ms }))
+    }
+
+    async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
+        let request = request.into_inner();
+        let (transaction, table) =
+            self.open_for_read(&request.transaction, &request.table).await.map_err(to_status)?;
+        let row = transaction
+            .get(
+                &table,
+                &table.key(&wire::key(request.key.unwrap_or_default())).map_err(to_status)?,
+            )
+            .await
+            .map_err(to_status)?;
+        Ok(Response::new(pb::GetResponse { row: row.map(|row| wire::row(table.cells(&row))) }))
+    }
+
+    type ScanStream = BoxStream<'static, Result<pb::ScanResponse, Status>>;
+
+    async fn scan(&self, request: Request<pb::ScanRequest>) -> RpcResult<Self::ScanStream> {
+        let request = request.into_inner();
+        let (transaction, table) =
+            self.open_for_read(&request.transaction, &request.table).await.map_err(to_status)?;
+        let bound = |key: Option<pb::Key>| {
+            let columns = key.map(wire::key).filter(|columns| !columns.is_empty());
+            let bound = columns.map(|columns| match &table {
+                AnyTable::Local(local) => local.bound(&columns),
+                AnyTable::Replicated(_) => {
+                    Ok(Key::from_columns(columns.iter().map(|text| &text[..])))
+                }
+            });
+            bound.transpose()
+        };
+        let range = KeyRange {
+            from: bound(request.from).map_err(to_status)?.unwrap_or_default(),
+            after: None,
+            below: bound(request.below).map_err(to_status)?,
+        };
+        let scan = transaction
+            .scan(&table, range, usize::try_from(request.limit).ok().filter(|limit| *limit > 0))
+            .map_err(to_status)?;
+        let pages = try_unfold((scan, table), |(mut scan, table)| async move {
+            let Some(page) = scan.next().await.map_err(to_status)? else { return Ok(None) };
+            let rows = page.iter().map(|row| wire::row(table.cells(row.row))).collect();
+            Ok(Some((pb::ScanResponse { rows }, (scan, table))))
+        });
+        Ok(Response::new(pages.boxed()))
+    }
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
+        let pb::PutRequest { transaction, table, rows, only_new } = request.into_inner();
+        let change = if only_new { LocalChange::Insert } else { LocalChange::Put };
+        let changes = rows
+            .into_iter()
+            .map(|row| wire::values(row).map(change))
+            .collect::<Result<_, _>>()
+            .map_err(to_status)?;
+        self.write(&transaction, &table, changes).await.map_err(to_status)?;
+        Ok(Response::new(pb::PutResponse {}))
+    }
+
+    async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
+        let pb::DeleteRequest { transaction, table, keys } = request.into_inner();
+        self.write(
+            &transaction,
+            &table,
+            keys.into_iter().map(wire::key).map(LocalChange::Delete).collect(),
+        )
+        .await
+        .map_err(to_status)?;
+        Ok(Response::new(pb::DeleteResponse {}))
+    }
+
+    async fn commit(&self, request: Request<pb::CommitRequest>) -> RpcResult<pb::CommitResponse> {
+        let id = &request.get_ref().transaction;
+        let transaction = self.transaction(id).await.map_err(to_status)?;
+        let committed = transaction.commit().await;
+        let is_in_log = committed.as_ref().is_ok_and(|time| *time > transaction.snapshot());
+        self.registry.remove(id, transaction.check_open().err().filter(|_| !is_in_log));
+        Ok(Response::new(pb::CommitResponse {
+            hybrid_time: committed.map_err(to_status)?.to_u64(),
+        }))
+    }
+
+    async fn rollback(
+        &self,
+        request: Request<pb::RollbackRequest>,
+    ) -> RpcResult<pb::RollbackResponse> {
+        let id = &request.get_ref().transaction;
+        // A commit may have started in the meantime, so the actual outcome determines the response.
+        let outcome = self.transaction(id).await.and_then(|transaction| {
+            transaction.rollback();
+            transaction
+                .check_open()
+                .inspect_err(|error| self.registry.remove(id, Some(error.clone())))
+        });
+        match outcome {
+            Err(error)
+                if !matches!(
+                    error.reason,
+                    Reason::Aborted | Reason::Conflict | Reason::Expired
+                ) =>
+            {
+                Err(to_status(error))
+            }
+            _ => Ok(Response::new(pb::RollbackResponse {})),
+        }
+    }
+
+    async fn get_outcome(
+        &self,
+        request: Request<pb::GetOutcomeRequest>,
+    ) -> RpcResult<pb::GetOutcomeResponse> {
+        let id = &request.get_ref().transaction;
+        let outcome =
+            match self.tables().map_err(to_status)?.outcome(id).await.map_err(to_status)? {
+                TransactionOutcome::Aborted if self.registry.committed_read_only(id) => {
+                    TransactionOutcome::Committed(HybridTime::MIN)
+                }
+                outcome => outcome,
+            };
+        Ok(Response::new(outcome.into()))
+    }
+
+    async fn batch(&self, request: Request<pb::BatchRequest>) -> RpcResult<pb::BatchResponse> {
+        let results =
+            batch::run(&self.tables().map_err(to_status)?, request.into_inner().operations)
+                .await
+                .map_err(to_status)?;
+        Ok(Response::new(pb::BatchResponse { results }))
+    }
+
+    async fn trim(&self, request: Request<pb::TrimRequest>) -> RpcResult<pb::TrimResponse> {
+        let trimmed = self.tables().map_err(to_status)?.trim().await;
+        audit(request.extensions().get::<Peer>(), "trim", "tables of one's own", &trimmed);
+        Ok(Response::new(trimmed.map_err(to_status)?.into()))
+    }
+}

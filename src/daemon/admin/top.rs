@@ -1,0 +1,485 @@
+//! `untorn top`: a live view of a daemon.
+
+use super::Format;
+use super::client::{AdminClient, ClientError};
+use super::explain::Explanation;
+use super::replication::{Replication, ReplicationState};
+use super::screen::{
+    RateHistory, block, color, grouped, is_interactive, lag_bar, quits_pressed, rate, seconds,
+};
+use super::status::{CopyPhase, Status, StreamCondition, StreamStatus};
+use ratatui::Frame;
+use ratatui::layout::{Alignment, Constraint, Layout, Rect};
+use ratatui::style::{Color, Style, Stylize};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Wrap};
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use untorn_api::access::Address;
+use untorn_core::record::HybridTime;
+
+/// How often the daemon is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often keys are read and the screen is redrawn. Short enough to feel responsive.
+const DRAW_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the screen waits for a response before it reports that there is none.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The lag, in seconds, that fills a stream's bar.
+const BAR_SECONDS: f64 = 5.0;
+
+/// The daemon to watch, and the output format.
+pub struct Top {
+    daemon: Address,
+    format: Format,
+}
+
+impl Top {
+    /// Creates a view of the daemon at this address.
+    #[must_use]
+    pub fn new(daemon: Address, format: Format) -> Self {
+        Self { daemon, format }
+    }
+
+    /// Runs until the user quits or standard output is closed.
+    ///
+    /// # Errors
+    /// The daemon does not respond to the first request (without a screen, to any request), or the
+    /// output fails.
+    pub async fn run(self) -> Result<(), ClientError> {
+        let mut client = AdminClient::connect(self.daemon.clone()).await?;
+        if self.format == Format::Text && is_interactive() {
+            let view = View { url: self.daemon.to_string(), ..View::default() };
+            // If the first request is rejected, the error is better printed on the plain terminal.
+            client.status().await?;
+            return match ratatui::try_init() {
+                Ok(mut terminal) => {
+                    let result = run_screen(client, view, &mut terminal).await;
+                    ratatui::restore();
+                    result.map_err(ClientError::Output)
+                }
+                Err(error) => Err(ClientError::Output(error)),
+            };
+        }
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let status = client.status().await?;
+            let text = match self.format {
+                Format::Json => serde_json::to_string(&status)
+                    .map_err(io::Error::from)
+                    .map_err(ClientError::Output)?,
+                Format::Text => status.to_string(),
+            };
+            let mut out = io::stdout().lock();
+            match writeln!(out, "{text}").and_then(|()| out.flush()) {
+                // The reader has closed the pipe.
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+                written => written.map_err(ClientError::Output)?,
+            }
+        }
+    }
+}
+
+async fn run_screen(
+    mut client: AdminClient,
+    mut view: View,
+    terminal: &mut ratatui::DefaultTerminal,
+) -> io::Result<()> {
+    let mut ticks = interval(DRAW_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_poll: Option<Instant> = None;
+    loop {
+        ticks.tick().await;
+        if last_poll.is_none_or(|looked| looked.elapsed() >= POLL_INTERVAL) {
+            let elapsed_seconds = last_poll
+                .replace(Instant::now())
+                .map_or(0.0, |looked| looked.elapsed().as_secs_f64());
+            let request =
+                async { Ok::<_, ClientError>((client.status().await?, client.waiting().await?)) };
+            match timeout(RESPONSE_TIMEOUT, request).await {
+                Ok(Ok((status, waiting))) => view.update(status, waiting, elapsed_seconds),
+                Ok(Err(error)) => view.poll_error = Some(error.to_string()),
+                Err(_) => view.poll_error = Some("it does not answer".into()),
+            }
+        }
+        if quits_pressed()? > 0 {
+            return Ok(());
+        }
+        terminal.draw(|frame| view.draw(frame))?;
+    }
+}
+
+/// The data on the screen.
+#[derive(Clone, Debug, Default)]
+struct View {
+    /// The daemon's address.
+    url: String,
+    /// The daemon's latest status.
+    status: Option<Status>,
+    /// The transactions that have waited longest.
+    waiting: Vec<Explanation>,
+    /// Commits per second between the last two polls.
+    commit_rate: u64,
+    /// Records per second, by stream.
+    record_rates: BTreeMap<String, u64>,
+    /// Commits per second at each poll.
+    history: RateHistory,
+    /// Why the latest poll failed, if it did.
+    poll_error: Option<String>,
+}
+
+impl View {
+    /// Updates the view with a poll taken `elapsed_seconds` after the previous one.
+    fn update(&mut self, status: Status, waiting: Vec<Explanation>, elapsed_seconds: f64) {
+        if let Some(before) = &self.status {
+            let (now, then) =
+                (status.transactions.committed_total, before.transactions.committed_total);
+            self.commit_rate = rate(now, then, elapsed_seconds);
+            self.history.push(self.commit_rate);
+            let records = |stream: &StreamStatus| {
+                let then = before.streams.iter().find(|before| before.name == stream.name);
+                let then = then.map_or(stream.records_total, |before| before.records_total);
+                (stream.name.clone(), rate(stream.records_total, then, elapsed_seconds))
+            };
+            self.record_rates = status.streams.iter().map(records).collect();
+        }
+        self.status = Some(status);
+        self.waiting = waiting;
+        self.poll_error = None;
+    }
+
+    fn draw(&self, frame: &mut Frame<'_>) {
+        let Some(status) = &self.status else {
+            frame.render_widget(Line::from(" untorn top".bold()), frame.area());
+            return;
+        };
+        let mut lines = stream_lines(self, status, frame.area());
+        let streams_height = u16::try_from(lines.len()).unwrap_or(u16::MAX).saturating_add(2);
+        let [title, top, streams, waits, footer] = Layout::vertical([
+            Constraint::Length(1),
+            Constraint::Length(7),
+            Constraint::Max(streams_height.max(3)),
+            Constraint::Min(5),
+            Constraint::Length(1),
+        ])
+        .areas(frame.area());
+        let [left, right] =
+            Layout::horizontal([Constraint::Length(40), Constraint::Min(20)]).areas(top);
+        self.draw_title(frame, title, status);
+        draw_summary(frame, left, status, self.commit_rate);
+        self.history.draw(frame, right, "commits a second");
+        let capacity = usize::from(streams.height.saturating_sub(2));
+        if lines.len() > capacity {
+            lines.truncate(capacity.saturating_sub(1));
+            lines.push(Line::from(" and more: see `untorn status`".dim()));
+        }
+        let running =
+            status.streams.iter().filter(|stream| stream.state == StreamCondition::Running).count();
+        let title_of_streams = format!("{running} of {} streams run", status.streams.len());
+        frame.render_widget(Paragraph::new(lines).block(block(&title_of_streams)), streams);
+        self.draw_waiting(frame, waits, status);
+        self.draw_footer(frame, footer, status);
+    }
+
+    fn draw_title(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
+        let Replication { state, headline, .. } = Replication::of(status);
+        let title = Line::from(vec![
+            " untorn top · ".bold(),
+            Span::styled(headline, color_of(state)).bold(),
+        ]);
+        let url = Line::from(format!("{} ", self.url)).alignment(Alignment::Right).dim();
+        if title.width() + url.width() < usize::from(area.width) {
+            frame.render_widget(url, area);
+        }
+        frame.render_widget(title, area);
+    }
+
+    fn draw_waiting(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
+        let mut lines = Vec::new();
+        for waiting in &self.waiting {
+            let age = format!(" for {}", seconds(waiting.since_seconds));
+            let mut line = vec![format!(" {}", waiting.source_id).bold(), age.dim()];
+            let missing: Vec<_> = waiting
+                .involved
+                .iter()
+                .filter(|tablet| !tablet.applying)
+                .map(|i| &*i.tablet)
+                .collect();
+            if !missing.is_empty() {
+                line.push(" · missing ".dim());
+                line.push(missing.join(", ").yellow());
+            }
+            if waiting.behind_it > 0 {
+                line.push(format!(" · {} behind it", grouped(waiting.behind_it)).dim());
+            }
+            lines.push(Line::from(line));
+            if let Some(waits) = &waiting.waits_for {
+                lines.push(
+                    Line::from(format!("   {}", without_causes(&waits.text, status))).yellow(),
+                );
+            }
+        }
+        if lines.is_empty() {
+            let counts = &status.transactions;
+            lines.push(match Replication::of(status).state {
+                // The list is fetched after the count, so transactions that waited only briefly are
+                // already decided.
+                _ if counts.waiting_to_commit > 0 => Line::from(
+                    format!(" the oldest for {}", seconds(counts.oldest_waiting_seconds)).dim(),
+                ),
+                ReplicationState::Running => Line::from(" nothing waits".dim()),
+                _ => Line::from(
+                    " no transaction, but replication does not run well: see above".yellow(),
+                ),
+            });
+        }
+        let title = format!("{} wait to commit", grouped(status.transactions.waiting_to_commit));
+        frame.render_widget(
+            Paragraph::new(lines).wrap(Wrap { trim: false }).block(block(&title)),
+            area,
+        );
+    }
+
+    fn draw_footer(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
+        let ready = if status.ready { "ready" } else { "not ready" };
+        let process = format!(" · {ready} · {}, epoch {}", status.role.as_str(), status.epoch.0);
+        let mut keys = vec![" q".bold(), " quits".dim(), process.dim()];
+        if let Some(error) = &self.poll_error {
+            keys.push(format!(" · no answer: {error}").red());
+        }
+        frame.render_widget(Line::from(keys), area);
+    }
+}
+
+/// Returns the color for the overall state of replication.
+const fn color_of(state: ReplicationState) -> Color {
+    match state {
+        ReplicationState::Running => Color::Green,
+        ReplicationState::Stopped => Color::Red,
+        _ => Color::Yellow,
+    }
+}
+
+/// Returns a transaction's reason for waiting, without the causes that are already displayed with
+/// the streams.
+fn without_causes(text: &str, status: &Status) -> String {
+    let causes = status
+        .streams
+        .iter()
+        .filter_map(|stream| Some(stream.cause.as_ref()?.to_string()))
+        .filter(|cause| !cause.is_empty());
+    causes.fold(text.to_owned(), |text, cause| text.replace(cause.as_str(), "see above"))
+}
+
+/// Draws the summary of the replica: safe time, and transaction counts by status.
+fn draw_summary(frame: &mut Frame<'_>, area: Rect, status: &Status, commit_rate: u64) {
+    let (lag, state) = (status.safe_time_lag_seconds, Replication::of(status).state);
+    let lag_color = match lag {
+        _ if status.safe_time.is_none() => Color::Yellow,
+        lag if lag < 60.0 && state != ReplicationState::Running => color_of(state),
+        lag if lag < BAR_SECONDS => Color::Green,
+        lag if lag < 60.0 => Color::Yellow,
+        _ => Color::Red,
+    };
+    let safe = match status.safe_time {
+        Some(HybridTime::MAX) => vec![" no source".dim()],
+        Some(_) => vec![
+            Span::styled(format!("{:>9}", seconds(lag)), lag_color).bold(),
+            " behind the source".dim(),
+        ],
+        None => vec![Span::styled(" no safe point yet", lag_color)],
+    };
+    let counts = &status.transactions;
+    let count = |count: u64, label: &'static str| {
+        Line::from(vec![format!("{:>9}", grouped(count)).bold(), label.dim()])
+    };
+    let lines = vec![
+        Line::from(safe),
+        match &status.held_by {
+            Some(stream) => Line::from(vec![" held by ".dim(), stream.clone().bold()])
+                .alignment(Alignment::Left),
+            None => Line::default(),
+        },
+        count(commit_rate, " committed a second"),
+        count(counts.pending, " open"),
+        count(counts.committed_not_applied, " being applied"),
+    ];
+    frame.render_widget(
+        Paragraph::new(lines).block(block("safe time").border_style(Style::new().fg(lag_color))),
+        area,
+    );
+}
+
+/// Wraps text into lines of at most `width` characters. A longer word gets a line of its own.
+fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Returns the lines for all streams, starting with those that need attention: streams that are not
+/// running and, if not all streams fit, the one that holds back safe time. That one changes with
+/// every poll, so it does not affect the order when all streams fit.
+fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> {
+    let crowded = status.streams.len() > usize::from(area.height / 2);
+    let width = status.streams.iter().map(|stream| stream.name.chars().count()).max().unwrap_or(0);
+    let mut lines = Vec::new();
+    let problems = Replication::of(status).troubles;
+    let mut streams: Vec<_> = status.streams.iter().collect();
+    let holds_safe_time =
+        |stream: &StreamStatus| crowded && status.held_by.as_ref() == Some(&stream.name);
+    streams
+        .sort_by_key(|stream| (stream.state == StreamCondition::Running, !holds_safe_time(stream)));
+    for stream in streams {
+        let records = view.record_rates.get(&stream.name).copied().unwrap_or(0);
+        let mut line = vec![
+            format!(" {:<width$} ", stream.name).bold(),
+            Span::styled(format!("{} ", stream.state.as_str()), color(stream.state)),
+            lag_bar(stream, BAR_SECONDS),
+            format!(" {:>7}", seconds(stream.lag_seconds)).bold(),
+            format!(" {:>9} rec/s", grouped(records)).into(),
+            format!("  at {}", stream.durable).dim(),
+        ];
+        if stream.copy.state != CopyPhase::Done {
+            line.push(format!("  copy {}", stream.copy).yellow());
+        }
+        if status.held_by.as_ref() == Some(&stream.name) {
+            line.push(" ◂ safe".dim());
+        }
+        lines.push(Line::from(line));
+        // A problem that affects several streams is displayed once, under the first.
+        for problem in
+            problems.iter().filter(|trouble| trouble.streams.first() == Some(&stream.name))
+        {
+            let parts = [&problem.text]
+                .into_iter()
+                .map(String::as_str)
+                .chain(problem.sql.iter().flat_map(|sql| sql.lines()));
+            let parts =
+                parts.flat_map(|part| wrapped(part, usize::from(area.width.saturating_sub(6))));
+            lines.extend(
+                parts.map(|part| {
+                    Line::from(Span::styled(format!("   {part}"), color(stream.state)))
+                }),
+            );
+        }
+    }
+    if lines.is_empty() {
+        lines.push(Line::from(" no streams".dim()));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{explain, sample_status};
+    use super::*;
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+
+    #[test]
+    fn everything_is_on_the_screen() {
+        let mut view = View { url: "http://127.0.0.1:7100".into(), ..View::default() };
+        let first = sample_status::sample();
+        let mut second = first.clone();
+        second.transactions.committed_total += 3_000;
+        second.streams[0].records_total += 8_400;
+        view.update(first, Vec::new(), 0.0);
+        view.update(second, vec![explain::tests::sample()], 2.0);
+        view.poll_error = Some("it does not answer".into());
+        let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();
+        terminal.draw(|frame| view.draw(frame)).unwrap();
+        let text = terminal.backend().to_string();
+        let expected = [
+            "untorn top · replication stopped: 1 of 2 streams stopped",
+            "http://127.0.0.1:7100",
+            "2500 ms behind the source",
+            "held by shard-b",
+            "1,500 committed a second",
+            "most 1,500",
+            "1 of 2 streams run",
+            "shard-a running ",
+            "4,200 rec/s  at 1/6B374D00",
+            "stopped ██████████    60 s",
+            "copy pending",
+            "the counts do not match",
+            "2 wait to commit",
+            "order-4711 for 1500 ms · missing shard-b · 4 behind it",
+            "shard-b has not said that it carried everything.",
+            "q quits · not ready · leader, epoch 3 · no answer: it does not answer",
+        ];
+        for part in expected {
+            assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
+        }
+    }
+
+    #[test]
+    fn titles_do_not_run_into_each_other() {
+        let mut view = View::default();
+        view.update(sample_status::sample(), Vec::new(), 0.0);
+        let drawn = |width| {
+            let mut terminal = Terminal::new(TestBackend::new(width, 26)).unwrap();
+            terminal.draw(|frame| view.draw(frame)).unwrap();
+            terminal.backend().to_string()
+        };
+        assert!(drawn(90).contains(" commits a second ─") && drawn(90).contains("─ most 0 "));
+        assert!(
+            drawn(62).contains(" commits a second ─") && !drawn(62).contains("most"),
+            "{}",
+            drawn(62)
+        );
+        // Two transactions are waiting, but the list of them is empty.
+        assert!(
+            drawn(90).contains("the oldest for 4500 ms") && !drawn(90).contains("nothing waits")
+        );
+    }
+
+    #[test]
+    fn the_end_of_a_long_cause_is_on_a_narrow_screen() {
+        let mut view = View::default();
+        let mut status = sample_status::sample();
+        status.streams[1].cause = Some(
+            format!("slot {:?} is gone, {} copy it again: untorn recopy", "b", "and ".repeat(20))
+                .into(),
+        );
+        view.update(status, Vec::new(), 0.0);
+        let mut terminal = Terminal::new(TestBackend::new(60, 30)).unwrap();
+        terminal.draw(|frame| view.draw(frame)).unwrap();
+        let text = terminal.backend().to_string();
+        assert!(text.contains("untorn recopy"), "{text}");
+    }
+
+    #[test]
+    fn streams_that_need_attention_stay_on_a_crowded_screen() {
+        let mut view = View::default();
+        let mut status = sample_status::sample();
+        let stream = status
+            .streams
+            .iter()
+            .find(|stream| stream.state == StreamCondition::Running)
+            .unwrap()
+            .clone();
+        let named = |number| StreamStatus { name: format!("shard-{number}"), ..stream.clone() };
+        status.streams = (0..64).map(named).collect();
+        status.streams[63].state = StreamCondition::Stopped;
+        status.held_by = Some("shard-40".into());
+        view.update(status, Vec::new(), 0.0);
+        let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();
+        terminal.draw(|frame| view.draw(frame)).unwrap();
+        let text = terminal.backend().to_string();
+        for part in ["63 of 64 streams run", "shard-63 stopped", "shard-40 running", "and more"] {
+            assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
+        }
+    }
+}

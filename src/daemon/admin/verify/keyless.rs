@@ -1,0 +1,223 @@
+//! Verification of tables without a key, which are compared as multisets of rows.
+//!
+//! The server reports how often a row occurs in one snapshot, and the replica must have had a
+//! compatible count. Between the read points *before* and *after* that snapshot (see
+//! [`super::settle`]), such rows were inserted and deleted, and it is unknown which of those
+//! changes the snapshot included. So the server's count may range from the replica's count at
+//! *after* minus all inserts, to that count plus all deletes. Any other count is a difference,
+//! whatever the load. A difference that is smaller than the churn is found once there is less
+//! churn.
+//!
+//! If the inserts and deletes are unknown (the replica retains no versions, or the table takes
+//! longer to read than they are retained), only the counts at the two read points are used, and a
+//! difference must be confirmed more often.
+
+use super::digest::{Digest, Side, Sums};
+use super::error::VerifyError;
+use super::events::{Events, ProgressReporter};
+use super::settle::{CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ROUNDS};
+use super::table::{ComparedTable, RowSink, key_text};
+use super::{Difference, Event, TableResult};
+use crate::limits::VERIFY_DIFFERENCES_MAX;
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashMap};
+use untorn_core::record::Key;
+
+/// How often each row in the differing ranges occurs on each side.
+struct RowCounts<'a> {
+    sums: &'a Sums,
+    ranges: &'a BTreeSet<usize>,
+    rows: HashMap<Key, RowCount>,
+    reporter: ProgressReporter<'a>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct RowCount {
+    source: i64,
+    /// The count at the read point *after*.
+    replica: i64,
+    inserted: i64,
+    deleted: i64,
+}
+
+impl RowCount {
+    /// Returns how many more copies the server has than the replica can account for. Negative if it
+    /// has fewer.
+    fn surplus(self) -> i64 {
+        let (min, max) = (self.replica - self.inserted, self.replica + self.deleted);
+        (self.source - max).max(0) + (self.source - min).min(0)
+    }
+
+    /// Infers the inserts and deletes from the replica's count at *before*.
+    fn infer_changes(&mut self, before: i64) {
+        (self.inserted, self.deleted) =
+            ((self.replica - before).max(0), (before - self.replica).max(0));
+    }
+}
+
+impl RowCounts<'_> {
+    fn count_mut(&mut self, key: Key, digest: Digest) -> Option<&mut RowCount> {
+        self.ranges
+            .contains(&self.sums.range(digest.key_hash))
+            .then(|| self.rows.entry(key).or_default())
+    }
+}
+
+impl RowSink for RowCounts<'_> {
+    fn row(&mut self, side: Side, key: Key, digest: Digest) {
+        match (side, self.count_mut(key, digest)) {
+            (Side::Source, Some(counted)) => counted.source += 1,
+            (Side::Replica, Some(counted)) => counted.replica += 1,
+            (_, None) => {}
+        }
+    }
+
+    fn changed(&mut self, key: Key, digest: Digest, is_insert: bool) {
+        match self.count_mut(key, digest) {
+            Some(counted) if is_insert => counted.inserted += 1,
+            Some(counted) => counted.deleted += 1,
+            None => {}
+        }
+    }
+
+    fn page(&mut self, side: Side, rows: u64) {
+        self.reporter.rows(side, rows);
+    }
+}
+
+/// Reports the rows in these ranges of which the same side has more copies in every reading.
+pub(super) async fn narrow(
+    table: &ComparedTable,
+    sums: &Sums,
+    ranges: &BTreeSet<usize>,
+    events: &Events,
+    total: Option<u64>,
+    result: &mut TableResult,
+) -> Result<(), VerifyError> {
+    let mut differing: Option<HashMap<Key, i64>> = None;
+    let mut has_versions = table.servers.reader.keeps_versions();
+    // The number of readings taken after every transaction visible on the replica had finished on
+    // its server.
+    let mut quiet_readings = 0;
+    for reading in 1..=ROUNDS {
+        let new_counts = || {
+            let reporter = ProgressReporter::new(
+                events,
+                &format!("comparing rows without a key, reading {reading}"),
+                total,
+            );
+            Mutex::new(RowCounts { sums, ranges, rows: HashMap::new(), reporter })
+        };
+        let (first, now) = (new_counts(), new_counts());
+        let before = table.servers.safe()?;
+        if !has_versions {
+            table.read_replica(before, &first).await?;
+        }
+        let is_quiet = table.servers.wait_for_open_transactions().await?;
+        let after = table.read(&now).await?;
+        if has_versions && !table.read_changes(before, after, &now).await? {
+            // The changes during this reading are unknown, and they would be in the next one too.
+            has_versions = false;
+            continue;
+        }
+        let rows = |counts: Mutex<RowCounts<'_>>| counts.into_inner().rows;
+        let (first, mut now) = (rows(first), rows(now));
+        if !has_versions {
+            for key in first.keys() {
+                now.entry(key.clone()).or_default();
+            }
+            now.iter_mut().for_each(|(key, now)| {
+                now.infer_changes(first.get(key).map_or(0, |first| first.replica))
+            });
+        }
+        let counted = now.into_iter().map(|(key, counted)| (key, counted.surplus()));
+        let same = |(key, surplus): &(Key, i64)| {
+            *surplus != 0
+                && differing.as_ref().is_none_or(|before| {
+                    before.get(key).is_some_and(|b| b.signum() == surplus.signum())
+                })
+        };
+        let now: HashMap<Key, i64> = counted.filter(same).collect();
+        if now.is_empty() {
+            return Ok(());
+        }
+        differing = Some(now);
+        quiet_readings += usize::from(is_quiet);
+        if quiet_readings
+            >= if has_versions { CONFIRMATIONS } else { CONFIRMATIONS_WITHOUT_HISTORY }
+        {
+            return report_differences(table, differing.unwrap_or_default(), events, result).await;
+        }
+    }
+    let reason = table.unsettled_reason().await?;
+    for key in differing.unwrap_or_default().keys() {
+        if result.unsettled.len() >= VERIFY_DIFFERENCES_MAX {
+            result.more = true;
+            break;
+        }
+        result.unsettled.push(format!("{}: {reason}", key_text(&table.key_columns(key))));
+    }
+    Ok(())
+}
+
+/// Reports each row once for every missing or extra copy.
+async fn report_differences(
+    table: &ComparedTable,
+    differing: HashMap<Key, i64>,
+    events: &Events,
+    result: &mut TableResult,
+) -> Result<(), VerifyError> {
+    for (key, surplus) in differing {
+        let kind = if surplus > 0 { DifferenceKind::Missing } else { DifferenceKind::Extra };
+        let difference = Difference {
+            kind,
+            key: table.key_columns(&key),
+            servers: Vec::new(),
+            columns: Vec::new(),
+        };
+        for _ in 0..surplus.unsigned_abs() {
+            result.differing += 1;
+            if result.differing > VERIFY_DIFFERENCES_MAX as u64 {
+                result.more = true;
+                return Ok(());
+            }
+            let _ = events.send(Ok(Event::Difference(difference.clone()))).await;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RowCount;
+
+    #[test]
+    fn concurrent_inserts_and_deletes_are_not_differences() {
+        // Three inserts and three deletes: the server may have seen any subset of them, although
+        // the replica's count is unchanged.
+        for (source, expected) in [(1, -1), (2, 0), (5, 0), (8, 0), (10, 2)] {
+            assert_eq!(
+                RowCount { source, replica: 5, inserted: 3, deleted: 3 }.surplus(),
+                expected,
+                "{source} of 5"
+            );
+        }
+    }
+
+    #[test]
+    fn without_versions_the_counts_at_both_read_points_are_used() {
+        for (source, before, replica, expected) in [
+            (5, 5, 5, 0),
+            (5, 4, 6, 0),
+            (5, 6, 4, 0),
+            (6, 4, 5, 1),
+            (3, 4, 6, -1),
+            (0, 0, 2, 0),
+            (2, 0, 0, 2),
+        ] {
+            let mut counted = RowCount { source, replica, ..RowCount::default() };
+            counted.infer_changes(before);
+            assert_eq!(counted.surplus(), expected, "{source} between {before} and {replica}");
+        }
+    }
+}

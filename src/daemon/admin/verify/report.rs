@@ -1,0 +1,175 @@
+//! The output of `untorn verify`: human-readable text, or one JSON object.
+
+use super::settle::DifferenceKind;
+use super::{Difference, TableResult};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use untorn_core::record::HybridTime;
+
+/// The result for one table, with every reported difference.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TableReport {
+    pub table: String,
+    /// Whether source and replica are equal.
+    pub equal: bool,
+    /// The number of rows on the source servers.
+    pub source_rows: u64,
+    /// The number of rows on the replica.
+    pub replica_rows: u64,
+    /// The rows that differ.
+    pub differences: Vec<Difference>,
+    /// Whether there are more differences than were reported.
+    pub more: bool,
+    /// The rows that could not be settled, each with the reason.
+    pub unsettled: Vec<String>,
+    /// The hybrid time at which the replica was read, as a decimal string.
+    pub at: String,
+}
+
+impl TableReport {
+    /// Builds the report from a table's result and its reported differences.
+    #[must_use]
+    pub fn new(table: String, result: TableResult, differences: Vec<Difference>) -> Self {
+        Self {
+            equal: result.is_equal(),
+            table,
+            source_rows: result.source_rows,
+            replica_rows: result.replica_rows,
+            differences,
+            more: result.more,
+            unsettled: result.unsettled,
+            at: HybridTime::to_u64(result.at).to_string(),
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct VerifyReport {
+    /// Whether every table is equal.
+    pub equal: bool,
+    /// The tables, in the order in which they were compared.
+    pub tables: Vec<TableReport>,
+}
+
+impl VerifyReport {
+    #[must_use]
+    pub fn new(tables: Vec<TableReport>) -> Self {
+        Self { equal: tables.iter().all(|table| table.equal), tables }
+    }
+
+    /// Returns a one-line summary.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let (count, differ) =
+            (self.tables.len(), self.tables.iter().filter(|table| !table.equal).count());
+        let tables = if count == 1 { "table" } else { "tables" };
+        if self.equal {
+            format!("equal: {count} {tables}")
+        } else {
+            format!("{differ} of {count} {tables} differ")
+        }
+    }
+}
+
+/// How many rows of one table the text output lists, so that the other tables stay on the screen.
+const PRINTED_MAX: usize = 20;
+
+impl fmt::Display for TableReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { table, source_rows, replica_rows, .. } = self;
+        if self.equal {
+            return writeln!(f, "{table}: equal, {source_rows} rows");
+        }
+        let count = self.differences.len();
+        let more = if self.more { ", and there are more" } else { "" };
+        writeln!(
+            f,
+            "{table}: {count} rows differ{more} (source {source_rows} rows, replica \
+             {replica_rows})"
+        )?;
+        for difference in self.differences.iter().take(PRINTED_MAX) {
+            writeln!(f, "  {difference}")?;
+        }
+        if count > PRINTED_MAX {
+            writeln!(f, "  and {} more, which --format json lists", count - PRINTED_MAX)?;
+        }
+        for row in &self.unsettled {
+            writeln!(f, "  not settled: {row}")?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key: Vec<String> =
+            self.key.iter().map(|(column, value)| format!("{column} {value}")).collect();
+        let (key, servers, columns) =
+            (key.join(", "), self.servers.join(", "), self.columns.join(", "));
+        let on = if servers.is_empty() { String::new() } else { format!(" ({servers})") };
+        match self.kind {
+            DifferenceKind::Missing => {
+                write!(f, "missing: {key}{on}: the source has it, the replica does not")
+            }
+            DifferenceKind::Extra => {
+                write!(f, "extra: {key}: the replica has it, the source does not")
+            }
+            DifferenceKind::Changed => write!(f, "changed: {key}{on}: {columns} differ"),
+            DifferenceKind::Twice => write!(f, "twice: {key}: several servers have it: {servers}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_names_every_row() {
+        let difference = |kind, id: &str| Difference {
+            kind,
+            key: vec![("id".into(), id.into())],
+            servers: vec!["shard-a".into()],
+            columns: vec!["balance".into()],
+        };
+        let differences = vec![
+            difference(DifferenceKind::Missing, "1"),
+            difference(DifferenceKind::Changed, "2"),
+            difference(DifferenceKind::Extra, "3"),
+        ];
+        let result =
+            TableResult { source_rows: 9, replica_rows: 9, differing: 3, ..TableResult::default() };
+        let equal = TableReport::new(
+            "public.b".into(),
+            TableResult { differing: 0, ..result.clone() },
+            Vec::new(),
+        );
+        let report = VerifyReport::new(vec![
+            TableReport::new("public.a".into(), result, differences),
+            equal,
+        ]);
+        assert_eq!(
+            report.tables.iter().map(ToString::to_string).collect::<String>(),
+            "public.a: 3 rows differ (source 9 rows, replica 9)\n\
+             \x20 missing: id 1 (shard-a): the source has it, the replica does not\n\
+             \x20 changed: id 2 (shard-a): balance differ\n\
+             \x20 extra: id 3: the replica has it, the source does not\n\
+             public.b: equal, 9 rows\n"
+        );
+        assert_eq!(report.summary(), "1 of 2 tables differ");
+        let many = vec![difference(DifferenceKind::Missing, "1"); 23];
+        let many = TableReport::new(
+            "public.a".into(),
+            TableResult { differing: 23, ..TableResult::default() },
+            many,
+        )
+        .to_string();
+        assert!(
+            many.lines().count() == 22 && many.ends_with("and 3 more, which --format json lists\n"),
+            "{many}"
+        );
+        let json = serde_json::to_value(&report).unwrap();
+        assert_eq!(json["tables"][0]["differences"][0]["kind"], "missing");
+        assert_eq!((&json["equal"], &json["tables"][0]["at"]), (&false.into(), &"0".into()));
+    }
+}

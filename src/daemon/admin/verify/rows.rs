@@ -1,0 +1,235 @@
+//! Settles individual rows: each is read from its server again, and evaluated against its history
+//! on the replica ([`super::settle`]).
+
+use super::error::VerifyError;
+use super::events::Events;
+use super::settle::{
+    CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ObservedRow, ROUNDS, RowOutcome,
+    RowVersion, evaluate,
+};
+use super::table::{ComparedTable, ReplicaColumns, key_text};
+use super::{Difference, Event, Progress, TableResult};
+use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_KEYS};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use untorn_api::tablet::VersionedRow;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::record::{HybridTime, Key, LogPosition, SourceTabletId};
+
+/// How many row histories are read concurrently.
+const CONCURRENT_HISTORIES: usize = 16;
+
+/// The read points before and after one read of the servers.
+struct ReadWindow {
+    before: ReadPoint,
+    after: ReadPoint,
+    quiet: bool,
+    schemas: Option<ReplicaColumns>,
+    /// The rows at both read points, if the replica retains no history between them.
+    snapshots: Option<[HashMap<Key, VersionedRow>; 2]>,
+}
+
+/// Builds a row's history, newest first, from just two snapshots. The row in the first snapshot
+/// stands in for everything visible at *before*.
+fn history_from_snapshots(
+    key: &Key,
+    [first, last]: &[HashMap<Key, VersionedRow>; 2],
+    before: ReadPoint,
+) -> Vec<VersionedRow> {
+    let at = |snapshot: &HashMap<Key, VersionedRow>, position: LogPosition| {
+        let absent = || VersionedRow {
+            key: key.clone(),
+            row: None,
+            time: HybridTime::MIN,
+            position,
+            stream: SourceTabletId::default(),
+        };
+        VersionedRow { position, ..snapshot.get(key).cloned().unwrap_or_else(absent) }
+    };
+    let (first, last) = (at(first, before.position), at(last, before.position.next()));
+    if first.row == last.row { vec![first] } else { vec![last, first] }
+}
+
+/// A row as read from the source servers.
+#[derive(Default)]
+struct SourceRow {
+    values: Vec<u128>,
+    servers: Vec<String>,
+    columns: BTreeMap<String, u64>,
+}
+
+impl ComparedTable {
+    /// Checks each of these rows repeatedly until it matches or definitely differs, and reports
+    /// those that differ.
+    pub(super) async fn settle(
+        &self,
+        mut candidates: Vec<Key>,
+        events: &Events,
+        result: &mut TableResult,
+    ) -> Result<(), VerifyError> {
+        candidates.sort_unstable();
+        for keys in candidates.chunks(VERIFY_KEYS) {
+            let needed = if self.servers.reader.keeps_versions() {
+                CONFIRMATIONS
+            } else {
+                CONFIRMATIONS_WITHOUT_HISTORY
+            };
+            let mut pending: Vec<(Key, usize)> = keys.iter().map(|key| (key.clone(), 0)).collect();
+            for round in 1..=ROUNDS {
+                if pending.is_empty() {
+                    break;
+                }
+                let phase = format!("settling {} rows that may differ", pending.len());
+                let _ =
+                    events.try_send(Ok(Event::Progress(Progress { phase, ..Progress::default() })));
+                let keys: Vec<Key> = pending.iter().map(|(key, _)| key.clone()).collect();
+                let evaluated = self.evaluate_rows(&keys).await?;
+                let mut next = Vec::new();
+                for ((key, sightings), (outcome, difference)) in pending.into_iter().zip(evaluated)
+                {
+                    match outcome {
+                        RowOutcome::Same => {}
+                        RowOutcome::Different(_) if sightings + 1 >= needed => {
+                            result.differing += 1;
+                            if result.differing > VERIFY_DIFFERENCES_MAX as u64 {
+                                result.more = true;
+                                return Ok(());
+                            }
+                            let _ = events.send(Ok(Event::Difference(difference))).await;
+                        }
+                        // The row kept changing, but the server's value was among the replica's
+                        // values every time.
+                        RowOutcome::Changing if round == ROUNDS => {}
+                        RowOutcome::Unsettled | RowOutcome::Different(_) if round == ROUNDS => {
+                            let reason = self.unsettled_reason().await?;
+                            result
+                                .unsettled
+                                .push(format!("{}: {reason}", key_text(&difference.key)));
+                        }
+                        RowOutcome::Different(_) => next.push((key, sightings + 1)),
+                        RowOutcome::Changing | RowOutcome::Unsettled => next.push((key, 0)),
+                    }
+                }
+                pending = next;
+            }
+            if result.unsettled.len() > VERIFY_DIFFERENCES_MAX {
+                result.more = true;
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Evaluates these rows against their current values on the servers. Each outcome is paired
+    /// with the difference to report for it.
+    async fn evaluate_rows(
+        &self,
+        keys: &[Key],
+    ) -> Result<Vec<(RowOutcome, Difference)>, VerifyError> {
+        let before = self.servers.safe()?;
+        let first = self.replica_snapshot(keys, before).await?;
+        let quiet = self.servers.wait_for_open_transactions().await?;
+        let mut source_rows = self.read_source_rows(keys).await?;
+        let after = self.servers.wait_for_catch_up().await?;
+        let snapshots =
+            first.zip(self.replica_snapshot(keys, after).await?).map(|(first, last)| [first, last]);
+        let window =
+            ReadWindow { before, after, quiet, schemas: self.replica_columns(), snapshots };
+        let take_row = |key: &Key| (key.clone(), source_rows.remove(key).unwrap_or_default());
+        let rows: Vec<_> = keys.iter().map(take_row).collect();
+        let evaluations: Vec<_> = rows
+            .into_iter()
+            .map(|(key, source_row)| self.evaluate_row(&window, key, source_row))
+            .collect();
+        stream::iter(evaluations).buffered(CONCURRENT_HISTORIES).try_collect().await
+    }
+
+    /// Reads these rows from a replica that retains no versions. Returns `None` if it does retain
+    /// them.
+    async fn replica_snapshot(
+        &self,
+        keys: &[Key],
+        at: ReadPoint,
+    ) -> Result<Option<HashMap<Key, VersionedRow>>, VerifyError> {
+        if self.servers.reader.keeps_versions() {
+            return Ok(None);
+        }
+        let Some(schemas) = self.replica_columns() else { return Ok(Some(HashMap::new())) };
+        let rows = self.servers.reader.current_rows(&schemas.newest, keys, at).await?;
+        Ok(Some(rows.into_iter().map(|row| (row.key.clone(), row)).collect()))
+    }
+
+    async fn evaluate_row(
+        &self,
+        window: &ReadWindow,
+        key: Key,
+        source_row: SourceRow,
+    ) -> Result<(RowOutcome, Difference), VerifyError> {
+        let ReadWindow { before, after, quiet, schemas: shapes, snapshots: moments } = window;
+        let (history, complete) = match (shapes, moments) {
+            (_, Some(snapshots)) => (history_from_snapshots(&key, snapshots, *before), true),
+            (Some(schemas), None) => {
+                self.servers.reader.history(schemas.newest.table, &key, *after).await?
+            }
+            (None, None) => (Vec::new(), true),
+        };
+        let newest = history.first().and_then(|version| version.row.as_ref()).zip(shapes.as_ref());
+        let newest = newest.and_then(|(row, schemas)| {
+            Some(self.secret.by_column(schemas.columns(row.schema_version)?, &row.cells))
+        });
+        let version = |version: VersionedRow| {
+            let before = version.position <= before.position && version.time <= before.time;
+            let stream = version.stream;
+            let value = shapes.as_ref().and_then(|shapes| self.replica_digest(shapes, version));
+            RowVersion { value: value.map(|(_, digest)| digest.row), stream, before }
+        };
+        let versions: Vec<RowVersion> = history.into_iter().map(version).collect();
+        // If the history does not reach back to the start of the window, only its newest value is
+        // conclusive.
+        let covers_window = complete || versions.iter().any(|version| version.before);
+        let outcome = match evaluate(
+            &versions,
+            &ObservedRow { values: source_row.values.clone(), quiet: *quiet },
+        ) {
+            RowOutcome::Different(_) if !covers_window => RowOutcome::Unsettled,
+            outcome => outcome,
+        };
+        Ok((outcome, self.difference(&key, outcome, source_row, &newest.unwrap_or_default())))
+    }
+
+    /// Reads these rows from the source servers.
+    async fn read_source_rows(&self, keys: &[Key]) -> Result<HashMap<Key, SourceRow>, VerifyError> {
+        let mut source_rows: HashMap<Key, SourceRow> = HashMap::new();
+        for source in &self.servers.sources {
+            let Some(mut rows) = source.rows(&self.name, Some(keys)).await? else { continue };
+            let columns = self.secret.columns(&rows.schema().columns);
+            while let Some((page, _)) = rows.next().await? {
+                for (key, row) in page {
+                    let (key, digest) = self.digest(key, &columns, &row.cells);
+                    let entry = source_rows.entry(key).or_default();
+                    entry.values.push(digest.row);
+                    entry.servers.push(source.name().to_owned());
+                    entry.columns = self.secret.by_column(&columns, &row.cells);
+                }
+            }
+        }
+        Ok(source_rows)
+    }
+
+    fn difference(
+        &self,
+        key: &Key,
+        outcome: RowOutcome,
+        source_row: SourceRow,
+        newest: &BTreeMap<String, u64>,
+    ) -> Difference {
+        let kind =
+            if let RowOutcome::Different(kind) = outcome { kind } else { DifferenceKind::Changed };
+        let names = source_row.columns.keys().chain(newest.keys()).collect::<BTreeSet<_>>();
+        let differing =
+            names.into_iter().filter(|name| source_row.columns.get(*name) != newest.get(*name));
+        let columns =
+            if kind == DifferenceKind::Changed { differing.cloned().collect() } else { Vec::new() };
+        Difference { kind, key: self.key_columns(key), servers: source_row.servers, columns }
+    }
+}

@@ -1,0 +1,195 @@
+//! The verification of one table: first the checksums of ranges, then the keys that differ within
+//! them.
+
+use super::digest::{Digest, DigestKey, Side, Sums};
+use super::error::VerifyError;
+use super::events::{Events, ProgressReporter};
+use super::table::{ComparedTable, RowSink};
+use super::window::ComparedServers;
+use super::{Event, TableResult, keyless};
+use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_RANGES_MAX, VERIFY_SLICE_ROWS};
+use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
+use std::collections::{BTreeSet, HashMap};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use untorn_applier::Inspector;
+use untorn_core::record::{Key, matches_table};
+
+/// How many events are buffered for the client.
+const EVENT_BUFFER: usize = 64;
+
+/// Compares a running applier's replica with its sources.
+#[derive(Clone)]
+pub struct Verifier {
+    inspector: Inspector,
+}
+
+impl Verifier {
+    #[must_use]
+    pub fn new(inspector: Inspector) -> Self {
+        Self { inspector }
+    }
+
+    fn servers(&self) -> Result<ComparedServers, VerifyError> {
+        let reader = self.inspector.reader();
+        let reader = reader
+            .ok_or_else(|| VerifyError::NotReady("another process leads; ask that one".into()))?;
+        let sources = self.inspector.sources();
+        if sources.is_empty() {
+            return Err(VerifyError::NotReady(
+                "this process' configuration names no source".into(),
+            ));
+        }
+        let servers = ComparedServers { inspector: self.inspector.clone(), reader, sources };
+        servers.safe()?;
+        Ok(servers)
+    }
+
+    /// Returns the names of the tables that the servers publish.
+    pub async fn tables(&self) -> Result<Vec<String>, VerifyError> {
+        let mut tables = BTreeSet::new();
+        for source in &self.servers()?.sources {
+            tables.extend(source.published_tables().await?.ok_or(VerifyError::NotReadable)?);
+        }
+        Ok(tables.into_iter().collect())
+    }
+
+    /// Compares one table. The last event is the result. Dropping the stream cancels the
+    /// verification.
+    #[must_use]
+    pub fn verify(&self, table: String) -> BoxStream<'static, Result<Event, VerifyError>> {
+        let (events, receiver) = mpsc::channel(EVENT_BUFFER);
+        let this = self.clone();
+        let work = async move {
+            let result = this.run(table, &events).await;
+            // Sending fails only if the client is gone, which is harmless.
+            let _ = events.send(result.map(Event::Finished)).await;
+        };
+        stream::select(
+            stream::once(work).filter_map(async |()| None),
+            ReceiverStream::new(receiver),
+        )
+        .boxed()
+    }
+
+    async fn run(&self, name: String, events: &Events) -> Result<TableResult, VerifyError> {
+        let tables = self.tables().await?;
+        let name = match tables.iter().find(|known| matches_table(&name, known)) {
+            Some(known) => known.clone(),
+            None => return Err(VerifyError::UnknownTable(name)),
+        };
+        let servers = self.servers()?;
+        if let Some(stream) = servers.copying_stream(&name).await? {
+            return Err(VerifyError::NotReady(format!(
+                "{stream} is copying {name}; verify it when that is done"
+            )));
+        }
+        let mut random = StdRng::from_os_rng();
+        let secret = DigestKey(random.next_u64(), random.next_u64());
+        let replica = servers.reader.table(&name);
+        let mut table = ComparedTable { servers, name, secret, replica, columns: Vec::new() };
+        let total = table.describe().await?;
+        let checksums = Mutex::new(Checksums {
+            sums: Sums::new(VERIFY_RANGES_MAX),
+            reporter: ProgressReporter::new(events, "comparing checksums", total),
+        });
+        let at = table.read(&checksums).await?;
+        let Checksums { sums, reporter } = checksums.into_inner();
+        let mut result = TableResult {
+            source_rows: reporter.progress.source_rows,
+            replica_rows: reporter.progress.replica_rows,
+            at: at.time,
+            ..TableResult::default()
+        };
+        let (mut from, total) = (Some(0), Some(result.source_rows));
+        while let Some(start) = from {
+            let (ranges, next) = sums.differing(start, VERIFY_SLICE_ROWS);
+            if ranges.is_empty() {
+                break;
+            }
+            if result.more || result.differing >= VERIFY_DIFFERENCES_MAX as u64 {
+                result.more = true;
+                break;
+            }
+            let ranges: BTreeSet<usize> = ranges.into_iter().collect();
+            if table.is_keyless() {
+                keyless::narrow(&table, &sums, &ranges, events, total, &mut result).await?;
+            } else {
+                let candidates = narrow(
+                    &table,
+                    &sums,
+                    &ranges,
+                    ProgressReporter::new(events, "narrowing", total),
+                )
+                .await?;
+                table.settle(candidates, events, &mut result).await?;
+            }
+            from = next;
+        }
+        Ok(result)
+    }
+}
+
+/// The first pass, which computes the checksum of every range.
+struct Checksums<'a> {
+    sums: Sums,
+    reporter: ProgressReporter<'a>,
+}
+
+impl RowSink for Checksums<'_> {
+    fn row(&mut self, side: Side, _: Key, digest: Digest) {
+        self.sums.count(side, digest);
+    }
+
+    fn page(&mut self, side: Side, rows: u64) {
+        self.reporter.rows(side, rows);
+    }
+}
+
+/// The second pass, which collects the rows of the differing ranges by key. Equal rows cancel each
+/// other.
+pub(super) struct DifferingRows<'a> {
+    pub(super) sums: &'a Sums,
+    pub(super) ranges: &'a BTreeSet<usize>,
+    /// For each key, source minus replica: the sum of the digests, and the row count.
+    pub(super) rows: HashMap<Key, (u128, i64)>,
+    pub(super) reporter: ProgressReporter<'a>,
+}
+
+impl RowSink for DifferingRows<'_> {
+    fn row(&mut self, side: Side, key: Key, digest: Digest) {
+        if !self.ranges.contains(&self.sums.range(digest.key_hash)) {
+            return;
+        }
+        let entry = self.rows.entry(key);
+        let delta = entry.or_default();
+        match side {
+            Side::Source => *delta = (delta.0.wrapping_add(digest.row), delta.1 + 1),
+            Side::Replica => *delta = (delta.0.wrapping_sub(digest.row), delta.1 - 1),
+        }
+    }
+
+    fn page(&mut self, side: Side, rows: u64) {
+        self.reporter.rows(side, rows);
+    }
+}
+
+/// Returns the keys in these ranges whose rows differ.
+async fn narrow(
+    table: &ComparedTable,
+    sums: &Sums,
+    ranges: &BTreeSet<usize>,
+    reporter: ProgressReporter<'_>,
+) -> Result<Vec<Key>, VerifyError> {
+    let sink = Mutex::new(DifferingRows { sums, ranges, rows: HashMap::new(), reporter });
+    table.read(&sink).await?;
+    let rows = sink.into_inner().rows;
+    Ok(rows
+        .into_iter()
+        .filter(|(_, difference)| *difference != (0, 0))
+        .map(|(key, _)| key)
+        .collect())
+}

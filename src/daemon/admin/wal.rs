@@ -1,0 +1,68 @@
+//! The admin calls that deal with the source servers' WAL positions.
+
+use super::Inspect;
+use crate::limits::CALL_WAIT_MAX;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use untorn_api::proto::admin as proto;
+use untorn_applier::{Inspector, ServerCut};
+use untorn_core::limits::CONNECT_TIMEOUT;
+
+pub(super) async fn cut(
+    inspect: &dyn Inspect,
+    request: proto::CutRequest,
+) -> Result<proto::CutResponse, Status> {
+    let deadline = deadline(request.timeout_ms);
+    let applier = applier(inspect)?;
+    let cut = applier.backup_cut(!request.no_archive_wait, deadline);
+    // The cut reports its own timeout, unless one of its requests never returns. Calls from cron
+    // must not pile up in that case.
+    let cut = timeout_at(deadline + CONNECT_TIMEOUT, cut).await;
+    let cut = cut.unwrap_or_else(|_| {
+        Err("the leader or a source server did not answer in time; see untorn status".into())
+    });
+    let cut = cut.map_err(Status::failed_precondition)?;
+    let servers = cut.servers.into_iter().map(|ServerCut { name, cut, beyond }| proto::ServerCut {
+        name,
+        position: cut.position,
+        commit: cut.commit,
+        wal_through: beyond.position,
+        system_identifier: beyond.system_identifier,
+        timeline: beyond.timeline,
+        database: beyond.database,
+        database_oid: beyond.database_oid,
+    });
+    Ok(proto::CutResponse {
+        time_micros: cut.time.micros(),
+        servers: servers.collect(),
+        partial: cut.partial,
+    })
+}
+
+pub(super) async fn wait_for(
+    inspect: &dyn Inspect,
+    request: proto::WaitForRequest,
+) -> Result<(), Status> {
+    let deadline = deadline(request.timeout_ms);
+    for proto::ServerPosition { server, position } in request.positions {
+        applier(inspect)?
+            .wait_for(&server, position, deadline)
+            .await
+            .map_err(Status::failed_precondition)?;
+    }
+    Ok(())
+}
+
+fn applier(inspect: &dyn Inspect) -> Result<Inspector, Status> {
+    inspect.applier().map_err(Status::failed_precondition)
+}
+
+fn deadline(timeout_ms: u64) -> Instant {
+    Instant::now()
+        + if timeout_ms == 0 {
+            CALL_WAIT_MAX
+        } else {
+            Duration::from_millis(timeout_ms).min(CALL_WAIT_MAX)
+        }
+}

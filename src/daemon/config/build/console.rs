@@ -1,0 +1,158 @@
+//! `[console]`: listen addresses and authentication.
+
+use super::values::LOOPBACK_ONLY;
+use super::{ConfigBuilder, Section};
+use crate::config::{ConsoleConfig, Vars, value};
+use crate::limits::{CONSOLE_QUERY_MEMORY, CONSOLE_QUERY_MEMORY_MIN};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use toml::Value;
+use untorn_api::access::{Grant, ServerFiles, read_users};
+
+impl ConfigBuilder<'_> {
+    /// Returns `None` if no listen address is configured.
+    pub(super) fn console(&mut self, root: &Section<'_>) -> Option<ConsoleConfig> {
+        let section = root.section("console");
+        section.table?;
+        if !cfg!(feature = "console") {
+            let message = "this untorn was built without the feature `console`";
+            self.errors.push(
+                "console",
+                message,
+                "build it with --features sql, use the image, or remove the section",
+            );
+            return None;
+        }
+        let users_file = self.users_file(&section);
+        let tls = self.console_tls(&section, users_file.is_some());
+        let grants = self.console_grants(&section, tls.is_some() || users_file.is_some());
+        let [listen, http] =
+            ["listen", "http"].map(|name| self.console_address(&section, name, tls.is_some()));
+        let query_memory = self.size(&section, "query_memory", CONSOLE_QUERY_MEMORY);
+        if query_memory < CONSOLE_QUERY_MEMORY_MIN {
+            let message = format!("is below {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
+            self.errors.push(
+                &section.key("query_memory"),
+                message,
+                "give more: a query's pages of rows must fit",
+            );
+        }
+        let mut keys = Vec::new();
+        root.table.into_iter().flatten().for_each(|(name, value)| flatten(name, value, &mut keys));
+        listen.or(http).map(|_| ConsoleConfig {
+            listen,
+            http,
+            tls,
+            users_file,
+            grants,
+            query_memory,
+            keys,
+        })
+    }
+
+    fn console_address(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        has_tls: bool,
+    ) -> Option<SocketAddr> {
+        let (key, text) = (section.key(name), section.text(name)?);
+        let address = self.address(&key, text)?;
+        if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
+            let remedy = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set \
+                 console.insecure = true";
+            self.errors.push(&key, LOOPBACK_ONLY, remedy);
+        }
+        Some(address)
+    }
+
+    fn users_file(&mut self, section: &Section<'_>) -> Option<PathBuf> {
+        let file = PathBuf::from(section.text("users_file")?);
+        if let Err(message) = read_users(&file) {
+            let remedy = "write a line \"name\" \"SCRAM-SHA-256$…\" for each user, as PostgreSQL's \
+                 pg_shadow has them";
+            self.errors.push(&section.key("users_file"), message, remedy);
+        }
+        Some(file)
+    }
+
+    fn console_tls(&mut self, section: &Section<'_>, has_passwords: bool) -> Option<ServerFiles> {
+        let tls = section.section("tls");
+        tls.table?;
+        let client_ca = if has_passwords {
+            tls.text("client_ca").unwrap_or_default().into()
+        } else {
+            self.file(
+                &tls,
+                "client_ca",
+                "name the authority of the callers' certificates, or set console.users_file",
+            )
+        };
+        let files = ServerFiles {
+            section: tls.path.clone(),
+            cert: self.file(&tls, "cert", "name the listener's certificate"),
+            key: self.file(&tls, "key", "name the certificate's private key"),
+            client_ca,
+            has_passwords,
+        };
+        self.report_tls_error(&tls, files.check());
+        Some(files)
+    }
+
+    fn console_grants(&mut self, section: &Section<'_>, has_identities: bool) -> Vec<Grant> {
+        let (key, access) = (section.key("access"), section.tables("access"));
+        if !has_identities && !access.is_empty() {
+            let message =
+                "needs [console.tls] or console.users_file: without them nobody has a name";
+            self.errors.push(&key, message, "add one, or remove the entries");
+        } else if has_identities && access.is_empty() && !self.errors.has(&key) {
+            self.errors.push(
+                &key,
+                "is missing, so that nobody may call",
+                "write [[console.access]] with identity and role",
+            );
+        }
+        let mut seen = BTreeMap::new();
+        access.iter().filter_map(|entry| self.grant(entry, &mut seen)).collect()
+    }
+}
+
+/// Appends this key and all keys under it, in dotted form with their values.
+fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
+    match value {
+        Value::Table(table) => {
+            table.iter().for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, keys))
+        }
+        Value::Array(entries) if entries.iter().any(Value::is_table) => {
+            entries
+                .iter()
+                .enumerate()
+                .for_each(|(i, entry)| flatten(&format!("{key}[{i}]"), entry, keys));
+        }
+        Value::Array(names) => keys.push((
+            key.into(),
+            names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "),
+        )),
+        Value::String(url) if key.ends_with("url") || key.ends_with("endpoint") => {
+            keys.push((key.into(), without_secrets(url)))
+        }
+        Value::String(text) => keys.push((key.into(), text.clone())),
+        Value::Integer(number) => keys.push((key.into(), number.to_string())),
+        Value::Boolean(flag) => keys.push((key.into(), flag.to_string())),
+        Value::Float(_) | Value::Datetime(_) => {}
+    }
+}
+
+/// In a URL with a user or parameters, a password could be anywhere, so only the parts known to be
+/// safe are returned.
+fn without_secrets(url: &str) -> String {
+    if !url.contains(['@', '?', '=']) {
+        return url.into();
+    }
+    let parts = value::postgres_url(url, &Vars::new());
+    parts.map_or_else(
+        |_| "(hidden)".into(),
+        |parts| format!("postgres://{}/{}", parts.hosts.join(","), parts.database),
+    )
+}

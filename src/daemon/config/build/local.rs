@@ -1,0 +1,67 @@
+//! The `[local]` section: local tables.
+
+use super::ConfigBuilder;
+use super::section::Section;
+use std::time::Duration;
+use toml::Value;
+use untorn_core::coordinator::LocalSettings;
+use untorn_core::limits::LOCAL_NAME_BYTES_MAX;
+
+/// The valid range of `max_transaction_duration`. Below it, no commit over a network would finish
+/// in time. Above it, outcomes would fill the memory, since they are retained twice as long.
+const DURATION_RANGE: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(86_400);
+
+impl ConfigBuilder<'_> {
+    pub(super) fn local(&mut self, section: &Section<'_>) -> LocalSettings {
+        let defaults = LocalSettings::default();
+        let schema = section.text("schema").unwrap_or(&defaults.schema).to_owned();
+        let is_reserved = ["untorn", "information_schema"].contains(&schema.as_str())
+            || schema.starts_with("pg_");
+        if is_reserved
+            || !(1..=LOCAL_NAME_BYTES_MAX).contains(&schema.len())
+            || schema.contains('\0')
+        {
+            let remedy = format!(
+                "write a name of 1 to {LOCAL_NAME_BYTES_MAX} bytes that no source and no \
+                 catalogue has: \"local\""
+            );
+            self.errors.push(
+                &section.key("schema"),
+                format!("{schema:?} cannot be their schema"),
+                remedy,
+            );
+        }
+        let max_transaction_duration =
+            self.duration(section, "max_transaction_duration", defaults.max_transaction_duration);
+        if !DURATION_RANGE.contains(&max_transaction_duration) {
+            self.errors.push(
+                &section.key("max_transaction_duration"),
+                "is out of range",
+                "write a duration from 100ms to 1d",
+            );
+        }
+        let versions = section
+            .get("max_versions")
+            .and_then(Value::as_integer)
+            .unwrap_or(defaults.max_versions.into());
+        let max_versions =
+            u32::try_from(versions).ok().filter(|versions| *versions > 0).unwrap_or_else(|| {
+                self.errors.push(
+                    &section.key("max_versions"),
+                    format!("{versions} is out of range"),
+                    "write 1 or more: the newest version counts, too",
+                );
+                defaults.max_versions
+            });
+        LocalSettings {
+            schema,
+            max_transaction_duration,
+            max_versions,
+            max_clock_offset: self.duration(section, "max_clock_offset", defaults.max_clock_offset),
+            memory: usize::try_from(self.size(section, "memory", defaults.memory as u64))
+                .unwrap_or(usize::MAX),
+            ..defaults
+        }
+    }
+}

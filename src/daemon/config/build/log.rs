@@ -1,0 +1,259 @@
+//! The `[log]` section. Errors never repeat a URL, because it may contain a password.
+
+use super::{ConfigBuilder, Section};
+use crate::config::value::{self, PostgresParts};
+use crate::config::{LeaderConfig, SourceConfig};
+use std::path::{Path, PathBuf};
+use untorn_api::access::{Secret, ThirdPartyTls};
+use untorn_txn_log::{
+    Credentials, EngineConfig, EtcdConfig, KINDS, KafkaConfig, ObjectStoreConfig,
+    PostgresLogConfig, SaslMechanism, SharedConfig,
+};
+
+/// Groups of keys, each with the kinds that accept them.
+const KEYS_OF_KINDS: [(&[&str], &[&str]); 6] = [
+    (&["path"], &["sled", "sqlite"]),
+    (&["url", "name", "password_file", "insecure"], &["postgres", "etcd", "object-store", "kafka"]),
+    (&["user", "tls"], &["etcd", "object-store", "kafka"]),
+    (&["compact"], &["etcd"]),
+    (&["endpoint", "region"], &["object-store"]),
+    (&["sasl"], &["kafka"]),
+];
+
+impl ConfigBuilder<'_> {
+    pub(super) fn log(&mut self, section: &Section<'_>, data_dir: &Path) -> EngineConfig {
+        let path = |default_name: &str| {
+            section.text("path").map_or_else(|| data_dir.join(default_name), PathBuf::from)
+        };
+        let shared = |config| EngineConfig::Shared(Box::new(config));
+        match self.log_kind(section) {
+            Some("sled") => EngineConfig::Sled { dir: path("log") },
+            Some("sqlite") => EngineConfig::Sqlite { file: path("log.sqlite") },
+            Some("postgres") => shared(SharedConfig::Postgres(self.postgres_log(section))),
+            Some("etcd") => shared(SharedConfig::Etcd(self.etcd(section))),
+            Some("object-store") => shared(SharedConfig::ObjectStore(self.object_store(section))),
+            Some("kafka") => shared(SharedConfig::Kafka(self.kafka(section))),
+            _ => EngineConfig::Memory,
+        }
+    }
+
+    /// Rejects a transaction log in a source's database. There, every append would be a change to
+    /// report, and every report would cause another append.
+    pub(super) fn check_log_not_in_source(&mut self, leader: &LeaderConfig, source: &SourceConfig) {
+        let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader else { return };
+        let (SharedConfig::Postgres(log), SourceConfig::Postgres(source)) = (&**log, source) else {
+            return;
+        };
+        for server in &source.tablets {
+            if value::postgres_url(server.url.expose(), self.vars)
+                .is_ok_and(|parts| database(&parts) == log.database)
+            {
+                let message = format!(
+                    "is the database of source {:?}, whose stream would carry the log",
+                    server.name
+                );
+                self.errors.push(
+                    "log.url",
+                    message,
+                    "name another database, best at another server",
+                );
+            }
+        }
+    }
+
+    fn log_kind(&mut self, section: &Section<'_>) -> Option<&'static str> {
+        let (key, configured) = (section.key("kind"), section.text("kind").unwrap_or("sled"));
+        let Some((kind, is_built)) = KINDS.into_iter().find(|(kind, _)| *kind == configured) else {
+            let remedy = format!("write {}", alternatives(&KINDS.map(|(kind, _)| kind)));
+            self.errors.push(&key, format!("{configured:?} is not a kind of log"), remedy);
+            return None;
+        };
+        if !is_built {
+            let remedy = "build untorn with all its engines (cargo build --release --features full), or \
+                 write \"sled\"";
+            self.errors.push(&key, format!("{kind:?} is not in this build"), remedy);
+        }
+        for (keys, kinds) in KEYS_OF_KINDS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
+            self.reject_keys(section, keys, &format!("{key} = {}", alternatives(kinds)));
+        }
+        Some(kind)
+    }
+
+    fn postgres_log(&mut self, section: &Section<'_>) -> PostgresLogConfig {
+        let url = self.required(section, "url", "write postgres://user@host:5432/database");
+        let password_file = self.password_file(section);
+        let parts = self.postgres_url(section, &url, password_file.is_some());
+        let database = parts.as_ref().map(database).unwrap_or_default();
+        PostgresLogConfig {
+            url: Secret::new(url),
+            database,
+            password_file,
+            schema: self.log_name(section),
+        }
+    }
+
+    fn etcd(&mut self, section: &Section<'_>) -> EtcdConfig {
+        let (members, tls) = self.log_servers(section, ["http://", "https://"]);
+        let compact = section.get("compact").is_none() || section.flag("compact");
+        EtcdConfig {
+            members,
+            tls,
+            compact,
+            prefix: self.log_name(section),
+            credentials: self.credentials(section),
+        }
+    }
+
+    fn kafka(&mut self, section: &Section<'_>) -> KafkaConfig {
+        use SaslMechanism::{Plain, ScramSha256, ScramSha512};
+        let (brokers, tls) = self.log_servers(section, ["kafka://", "kafka+tls://"]);
+        let sasl = self.one_of(
+            section,
+            "sasl",
+            &[("scram-sha-512", ScramSha512), ("scram-sha-256", ScramSha256), ("plain", Plain)],
+        );
+        let credentials = self.credentials(section);
+        if credentials.is_none() {
+            self.reject_keys(section, &["sasl"], &section.key("user"));
+        }
+        KafkaConfig { brokers, tls, sasl, credentials, topic: self.log_name(section) }
+    }
+
+    fn object_store(&mut self, section: &Section<'_>) -> ObjectStoreConfig {
+        const FORM: &str =
+            "write s3://bucket/folder, gs://bucket/folder, az://container/folder or file:///folder";
+        let url = self.required(section, "url", FORM);
+        let location = ["s3://", "gs://", "az://", "file:///"]
+            .iter()
+            .find_map(|scheme| url.strip_prefix(scheme));
+        if !url.is_empty()
+            && location.is_none_or(|place| place.is_empty() || place.contains(['@', '?']))
+        {
+            self.errors.push(&section.key("url"), "is not a folder in an object store", FORM);
+        } else if !url.starts_with("s3://") {
+            self.reject_keys(
+                section,
+                &["endpoint", "region", "user", "password_file"],
+                "log.url = \"s3://…\"",
+            );
+        }
+        let endpoint = self.s3_endpoint(section);
+        let is_plain = url.starts_with("file:")
+            || endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+        ObjectStoreConfig {
+            url: format!("{}/{}", url.trim_end_matches('/'), self.log_name(section)),
+            endpoint,
+            region: section.text("region").map(str::to_owned),
+            tls: self.log_tls(section, !is_plain),
+            credentials: self.credentials(section),
+        }
+    }
+
+    fn s3_endpoint(&mut self, section: &Section<'_>) -> Option<String> {
+        let url = section.text("endpoint")?.trim_end_matches('/');
+        // The scheme's default port may be omitted.
+        match value::http_host(url).or_else(|_| value::http_host(&format!("{url}:443"))) {
+            Ok(host) if url.starts_with("http://") => {
+                self.check_plaintext_host(section, "endpoint", &host, "https://")
+            }
+            Ok(_) => {}
+            Err(message) => {
+                self.errors.push(&section.key("endpoint"), message, "write https://host:port")
+            }
+        }
+        // Without a key, the client would get one from Amazon's metadata service, which another
+        // server would not accept.
+        if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
+            let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and \
+                 AWS_SECRET_ACCESS_KEY";
+            self.errors.push(&section.key("endpoint"), "needs an access key", remedy);
+        }
+        Some(url.to_owned())
+    }
+
+    /// Returns each `host:port` in the URL. Only the first needs a scheme.
+    fn log_servers(
+        &mut self,
+        section: &Section<'_>,
+        [plain, secure]: [&str; 2],
+    ) -> (Vec<String>, Option<ThirdPartyTls>) {
+        let form =
+            format!("write {plain}host:port or {secure}host:port, with commas between several");
+        let (key, url) = (section.key("url"), self.required(section, "url", &form));
+        let scheme = if url.starts_with(secure) { secure } else { plain };
+        let server =
+            |text: &str| text.trim().trim_start_matches(scheme).trim_end_matches('/').to_owned();
+        let servers: Vec<String> = url.split(',').map(server).collect();
+        for server in &servers {
+            match value::http_host(&format!("http://{server}")) {
+                _ if self.errors.has(&key) => {}
+                Ok(host) if scheme == plain => {
+                    self.check_plaintext_host(section, "url", &host, secure)
+                }
+                Ok(_) => {}
+                Err(_) => {
+                    self.errors.push(&key, "is not a list of hosts with their ports", form.as_str())
+                }
+            }
+        }
+        (servers, self.log_tls(section, scheme == secure))
+    }
+
+    fn check_plaintext_host(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        host: &str,
+        secure: &str,
+    ) {
+        if !value::is_loopback(host) && !section.flag("insecure") {
+            let remedy = format!("write {secure}, or set {} = true", section.key("insecure"));
+            self.errors.push(&section.key(name), "is reached beyond loopback without TLS", remedy);
+        }
+    }
+
+    fn log_tls(&mut self, section: &Section<'_>, is_used: bool) -> Option<ThirdPartyTls> {
+        if !is_used {
+            self.reject_keys(section, &["tls"], "an address with TLS");
+            return None;
+        }
+        let tls = section.section("tls");
+        let identity = tls.get("cert").or(tls.get("key")).map(|_| {
+            (
+                self.file(&tls, "cert", "name the certificate to show"),
+                self.file(&tls, "key", "name its private key"),
+            )
+        });
+        let files = ThirdPartyTls { ca: tls.text("ca").map(PathBuf::from), identity };
+        self.report_tls_error(&tls, files.load().map(drop));
+        Some(files)
+    }
+
+    fn credentials(&mut self, section: &Section<'_>) -> Option<Credentials> {
+        section.get("user").or(section.get("password_file"))?;
+        let user = self.required(section, "user", "name whose password it is");
+        self.required(section, "password_file", "name a file that holds the user's password");
+        Some(Credentials { user, password_file: self.password_file(section)? })
+    }
+
+    fn log_name(&mut self, section: &Section<'_>) -> String {
+        let name = section.text("name").unwrap_or("untorn_log");
+        if name.trim_matches('.').is_empty() {
+            self.errors.push(
+                &section.key("name"),
+                "names nothing",
+                "write a name like \"untorn_log\"",
+            );
+        }
+        self.check_name(name, &section.key("name"), &mut Default::default());
+        name.to_owned()
+    }
+}
+
+fn database(parts: &PostgresParts) -> String {
+    format!("{}/{}", parts.hosts.join(","), parts.database)
+}
+
+fn alternatives(words: &[&str]) -> String {
+    words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(" or ")
+}

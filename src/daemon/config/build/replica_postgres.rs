@@ -1,0 +1,196 @@
+//! `replica.kind = "postgres"`: the replica servers, and the handling of missing tables and
+//! columns.
+
+use super::{ConfigBuilder, Section};
+use crate::config::{PostgresReplicaConfig, PostgresServerConfig, Secret};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use toml::Value;
+use untorn_core::record::split_table_name;
+use untorn_replica::servers::{ServerTables, Sharded};
+
+impl ConfigBuilder<'_> {
+    pub(super) fn postgres_replica(
+        &mut self,
+        section: &Section<'_>,
+        key: String,
+        tablets: &[Section<'_>],
+    ) -> PostgresReplicaConfig {
+        self.reject_keys(section, &["tablet_count"], "replica.kind = \"embedded\"");
+        if tablets.is_empty() && !self.errors.has(&key) {
+            let message = "has no entry, and replica.kind = \"postgres\" needs one";
+            self.errors.push(&key, message, format!("write [[{key}]] with name and url"));
+        }
+        let mut names = BTreeMap::new();
+        let shards = section.tables("sharded");
+        let sharing: BTreeSet<String> =
+            shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
+        let mut config = PostgresReplicaConfig {
+            servers: Vec::new(),
+            key: key.clone(),
+            sharded: Vec::new(),
+            synchronous_commit: section
+                .get("synchronous_commit")
+                .and_then(Value::as_bool)
+                .unwrap_or(true),
+            create_tables: self.one_of(
+                section,
+                "missing_tables",
+                &[("stop", false), ("create", true)],
+            ),
+            add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
+        };
+        let mut listed: BTreeMap<String, String> = BTreeMap::new();
+        for tablet in tablets {
+            self.reject_keys(tablet, &["from_key"], "replica.kind = \"grpc\"");
+            let name = self.required(tablet, "name", "name the server");
+            self.check_name(&name, &tablet.key("name"), &mut names);
+            let password_file = self.password_file(tablet);
+            let url = self.required(tablet, "url", "write postgres://user@host:5432/database");
+            self.postgres_url(tablet, &url, password_file.is_some());
+            let tables = match tablet.names("tables") {
+                Some(tables) => ServerTables::Named(tables),
+                None => ServerTables::Rest,
+            };
+            let key = tablet.key("tables");
+            match &tables {
+                ServerTables::Named(tables) if tables.is_empty() && !sharing.contains(&name) => {
+                    let message = "is empty, and no [[replica.sharded]] names this server";
+                    self.errors.push(
+                        &key,
+                        message,
+                        "remove it: the server has every table that no other names then",
+                    );
+                }
+                ServerTables::Named(tables) => {
+                    self.place_tables(tables, &key, &tablet.path, &mut listed)
+                }
+                ServerTables::Rest if self.errors.has(&key) => {}
+                ServerTables::Rest => {
+                    if let Some(other) = listed.insert(String::new(), tablet.path.clone()) {
+                        let message =
+                            format!("is missing, and {other} has every other table already");
+                        let remedy = if sharing.contains(&name) {
+                            "name its tables, or write [] if it has only its part of sharded ones"
+                        } else {
+                            "name its tables"
+                        };
+                        self.errors.push(&key, message, remedy);
+                    }
+                }
+            }
+            config.servers.push(PostgresServerConfig {
+                name,
+                url: Secret::new(url),
+                password_file,
+                tables,
+            });
+        }
+        for entry in shards {
+            let sharded = self.sharded(&entry, &config.servers, &mut listed);
+            config.sharded.push(sharded);
+        }
+        config
+    }
+
+    /// Records where tables are placed, and checks that each is listed only once.
+    fn place_tables(
+        &mut self,
+        tables: &[String],
+        key: &str,
+        at: &str,
+        listed: &mut BTreeMap<String, String>,
+    ) {
+        for table in tables {
+            let is_table =
+                |(schema, name): (Cow<'_, str>, &str)| !schema.is_empty() && !name.is_empty();
+            if !split_table_name(table).is_some_and(is_table) {
+                let remedy = "write schema.table, or schema.*; quote a schema name that contains a dot: \
+                     \"my.app\".table";
+                self.errors.push(key, format!("{table:?} is not a table name"), remedy);
+            } else if let Some(other) = listed.insert(table.clone(), at.to_owned()) {
+                let message = format!("names {table:?}, as {other} does");
+                self.errors.push(key, message, "place each table once");
+            }
+        }
+    }
+
+    /// Builds one entry for tables whose rows are distributed across several servers.
+    fn sharded(
+        &mut self,
+        entry: &Section<'_>,
+        servers: &[PostgresServerConfig],
+        listed: &mut BTreeMap<String, String>,
+    ) -> Sharded {
+        let tables = self.required_names(
+            entry,
+            "tables",
+            "name the tables that are sharded: [\"public.accounts\"]",
+        );
+        self.place_tables(&tables, &entry.key("tables"), &entry.path, listed);
+        let names = self.required_names(
+            entry,
+            "servers",
+            "name the servers that share them, as [[replica.servers]] does",
+        );
+        let key = entry.key("servers");
+        let mut indexes = Vec::new();
+        for name in &names {
+            match servers.iter().position(|server| server.name == *name) {
+                None => {
+                    self.errors.push(
+                        &key,
+                        format!("{name:?} is not a replica server"),
+                        "write names of [[replica.servers]]",
+                    );
+                }
+                Some(index) if indexes.contains(&index) => {
+                    self.errors.push(
+                        &key,
+                        format!("{name:?} is named twice"),
+                        "name each server once",
+                    );
+                }
+                Some(index) => indexes.push(index),
+            }
+        }
+        if names.len() == 1 {
+            let remedy =
+                format!("name another one, or write the tables in tables of {:?}", names[0]);
+            self.errors.push(&key, "names one server, and rows are spread over several", remedy);
+        }
+        let from_keys = entry.names("from_keys").unwrap_or_default();
+        let key = entry.key("from_keys");
+        if entry.get("from_keys").is_some()
+            && from_keys.len() + 1 != names.len()
+            && !names.is_empty()
+        {
+            let message = format!("has {} values for {} servers", from_keys.len(), names.len());
+            let remedy = "give the lowest value of each server but the first, which has everything below; \
+                 or leave it out, for a hash";
+            self.errors.push(&key, message, remedy);
+        }
+        // Accept numeric or text order. Which one applies depends on the column type, so this is
+        // checked again once the table is known.
+        let as_integers: Option<Vec<i64>> =
+            from_keys.iter().map(|from| from.parse().ok()).collect();
+        let is_ascending = from_keys.is_sorted_by(|a, b| a < b)
+            || as_integers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
+        if !is_ascending {
+            let remedy = "order the servers by their lowest values; texts compare byte by byte, as under \
+                 COLLATE \"C\"";
+            self.errors.push(&key, "does not rise", remedy);
+        }
+        Sharded { tables, servers: indexes, from_keys }
+    }
+
+    /// Returns a list of names that must not be missing or empty.
+    fn required_names(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> Vec<String> {
+        let (key, names) = (section.key(name), section.names(name).unwrap_or_default());
+        if names.is_empty() && !self.errors.has(&key) {
+            let message = if section.get(name).is_some() { "is empty" } else { "is missing" };
+            self.errors.push(&key, message, remedy);
+        }
+        names
+    }
+}

@@ -1,0 +1,306 @@
+//! The `[source]` section: where streams come from.
+
+use super::{ConfigBuilder, Section};
+use crate::config::value::{self, PostgresParts};
+use crate::config::{CdcTabletConfig, PostgresSourceConfig, PostgresTabletConfig, SourceConfig};
+use crate::limits::{COPY_PARALLEL, COPY_PARALLEL_MAX};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use toml::Value;
+use untorn_api::access::Secret;
+use untorn_core::limits::STREAMS_MAX;
+use untorn_source::postgres::{Pattern, Rename, TableRules};
+
+impl ConfigBuilder<'_> {
+    pub(super) fn source(&mut self, section: &Section<'_>) -> SourceConfig {
+        let kind = section.text("kind");
+        let (entries, tablets) =
+            self.entries(section, if kind == Some("cdc") { "tablets" } else { "servers" });
+        let key = section.key("kind");
+        match kind {
+            None if tablets.is_empty() => return SourceConfig::None,
+            None if self.errors.has(&key) => {}
+            None => self.errors.push(&key, "is missing", "write \"postgres\" or \"cdc\""),
+            Some("postgres" | "cdc") => {}
+            Some(other) => {
+                self.errors.push(
+                    &key,
+                    format!("{other:?} is not a kind of source"),
+                    "write \"postgres\" or \"cdc\"",
+                );
+            }
+        }
+        if kind == Some("cdc") {
+            let foreign = [
+                "gid_pattern",
+                "clock_skew",
+                "include",
+                "exclude",
+                "rename",
+                "copy_rate",
+                "copy_parallel",
+            ];
+            self.reject_keys(section, &foreign, "source.kind = \"postgres\"");
+        }
+        if tablets.len() > STREAMS_MAX {
+            let message =
+                format!("has {} entries, {} at most are served", tablets.len(), STREAMS_MAX);
+            self.errors.push(&entries, message, "divide them among several daemons");
+        }
+        let mut names = BTreeMap::new();
+        for tablet in &tablets {
+            let name = self.required(tablet, "name", "name the stream");
+            self.check_name(&name, &tablet.key("name"), &mut names);
+        }
+        match kind {
+            Some("cdc") => {
+                SourceConfig::Cdc(tablets.iter().map(|tablet| self.cdc_tablet(tablet)).collect())
+            }
+            Some("postgres") => SourceConfig::Postgres(PostgresSourceConfig {
+                gid_pattern: self.gid_pattern(section),
+                clock_skew: self.duration(section, "clock_skew", Duration::from_millis(500)),
+                copy_rate: section.text("copy_rate").map(|_| self.size(section, "copy_rate", 1)),
+                copy_parallel: self.copy_parallel(section),
+                tablets: self.postgres_tablets(section, &tablets),
+                key: entries,
+            }),
+            _ => SourceConfig::None,
+        }
+        .none_without_tablets()
+    }
+
+    fn copy_parallel(&mut self, section: &Section<'_>) -> usize {
+        let requested = section
+            .get("copy_parallel")
+            .and_then(Value::as_integer)
+            .unwrap_or(COPY_PARALLEL as i64);
+        usize::try_from(requested)
+            .ok()
+            .filter(|parallel| (1..=COPY_PARALLEL_MAX).contains(parallel))
+            .unwrap_or_else(|| {
+                let message =
+                    format!("is {requested}, and 1 to {} are possible", COPY_PARALLEL_MAX);
+                self.errors.push(
+                    &section.key("copy_parallel"),
+                    message,
+                    "give a number in that range",
+                );
+                COPY_PARALLEL
+            })
+    }
+
+    fn cdc_tablet(&mut self, tablet: &Section<'_>) -> CdcTabletConfig {
+        let foreign = ["publication", "slot", "password_file", "include", "exclude", "rename"];
+        self.reject_keys(tablet, &foreign, "source.kind = \"postgres\"");
+        let name = tablet.text("name").unwrap_or_default().to_owned();
+        let (urls, tls) = self.http_urls(tablet);
+        CdcTabletConfig {
+            urls,
+            tls,
+            tablet: tablet.text("tablet").unwrap_or(&name).to_owned(),
+            name,
+        }
+    }
+
+    fn postgres_tablets(
+        &mut self,
+        source: &Section<'_>,
+        tablets: &[Section<'_>],
+    ) -> Vec<PostgresTabletConfig> {
+        let mut slots = BTreeMap::new();
+        let shared = self.rules(source, &TableRules::default());
+        let mut read = |tablet: &Section<'_>| {
+            self.reject_keys(tablet, &["tablet", "tls"], "source.kind = \"cdc\"");
+            let slot = self.required(
+                tablet,
+                "slot",
+                "name the replication slot; it is created when missing",
+            );
+            if !slot.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+                || slot.len() > 63
+            {
+                let message = format!("{slot:?} is not a valid slot name");
+                self.errors.push(&tablet.key("slot"), message, "use at most 63 of a-z, 0-9 and _");
+            }
+            let publication = self.required(
+                tablet,
+                "publication",
+                "name the publication, made with CREATE PUBLICATION",
+            );
+            let password_file = self.password_file(tablet);
+            let url = self.required(tablet, "url", "write postgres://user@host:5432/database");
+            if let Some(parts) = self.postgres_url(tablet, &url, password_file.is_some())
+                && let Some(other) = slots.insert((parts.hosts, slot.clone()), tablet.path.clone())
+            {
+                let message = format!("is the slot of {other} too, and one slot feeds one stream");
+                self.errors.push(
+                    &tablet.key("slot"),
+                    message,
+                    "give each stream a slot of its own",
+                );
+            }
+            let name = tablet.text("name").unwrap_or_default().to_owned();
+            let tables = Arc::new(self.rules(tablet, &shared));
+            PostgresTabletConfig {
+                name,
+                url: Secret::new(url),
+                password_file,
+                publication,
+                slot,
+                tables,
+            }
+        };
+        tablets.iter().map(&mut read).collect()
+    }
+
+    pub(super) fn postgres_url(
+        &mut self,
+        tablet: &Section<'_>,
+        url: &str,
+        password: bool,
+    ) -> Option<PostgresParts> {
+        let key = tablet.key("url");
+        if url.is_empty() {
+            return None;
+        }
+        let parts = match value::postgres_url(url, self.vars) {
+            Ok(parts) => parts,
+            Err(message) => {
+                self.errors.push(
+                    &key,
+                    message,
+                    "write postgres://user@host:5432/database?sslmode=verify-full",
+                );
+                return None;
+            }
+        };
+        if !parts.loopback && !tablet.flag("insecure") {
+            let insecure = tablet.key("insecure");
+            if !parts.verified {
+                let message = "is reached beyond loopback without TLS that verifies the server";
+                let remedy =
+                    format!("write ?sslmode=verify-full in the URL, or set {insecure} = true");
+                self.errors.push(&key, message, remedy);
+            }
+            if !parts.credentials && !password {
+                let remedy = format!("set password_file (or PGPASSFILE), or set {insecure} = true");
+                self.errors.push(&key, "is reached beyond loopback without credentials", remedy);
+            }
+        }
+        Some(parts)
+    }
+
+    pub(super) fn password_file(&mut self, tablet: &Section<'_>) -> Option<PathBuf> {
+        let file = tablet.text("password_file")?;
+        let key = tablet.key("password_file");
+        // A password may contain arbitrary bytes.
+        match std::fs::read(file) {
+            Ok(text) if text.trim_ascii().is_empty() => {
+                self.errors.push(&key, format!("{file} is empty"), "write the password into it");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                self.errors.push(
+                    &key,
+                    format!("{file} cannot be read: {error}"),
+                    "name a file that this user can read",
+                );
+            }
+        }
+        Some(PathBuf::from(file))
+    }
+
+    /// Returns a section's table rules. Each kind of rule that it does not set is taken from
+    /// `shared`.
+    fn rules(&mut self, section: &Section<'_>, shared: &TableRules) -> TableRules {
+        const REMEDY: &str = "write it as \"public.accounts\", or \"public.*\"";
+        const RENAME_REMEDY: &str = "write it as \"shop.* -> public.*\"";
+        TableRules {
+            include: self.rule(section, "include", &shared.include, Pattern::parse, REMEDY),
+            exclude: self.rule(section, "exclude", &shared.exclude, Pattern::parse, REMEDY),
+            rename: self.rule(section, "rename", &shared.rename, Rename::parse, RENAME_REMEDY),
+        }
+    }
+
+    fn rule<T: Clone>(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        shared: &[T],
+        parse: fn(&str) -> Result<T, String>,
+        remedy: &str,
+    ) -> Vec<T> {
+        let Some(texts) = section.names(name) else { return shared.to_vec() };
+        let mut rules = Vec::with_capacity(texts.len());
+        for (i, text) in texts.iter().enumerate() {
+            match parse(text) {
+                Ok(rule) => rules.push(rule),
+                Err(message) => {
+                    self.errors.push(
+                        &format!("{}[{i}]", section.key(name)),
+                        format!("{text:?} {message}"),
+                        remedy,
+                    );
+                }
+            }
+        }
+        rules
+    }
+
+    fn gid_pattern(&mut self, section: &Section<'_>) -> Option<String> {
+        let pattern = section.text("gid_pattern")?;
+        if !matches!(pattern, "citus" | "pgdog" | "xa") {
+            let key = section.key("gid_pattern");
+            match regex::Regex::new(pattern) {
+                Ok(regex) if regex.capture_names().any(|name| name == Some("txn")) => {}
+                Ok(_) => {
+                    self.errors.push(&key, "has no group named txn", "write it as '^(?<txn>.+)$'")
+                }
+                Err(error) => {
+                    // The last line of the regex error is the message; the lines above it only
+                    // point at the position.
+                    let error = error.to_string();
+                    let message = format!(
+                        "is not a regular expression: {}",
+                        error.lines().last().unwrap_or_default().trim()
+                    );
+                    self.errors.push(
+                        &key,
+                        message,
+                        "correct it, or write \"citus\", \"pgdog\" or \"xa\"",
+                    );
+                }
+            }
+        }
+        Some(pattern.to_owned())
+    }
+
+    pub(super) fn poll(&mut self, section: &Section<'_>, source: &SourceConfig) -> Vec<String> {
+        let known = source.names();
+        let Some(poll) = section.names("poll") else {
+            return known.into_iter().map(str::to_owned).collect();
+        };
+        for (i, name) in poll.iter().enumerate() {
+            let key = format!("{}[{i}]", section.key("poll"));
+            if !known.contains(&name.as_str()) {
+                self.errors.push(
+                    &key,
+                    format!("{name:?} is not a configured source"),
+                    format!("write a name of [[{}]]", source.key()),
+                );
+            } else if poll[..i].contains(name) {
+                self.errors.push(&key, format!("{name:?} is named twice"), "name each stream once");
+            }
+        }
+        poll
+    }
+}
+
+impl SourceConfig {
+    /// A source without tablets is valid, and means no source regardless of its kind.
+    fn none_without_tablets(self) -> Self {
+        if self.names().is_empty() { Self::None } else { self }
+    }
+}

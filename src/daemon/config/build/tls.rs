@@ -1,0 +1,132 @@
+//! Server and client TLS, and access control.
+
+use super::{ConfigBuilder, Section};
+use crate::config::ListenTls;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use untorn_api::access::{ClientFiles, Grant, KeyError, Role, ServerFiles};
+
+const ROLES: &str = "write \"viewer\", \"operator\" or \"admin\"";
+
+impl ConfigBuilder<'_> {
+    /// Reads a listener section's `tls` and `access`.
+    pub(super) fn listen_tls(&mut self, section: &Section<'_>) -> Option<ListenTls> {
+        let (tls, access) = (section.section("tls"), section.tables("access"));
+        if tls.table.is_none() {
+            if !access.is_empty() {
+                let message =
+                    format!("needs [{}]: without certificates nobody has a name", tls.path);
+                self.errors.push(&section.key("access"), message, "add it, or remove the entries");
+            }
+            return None;
+        }
+        self.reject_keys(&tls, &["ca", "server_name"], &section.key("url"));
+        let files = ServerFiles {
+            section: tls.path.clone(),
+            cert: self.file(&tls, "cert", "name the listener's certificate"),
+            key: self.file(&tls, "key", "name the certificate's private key"),
+            client_ca: self.file(
+                &tls,
+                "client_ca",
+                "name the authority of the callers' certificates",
+            ),
+            has_passwords: false,
+        };
+        self.report_tls_error(&tls, files.check());
+        let key = section.key("access");
+        if access.is_empty() && !self.errors.has(&key) {
+            let remedy = format!("write [[{key}]] with identity and role");
+            self.errors.push(&key, "is missing, so that nobody may call", remedy);
+        }
+        let mut seen = BTreeMap::new();
+        let grants = access.iter().filter_map(|entry| self.grant(entry, &mut seen)).collect();
+        Some(ListenTls { files, grants })
+    }
+
+    pub(super) fn grant(
+        &mut self,
+        entry: &Section<'_>,
+        seen: &mut BTreeMap<String, String>,
+    ) -> Option<Grant> {
+        let identity = self.required(
+            entry,
+            "identity",
+            "write a name in a certificate, like \"grafana.example\"",
+        );
+        let role = self.required(entry, "role", ROLES);
+        if let Some(other) =
+            seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty())
+        {
+            let message = format!("{identity:?} is listed in {other} too");
+            self.errors.push(
+                &entry.key("identity"),
+                message,
+                "name each once, with its highest role",
+            );
+        }
+        let found = [Role::Viewer, Role::Operator, Role::Admin]
+            .into_iter()
+            .find(|known| known.as_str() == role);
+        if found.is_none() && !role.is_empty() {
+            self.errors.push(&entry.key("role"), format!("{role:?} is not a role"), ROLES);
+        }
+        found.map(|role| Grant { identity, role })
+    }
+
+    /// Reads the `tls` of a section or entry that connects to a server. `https` is whether its URL
+    /// uses that scheme.
+    pub(super) fn connect_tls(
+        &mut self,
+        section: &Section<'_>,
+        https: bool,
+    ) -> Option<ClientFiles> {
+        let tls = section.section("tls");
+        if tls.table.is_none() {
+            if https {
+                let remedy = format!("add {} with ca, cert and key", tls.path);
+                self.errors.push(
+                    &section.key("url"),
+                    "asks for TLS, and no certificates are named",
+                    remedy,
+                );
+            }
+            return None;
+        }
+        if !https {
+            let remedy = format!("write https://host:port in {}, or remove it", section.key("url"));
+            self.errors.push(
+                &tls.path,
+                "is not used: the URL does not begin with https://",
+                remedy,
+            );
+        }
+        self.reject_keys(&tls, &["client_ca"], &section.key("listen"));
+        let files = ClientFiles {
+            section: tls.path.clone(),
+            ca: self.file(&tls, "ca", "name the authority of the server's certificate"),
+            cert: self.file(&tls, "cert", "name the certificate to show"),
+            key: self.file(&tls, "key", "name the certificate's private key"),
+            server_name: tls.text("server_name").map(str::to_owned),
+        };
+        self.report_tls_error(&tls, files.check());
+        Some(files)
+    }
+
+    pub(super) fn file(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> PathBuf {
+        self.required(section, name, remedy).into()
+    }
+
+    /// Reports a problem with the TLS files, unless it is about a file that is not configured at
+    /// all.
+    pub(super) fn report_tls_error(&mut self, tls: &Section<'_>, checked: Result<(), KeyError>) {
+        if let Err(error) = checked
+            && !error.file.as_os_str().is_empty()
+        {
+            self.errors.push(
+                &tls.path,
+                error.to_string(),
+                "name PEM files that this user can read and that belong together",
+            );
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Reads single keys: strings, choices, sizes, addresses. An invalid value is recorded as an error
+//! and replaced by a placeholder, so that validation can continue.
+
+use super::{ConfigBuilder, Section};
+use crate::config::{Listen, value};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use untorn_api::access::ClientFiles;
+
+pub(super) const LOOPBACK_ONLY: &str = "is reached beyond loopback without TLS and credentials";
+
+impl ConfigBuilder<'_> {
+    /// Returns the key that the file uses for an array with two names
+    /// ([`crate::config::keys::ARRAY_ALIASES`]), and its entries.
+    pub(super) fn entries<'s>(
+        &mut self,
+        section: &Section<'s>,
+        default_name: &'static str,
+    ) -> (String, Vec<Section<'s>>) {
+        let name = match (section.get("servers"), section.get("tablets")) {
+            (None, None) => default_name,
+            (None, Some(_)) => "tablets",
+            (Some(_), None) => "servers",
+            (Some(_), Some(_)) => {
+                let (one, other) = (section.key("servers"), section.key("tablets"));
+                let message = format!("means the same as {one}, and both are there");
+                self.errors.push(&other, message, format!("write all of them as [[{one}]]"));
+                "servers"
+            }
+        };
+        (section.key(name), section.tables(name))
+    }
+
+    /// Returns a required string. If it is missing or empty, records an error and returns an empty
+    /// string.
+    pub(super) fn required(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> String {
+        let key = section.key(name);
+        match section.text(name) {
+            Some("") => self.errors.push(&key, "is empty", remedy),
+            Some(text) => return text.to_owned(),
+            None if self.errors.has(&key) => {}
+            None => self.errors.push(&key, "is missing", remedy),
+        }
+        String::new()
+    }
+
+    /// Checks that a name is short, plain and unique, because names label metrics and precede the
+    /// colon in `tablet:xid`.
+    pub(super) fn check_name(
+        &mut self,
+        name: &str,
+        key: &str,
+        seen: &mut BTreeMap<String, String>,
+    ) {
+        if name.is_empty() {
+            return;
+        }
+        if !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b))
+            || name.len() > 63
+        {
+            self.errors.push(
+                key,
+                format!("{name:?} is not a valid name"),
+                "use at most 63 letters, digits, `_`, `-` and `.`",
+            );
+        }
+        if let Some(other) = seen.insert(name.to_owned(), key.to_owned()) {
+            self.errors.push(
+                key,
+                format!("{name:?} is the name of {other} too"),
+                "give each its own name",
+            );
+        }
+    }
+
+    /// Reports each of these keys that is set, because they are valid only with the setting
+    /// `needs`.
+    pub(super) fn reject_keys(&mut self, section: &Section<'_>, names: &[&str], needs: &str) {
+        for name in names.iter().filter(|name| section.get(name).is_some()) {
+            self.errors.push(
+                &section.key(name),
+                format!("needs {needs}"),
+                "set that, or remove the key",
+            );
+        }
+    }
+
+    /// Returns the value for the configured word. The first choice is the default.
+    pub(super) fn one_of<T: Copy>(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        choices: &[(&str, T)],
+    ) -> T {
+        let text = section.text(name).unwrap_or(choices[0].0);
+        choices.iter().find(|(word, _)| *word == text).map_or_else(
+            || {
+                let words: Vec<String> =
+                    choices.iter().map(|(word, _)| format!("{word:?}")).collect();
+                self.errors.push(
+                    &section.key(name),
+                    format!("{text:?} is unknown"),
+                    format!("write {}", words.join(" or ")),
+                );
+                choices[0].1
+            },
+            |(_, choice)| *choice,
+        )
+    }
+
+    pub(super) fn size(&mut self, section: &Section<'_>, name: &str, default: u64) -> u64 {
+        let Some(text) = section.text(name) else { return default };
+        value::size(text).unwrap_or_else(|| {
+            let message = format!("{text:?} is not a size");
+            self.errors.push(
+                &section.key(name),
+                message,
+                "write a number with B, KiB, MiB, GiB or TiB: \"512MiB\"",
+            );
+            default
+        })
+    }
+
+    pub(super) fn duration(
+        &mut self,
+        section: &Section<'_>,
+        name: &str,
+        default: Duration,
+    ) -> Duration {
+        let Some(text) = section.text(name) else { return default };
+        value::duration(text).unwrap_or_else(|| {
+            let message = format!("{text:?} is not a duration");
+            self.errors.push(
+                &section.key(name),
+                message,
+                "write a number with ms, s, m, h or d: \"500ms\"",
+            );
+            default
+        })
+    }
+
+    /// Reads the section's `listen` address and its TLS settings. The address is required if there
+    /// is no default.
+    pub(super) fn listen(&mut self, section: &Section<'_>, default: Option<&str>) -> Listen {
+        let tls = self.listen_tls(section);
+        let address = self.listen_address(section, default);
+        let has_tls = section.section("tls").table.is_some();
+        if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
+            let (tls, access, insecure) =
+                (section.key("tls"), section.key("access"), section.key("insecure"));
+            let remedy = format!(
+                "listen on 127.0.0.1, add [{tls}] and [[{access}]], or set {insecure} = true"
+            );
+            self.errors.push(&section.key("listen"), LOOPBACK_ONLY, remedy);
+        }
+        Listen { address, tls }
+    }
+
+    fn listen_address(&mut self, section: &Section<'_>, default: Option<&str>) -> SocketAddr {
+        let key = section.key("listen");
+        let fallback = SocketAddr::from(([127, 0, 0, 1], 0));
+        let text = match (section.text("listen"), default) {
+            (Some(text), _) => text.to_owned(),
+            (None, Some(default)) => default.to_owned(),
+            (None, None) => self.required(section, "listen", "write \"127.0.0.1:7200\""),
+        };
+        if text.is_empty() {
+            return fallback;
+        }
+        self.address(&key, &text).unwrap_or(fallback)
+    }
+
+    pub(super) fn address(&mut self, key: &str, text: &str) -> Option<SocketAddr> {
+        value::listen(text).or_else(|| {
+            let message = format!("{text:?} is not an address to listen on");
+            self.errors.push(
+                key,
+                message,
+                "write an IP address and a port: \"127.0.0.1:7200\", \"[::1]:7200\"",
+            );
+            None
+        })
+    }
+
+    /// Reads the section's `url` of a gRPC server, and its TLS settings.
+    pub(super) fn http_url(&mut self, section: &Section<'_>) -> (String, Option<ClientFiles>) {
+        let url =
+            self.required(section, "url", "write http://host:port, or https://host:port and tls");
+        let tls = self.connect_tls(section, url.is_empty() || url.starts_with("https://"));
+        if !url.is_empty() {
+            self.check_http_host(section, &url);
+        }
+        (url, tls)
+    }
+
+    /// Like [`Self::http_url`], but accepts several comma-separated addresses. Only the first needs
+    /// a scheme.
+    pub(super) fn http_urls(
+        &mut self,
+        section: &Section<'_>,
+    ) -> (Vec<String>, Option<ClientFiles>) {
+        let text = section.text("url").unwrap_or_default();
+        let Some((scheme, _)) = text.trim_start().split_once("://").filter(|_| text.contains(','))
+        else {
+            let (url, tls) = self.http_url(section);
+            return (vec![url], tls);
+        };
+        let with_scheme = |url: &str| {
+            if url.contains("://") { url.to_owned() } else { format!("{scheme}://{url}") }
+        };
+        let urls: Vec<_> =
+            text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(with_scheme).collect();
+        if urls.iter().any(|url| !url.starts_with(&format!("{scheme}://"))) {
+            self.errors.push(
+                &section.key("url"),
+                "has addresses with and without TLS",
+                "write all with one scheme",
+            );
+        }
+        for url in &urls {
+            if !self.errors.has(&section.key("url")) {
+                self.check_http_host(section, url);
+            }
+        }
+        (urls, self.connect_tls(section, scheme == "https"))
+    }
+
+    fn check_http_host(&mut self, section: &Section<'_>, url: &str) {
+        let key = section.key("url");
+        let tls = url.starts_with("https://");
+        match value::http_host(url) {
+            Err(message) => self.errors.push(
+                &key,
+                message,
+                "write http://host:port, or https://host:port and tls",
+            ),
+            Ok(host) if !tls && !value::is_loopback(&host) && !section.flag("insecure") => {
+                let (tls, insecure) = (section.key("tls"), section.key("insecure"));
+                let remedy = format!(
+                    "write https:// and {tls} with ca, cert and key, or set {insecure} = true"
+                );
+                self.errors.push(&key, LOOPBACK_ONLY, remedy);
+            }
+            Ok(_) => {}
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Determines which shard a table is read from. PgDog's rules, in order of precedence: listed as
+//! omnisharded; sharded by a key; in a schema that lives on one shard; otherwise omnisharded.
+
+use super::files::{PgDog, ShardedTable};
+use crate::config::ConfigErrors;
+use std::collections::BTreeSet;
+use untorn_core::record::table_name;
+use untorn_pg_client::literal;
+
+/// Table patterns, as used in `include` and `exclude`.
+type Patterns = BTreeSet<String>;
+
+pub struct ShardPlacement<'a> {
+    /// The shard from which unsharded tables are read.
+    home: usize,
+    sharded: Vec<&'a ShardedTable>,
+    omnisharded: Vec<&'a str>,
+    /// Schemas that live on one shard.
+    schemas: Vec<(&'a str, usize)>,
+    /// Whether the file lists everything that is sharded by name.
+    is_listed: bool,
+}
+
+impl<'a> ShardPlacement<'a> {
+    pub fn of(
+        pgdog: &'a PgDog,
+        database: &str,
+        shards: usize,
+        file: &str,
+    ) -> Result<Self, ConfigErrors> {
+        let sharded: Vec<_> =
+            pgdog.sharded_tables.iter().filter(|table| table.database == database).collect();
+        let lists = pgdog.omnisharded_tables.iter().filter(|list| list.database == database);
+        let omnisharded: Vec<&str> =
+            lists.flat_map(|list| &list.tables).map(String::as_str).collect();
+        let placed: Vec<_> = pgdog
+            .sharded_schemas
+            .iter()
+            .filter(|schema| schema.database == database && !schema.all)
+            .collect();
+        let schemas: Vec<_> = placed
+            .iter()
+            .filter_map(|schema| Some((schema.name.as_deref()?, schema.shard)))
+            .collect();
+        let home =
+            placed.iter().find(|schema| schema.name.is_none()).map_or(0, |schema| schema.shard);
+
+        let mut errors = ConfigErrors::default();
+        for schema in placed.iter().filter(|schema| schema.shard >= shards) {
+            let message = format!(
+                "shard {} of database {database:?} is missing, and [[sharded_schemas]] names it",
+                schema.shard
+            );
+            errors.push(file, message, "add it to [[databases]]");
+        }
+        let names = sharded
+            .iter()
+            .flat_map(|table| [table.schema.as_deref(), table.name.as_deref()])
+            .flatten();
+        let names =
+            names.chain(omnisharded.iter().copied()).chain(schemas.iter().map(|(name, _)| *name));
+        for name in names.filter(|name| name.is_empty() || name.contains('*')) {
+            let message = format!(
+                "names the table or schema {name:?}, which `include` and `exclude` cannot name"
+            );
+            errors.push(file, message, "write a name that is not empty and has no `*`");
+        }
+        let is_listed = sharded.iter().all(|table| table.name.is_some())
+            && !(sharded.is_empty() && placed.is_empty());
+        errors.or(Self { home, sharded, omnisharded, schemas, is_listed })
+    }
+
+    /// A shard's `include` and `exclude`.
+    pub fn rules(&self, shard: usize) -> (Patterns, Patterns) {
+        let all_tables = |(schema, _): &(&str, usize)| table_name(schema, "*");
+        let elsewhere =
+            self.schemas.iter().filter(|(schema, at)| *at != shard && self.is_on_one_shard(schema));
+        if shard == self.home {
+            return (Patterns::new(), elsewhere.map(all_tables).collect());
+        }
+        let omnisharded = self.omnisharded.iter().map(|table| table_name("*", table));
+        if !self.is_listed {
+            return (Patterns::new(), omnisharded.collect());
+        }
+        let named = |table: &&ShardedTable| {
+            Some(table_name(table.schema.as_deref().unwrap_or("*"), table.name.as_ref()?))
+        };
+        let here = self.schemas.iter().filter(|(_, at)| *at == shard).map(all_tables);
+        let include: Patterns = self.sharded.iter().filter_map(named).chain(here).collect();
+        // An empty `include` would mean every table.
+        let exclude =
+            if include.is_empty() { ["*.*".to_owned()].into() } else { omnisharded.collect() };
+        (include, exclude)
+    }
+
+    /// Whether a schema's rows are only on its own shard, because no rule of higher precedence can
+    /// place them elsewhere.
+    fn is_on_one_shard(&self, schema: &str) -> bool {
+        let is_outside = |table: &&ShardedTable| {
+            table.name.is_some() && table.schema.as_ref().is_some_and(|name| name != schema)
+        };
+        self.omnisharded.is_empty() && self.sharded.iter().all(is_outside)
+    }
+
+    /// Returns a warning that explains how tables that the file does not list are handled.
+    pub fn warning(&self) -> String {
+        let home = self.home;
+        if self.is_listed {
+            return format!(
+                "tables that PgDog's file does not name as sharded are read from shard-{home} \
+                 only.\nAdd a table to `include` of the other shards if they hold other rows of \
+                 it.\nThat includes partitions of sharded tables, unless the publication has \
+                 publish_via_partition_root."
+            );
+        }
+        let warning = format!(
+            "PgDog's file does not name every sharded table, so tables are read from all shards \
+             unless listed as omnisharded.\nAdd every other table that has the same rows \
+             everywhere to `exclude` of all shards but shard-{home}."
+        );
+        if self.sharded.is_empty() {
+            return warning;
+        }
+        let list = |names: Vec<&str>| names.into_iter().map(literal).collect::<Vec<_>>().join(", ");
+        let by_column = self.sharded.iter().filter(|table| table.name.is_none());
+        format!(
+            "{warning}\nThis query at a shard lists them:\n  SELECT schemaname || '.' || \
+             tablename FROM pg_publication_tables WHERE pubname = 'untorn'\n  AND NOT attnames \
+             && ARRAY[{}]::name[] AND tablename <> ALL (ARRAY[{}]::name[]) AND schemaname <> ALL \
+             (ARRAY[{}]::name[]);",
+            list(by_column.map(|table| table.column.as_str()).collect()),
+            list(
+                self.sharded
+                    .iter()
+                    .filter_map(|table| table.name.as_deref())
+                    .chain(self.omnisharded.iter().copied())
+                    .collect()
+            ),
+            list(self.schemas.iter().map(|(schema, _)| *schema).collect()),
+        )
+    }
+}

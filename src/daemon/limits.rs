@@ -1,0 +1,79 @@
+//! The limits of this crate, with their units and reasons.
+
+use std::time::Duration;
+
+/// Default memory limit of all queries together, in bytes.
+pub const CONSOLE_QUERY_MEMORY: u64 = 256 << 20;
+/// The smallest configurable value of [`CONSOLE_QUERY_MEMORY`].
+pub const CONSOLE_QUERY_MEMORY_MIN: u64 = 16 << 20;
+/// The smallest memory budget, in bytes: one current and one prefetched batch for each of 16
+/// streams.
+pub const MEMORY_BUDGET_MIN: u64 = 32 << 20;
+/// Maximum embedded tablets per daemon. Each is a directory with its own file handles.
+pub const TABLETS_MAX: u32 = 256;
+/// Maximum scans that one process serves concurrently. Each buffers a page of rows for every
+/// tablet.
+pub const SCANS_MAX: usize = 16;
+/// How long a stream may be silent before it is reported as holding back safe time, even if no
+/// transaction is waiting. An idle server replies every second.
+pub const SILENT_AFTER: Duration = Duration::from_secs(5);
+/// The longest that an admin call waits, whatever its caller requests, so that the deadline cannot
+/// overflow the clock.
+pub const CALL_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Maximum ranges of one table for which `verify` stores checksums: 20 MiB. With ten million rows,
+/// a range has ten rows.
+pub const VERIFY_RANGES_MAX: usize = 1 << 20;
+/// Rows in differing ranges, on both sides together, that `verify` examines in one pass over a
+/// table: about 30 MiB.
+pub const VERIFY_SLICE_ROWS: u64 = 200_000;
+/// Keys that `verify` rechecks at once, each with a hash of every column on both sides.
+pub const VERIFY_KEYS: usize = 2_000;
+/// Maximum differences that `verify` reports per table. A table with more needs a new copy rather
+/// than a list.
+pub const VERIFY_DIFFERENCES_MAX: usize = 1_000;
+/// How long `verify` waits for the replica to catch up with the state read from the source. Shorter
+/// than the tablets' retention of old versions.
+pub const VERIFY_WAIT: Duration = Duration::from_secs(300);
+/// How long `verify` waits for open transactions to end before it reads a differing row: longer
+/// than ordinary transactions take. After that, it reports the rows that it could not resolve.
+pub const VERIFY_QUIET: Duration = Duration::from_secs(2);
+/// Default number of tables per server that are copied concurrently: one can be read while another
+/// is stored, and the source has its own workload.
+pub const COPY_PARALLEL: usize = 2;
+/// Maximum tables per server that are copied concurrently. Each takes a connection to the server
+/// and a page of rows in memory.
+pub const COPY_PARALLEL_MAX: usize = 32;
+/// Sampling interval of the status page's history, and thus the precision of an incident's start
+/// time.
+pub const HISTORY_EVERY: Duration = Duration::from_secs(5);
+/// Samples that the history retains: one hour. They take 35 KiB, regardless of the number of
+/// streams.
+pub const HISTORY_SAMPLES: usize = 720;
+/// Stream problems that the history retains, with their causes: 100 KiB.
+pub const HISTORY_PROBLEMS_MAX: usize = 256;
+/// Time without a heartbeat after which a leader counts as dead. It leaves the other half of 3 s
+/// for the takeover.
+pub const TAKE_OVER_AFTER: Duration = Duration::from_millis(1_500);
+/// The most that the gap between two rounds adds to the other daemons' silence. A longer gap means
+/// that the observer or the log was stalled.
+pub const ROUND_GAP_MAX: Duration = Duration::from_millis(500);
+/// Timeout of a standby's heartbeat round, which may have to connect first.
+pub const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a standby must reach more source servers than the leader before the leader hands over:
+/// far longer than the difference in when they notice an outage.
+pub const HAND_OVER_AFTER: Duration = Duration::from_secs(30);
+/// How often a daemon on a shared log checks whether the source servers respond.
+pub const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a standby replays new log entries. It has all of them before the leader counts as
+/// dead.
+pub const FOLLOW_EVERY: Duration = Duration::from_millis(500);
+/// How long a takeover waits for a tablet to report which log it belongs to.
+pub const TAKEOVER_TABLET_TIMEOUT: Duration = Duration::from_millis(500);
+/// For how many aborted transactions the gRPC service remembers the reason.
+pub const LOCAL_ENDED_KEPT: usize = 16_384;
+/// The minimum of those settings. A reader's safe read point must outlive its first page.
+pub const HISTORY_RETENTION_MIN: Duration = Duration::from_secs(1);
+/// Age at which the result of a table check expires.
+pub const TABLE_CHECK_EXPIRES: Duration = Duration::from_secs(30);
+/// Maximum problems that `untorn status` prints as text. Its JSON output has all of them.
+pub const PROBLEMS_PRINTED: usize = 20;

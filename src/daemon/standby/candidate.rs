@@ -1,0 +1,387 @@
+//! The lifecycle of a daemon on a shared log: it watches, leads, resigns, and watches again.
+
+use super::election::Election;
+use super::follower::{FollowError, Follower};
+use super::heartbeat::Profile;
+use super::mismatch::Mismatch;
+use super::roster::Roster;
+use super::rounds;
+use crate::limits::{FOLLOW_EVERY, TAKEOVER_TABLET_TIMEOUT};
+use ::metrics::counter;
+use std::sync::Arc;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+use untorn_api::leader::TransactionLeader;
+use untorn_api::metrics::TAKEOVERS;
+use untorn_api::source::Source;
+use untorn_api::txn_log::LogError;
+use untorn_applier::leader::grpc::CurrentLeader;
+use untorn_applier::limits::LOG_LOST_AFTER;
+use untorn_applier::{
+    Applier, Components, ExitReason, Host, Inspector, Leadership, RecoveryError, StartError,
+    Succession, Tablets,
+};
+use untorn_core::coordinator::Settings;
+use untorn_core::record::Epoch;
+use untorn_txn_log as txn_log;
+use untorn_txn_log::EngineConfig;
+
+/// Everything that is needed to start a candidate.
+pub struct CandidateConfig {
+    pub profile: Profile,
+    pub log: EngineConfig,
+    pub settings: Settings,
+    pub tablets: Tablets,
+    /// Used only to check whether the sources respond.
+    pub sources: Vec<Arc<dyn Source>>,
+    /// Builds an applier's components. Each term starts with new sources, as a new process would.
+    pub components: Box<dyn Fn(Leadership) -> Result<Components, String> + Send + Sync>,
+}
+
+/// A read-only view of a candidate. Clones are cheap.
+#[derive(Clone)]
+pub struct CandidateView {
+    election: watch::Receiver<Election>,
+    inspector: watch::Receiver<Option<Inspector>>,
+    started: Instant,
+}
+
+impl CandidateView {
+    #[must_use]
+    pub fn roster(&self) -> Roster {
+        self.election.borrow().roster()
+    }
+
+    /// The log's highest epoch, as last seen.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.election.borrow().epoch().unwrap_or_default()
+    }
+
+    /// Whether this daemon would have noticed by now if another one had taken over.
+    #[must_use]
+    pub fn is_up_to_date(&self) -> bool {
+        self.election.borrow().is_up_to_date(self.started.elapsed())
+    }
+
+    /// Returns the applier's inspector while this daemon leads.
+    #[must_use]
+    pub fn inspector(&self) -> Option<Inspector> {
+        self.inspector.borrow().clone()
+    }
+}
+
+/// A daemon that is either the leader or a standby.
+pub struct Candidate {
+    config: CandidateConfig,
+    election: watch::Sender<Election>,
+    /// The origin of the election's time.
+    started: Instant,
+    follower: Follower,
+    applier: Option<Applier>,
+    inspector: watch::Sender<Option<Inspector>>,
+    leader: watch::Sender<Option<Arc<dyn TransactionLeader>>>,
+    /// The last known leader, which may be this daemon.
+    known_leader: Option<String>,
+    /// Closed after the last round.
+    rounds: oneshot::Receiver<()>,
+    #[expect(dead_code, reason = "held, so that dropping the candidate ends it")]
+    source_checks: JoinSet<()>,
+}
+
+impl Candidate {
+    /// Reads the log and joins its daemons as a standby. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// The log is unreachable, unreadable, or belongs to another replica. Nothing has been changed
+    /// in that case.
+    pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
+        let mut follower = Follower::new(config.log.clone(), config.settings.clone());
+        follower.compare(&config.tablets, LOG_LOST_AFTER).await?;
+        check_map(&follower, &config.tablets)?;
+        let election = watch::Sender::new(Election::new(config.profile.clone()));
+        let mut source_checks = JoinSet::new();
+        source_checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
+        let started = Instant::now();
+        let rounds = start_rounds(&config.log, election.clone(), started)?;
+        let (inspector, leader) = Default::default();
+        let candidate = Self {
+            config,
+            election,
+            started,
+            follower,
+            applier: None,
+            inspector,
+            leader,
+            known_leader: None,
+            rounds,
+            source_checks,
+        };
+        let first = |election: &Election| {
+            (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned))
+        };
+        match until(&candidate.election, first).await {
+            Some(cause) => Err(StartError::Heartbeat(cause)),
+            None => Ok(candidate),
+        }
+    }
+
+    #[must_use]
+    pub fn view(&self) -> CandidateView {
+        CandidateView {
+            election: self.election.subscribe(),
+            inspector: self.inspector.subscribe(),
+            started: self.started,
+        }
+    }
+
+    /// Returns the transaction leader while this daemon leads, so that it can be served to other
+    /// processes.
+    #[must_use]
+    pub fn leader(&self) -> CurrentLeader {
+        self.leader.subscribe()
+    }
+
+    /// Alternates between standby and leader until the applier fails. A caller that cancels this
+    /// must call [`Candidate::drain`] next.
+    ///
+    /// # Errors
+    /// This daemon cannot use the log, and waiting would not help.
+    pub async fn run(&mut self) -> Result<ExitReason, StartError> {
+        loop {
+            match Box::pin(self.run_term()).await {
+                Ok(None) => {}
+                Ok(Some(exit)) => return Ok(exit),
+                Err(StartError::NotYet(cause)) => {
+                    self.set_error(Some(cause));
+                    // Wait long enough for the other daemons to see the error and take over first.
+                    sleep(FOLLOW_EVERY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Drains the applier if this daemon leads, and notifies the other daemons that they need not
+    /// wait for it.
+    pub async fn drain(mut self) -> ExitReason {
+        let exit = match self.applier.take() {
+            Some(applier) => applier.drain().await,
+            None => ExitReason::Drained,
+        };
+        self.election.send_modify(Election::handle_left);
+        timeout(LOG_LOST_AFTER, &mut self.rounds).await.ok();
+        exit
+    }
+
+    /// Waits as a standby until elected, then leads for one term. Returns an exit reason if the
+    /// daemon must exit.
+    async fn run_term(&mut self) -> Result<Option<ExitReason>, StartError> {
+        let after = self.stand_by().await.map_err(retry_on_outage)?;
+        let election = self.election.clone();
+        election.send_modify(|election| {
+            election.handle_claimed(after, Host::default().clock.now().micros())
+        });
+        let result = tokio::select! {
+            biased;
+            why = until(&election, |election| election.term_end().map(str::to_owned)) => Ok(why),
+            result = Box::pin(self.lead(after)) => match result {
+                Ok(fenced @ ExitReason::Fenced(_)) => Ok(fenced.to_string()),
+                Err(StartError::Recovery(RecoveryError::Log(late @ LogError::Fenced { .. }))) => Ok(late.to_string()),
+                other => Err(other),
+            },
+        };
+        self.inspector.send_replace(None);
+        self.leader.send_replace(None);
+        let has_led = self.applier.take().is_some();
+        election.send_modify(Election::handle_resigned);
+        match result {
+            Ok(why) if has_led => {
+                warn!(why, "this daemon leads no more: it gives its slots back, and stands by")
+            }
+            Ok(why) => info!(why, "this daemon does not take over"),
+            // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as
+            // misconfigured.
+            Err(other) if self.known_leader.is_none() => return other.map(Some),
+            Err(other) => return other.map(Some).map_err(retry_on_outage),
+        }
+        Ok(None)
+    }
+
+    /// Follows the log until this daemon should take over, and returns the epoch that it succeeds.
+    async fn stand_by(&mut self) -> Result<Option<Epoch>, StartError> {
+        let elected = |election: &Election| election.is_elected().then(|| election.epoch());
+        loop {
+            self.note_leader()?;
+            let (is_elected, has_error) = {
+                let election = self.election.borrow();
+                (election.is_elected(), election.heartbeat().fault.is_some())
+            };
+            self.follow(is_elected || has_error).await?;
+            self.set_error(None);
+            // The leader may have come back meanwhile.
+            if is_elected && let Some(after) = elected(&self.election.borrow()) {
+                return Ok(after);
+            }
+            timeout(FOLLOW_EVERY, until(&self.election, elected)).await.ok();
+        }
+    }
+
+    /// Replays new entries. With `compare_tablets`, as before a takeover or after an error, also
+    /// compares the log with the tablets. Returns early if the rounds detect an outage.
+    async fn follow(&mut self, compare_tablets: bool) -> Result<(), StartError> {
+        let Self { follower, election, config: CandidateConfig { tablets, .. }, .. } = self;
+        let read = async {
+            if !compare_tablets {
+                return Ok(follower.catch_up().await?);
+            }
+            // Only the tablets can distinguish a restored or empty log from their own.
+            let unreachable = follower.compare(tablets, TAKEOVER_TABLET_TIMEOUT).await?;
+            unreachable.map_or(Ok(()), |cause| Err(StartError::NotYet(cause)))
+        };
+        tokio::select! {
+            biased;
+            cause = until(election, |election| election.round_error().map(str::to_owned)) => return Err(StartError::Heartbeat(cause)),
+            read = read => read?,
+        }
+        check_map(follower, tablets)?;
+        self.check_sources()
+    }
+
+    /// Checks that the configuration has all of the log's source servers, because a leader removes
+    /// those that it lacks. After another daemon has led, this configuration may be outdated.
+    fn check_sources(&self) -> Result<(), StartError> {
+        let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
+        let replayed = self
+            .follower
+            .replayed
+            .as_ref()
+            .filter(|_| self.known_leader.is_some() && !names.is_empty());
+        match replayed.and_then(|fold| fold.coordinator.unconfigured(&names).pop()) {
+            Some((_, name)) => Err(StartError::NotYet(format!(
+                "its configuration lacks source server {name}; add it and restart, or stop all \
+                 daemons to remove that server"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes over the log and runs an applier until it exits.
+    async fn lead(&mut self, after: Option<Epoch>) -> Result<ExitReason, StartError> {
+        let CandidateConfig { profile, log, settings, components, .. } = &self.config;
+        let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
+        let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
+        let components =
+            components(Leadership::Elected { log, settings: settings.clone(), succession });
+        let components =
+            Components { owner: profile.name.clone(), ..components.map_err(StartError::Sources)? };
+        let applier = self.applier.insert(Applier::start(components).await?);
+        info!(
+            name = profile.name,
+            epoch = applier.inspector().epoch().unwrap_or_default().0,
+            "this daemon leads"
+        );
+        counter!(TAKEOVERS).increment(u64::from(after.is_some()));
+        self.known_leader = Some(profile.name.clone());
+        self.inspector.send_replace(Some(applier.inspector()));
+        self.leader.send_replace(Some(applier.leader()));
+        Ok(applier.wait().await)
+    }
+
+    /// Logs the leader when it changes.
+    fn note_leader(&mut self) -> Result<(), StartError> {
+        let Some(leader) = self.election.borrow().live_leader().cloned() else { return Ok(()) };
+        if self.config.tablets.are_in_process() {
+            return Err(FollowError::from(Mismatch::second_daemon(&leader.name)).into());
+        }
+        if self.known_leader.as_ref() != Some(&leader.name) {
+            info!(
+                leader = leader.name,
+                admin = leader.admin,
+                "another daemon leads; this one stands by"
+            );
+            self.known_leader = Some(leader.name);
+        }
+        Ok(())
+    }
+
+    fn set_error(&self, error: Option<String>) {
+        if self.election.borrow().heartbeat().fault == error {
+            return;
+        }
+        match &error {
+            Some(cause) => warn!(cause, "this daemon cannot take over now"),
+            None => info!("this daemon can take over again"),
+        }
+        self.election.send_modify(|election| election.handle_error(error));
+    }
+}
+
+impl Drop for Candidate {
+    /// Stops the heartbeat thread.
+    fn drop(&mut self) {
+        self.election.send_modify(Election::handle_left);
+    }
+}
+
+impl From<FollowError> for StartError {
+    fn from(error: FollowError) -> Self {
+        match error {
+            FollowError::Unreadable(error) => Self::Recovery(error),
+            FollowError::Mismatch(Mismatch { what, remedy }) => Self::OtherLog { what, remedy },
+        }
+    }
+}
+
+/// Rejects a configuration that does not match the log now, rather than when the leader has died.
+fn check_map(follower: &Follower, tablets: &Tablets) -> Result<(), StartError> {
+    let mut mismatches = follower
+        .replayed
+        .iter()
+        .flat_map(|replayed| replayed.coordinator.config_mismatches(&tablets.partitioning()));
+    mismatches.next().map_or(Ok(()), |mismatch| Err(StartError::Configuration(mismatch)))
+}
+
+/// Turns an outage of a log that has responded before into a retryable error.
+fn retry_on_outage(error: StartError) -> StartError {
+    match &error {
+        StartError::Recovery(RecoveryError::Log(
+            LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_),
+        )) => error,
+        StartError::Recovery(RecoveryError::Log(_)) | StartError::Heartbeat(_) => {
+            StartError::NotYet(error.to_string())
+        }
+        _ => error,
+    }
+}
+
+/// Starts the rounds on their own thread, because all the runtime's threads may be busy for
+/// seconds.
+fn start_rounds(
+    log: &EngineConfig,
+    election: watch::Sender<Election>,
+    started: Instant,
+) -> Result<oneshot::Receiver<()>, StartError> {
+    let log = rounds::connect(log).map_err(RecoveryError::from)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (running, finished) = oneshot::channel();
+    std::thread::Builder::new().name("heartbeat".into()).spawn(move || {
+        runtime.block_on(rounds::run_rounds(log, election, started));
+        drop(running);
+    })?;
+    Ok(finished)
+}
+
+/// Waits until `check` returns a value for the election's state.
+async fn until<T>(election: &watch::Sender<Election>, check: impl Fn(&Election) -> Option<T>) -> T {
+    let mut election = election.subscribe();
+    loop {
+        if let Some(value) = check(&election.borrow_and_update()) {
+            return value;
+        }
+        // This cannot fail, because the sender is borrowed.
+        election.changed().await.ok();
+    }
+}

@@ -1,0 +1,332 @@
+//! Leader election: the rules of [`super`] as one daemon applies them. The inputs are the
+//! `handle_*` methods. Time is passed as an argument, measured from the daemon's start.
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use super::heartbeat::{Heartbeat, Profile};
+use super::roster::{Member, Roster};
+use crate::limits::{HAND_OVER_AFTER, ROUND_GAP_MAX, ROUND_TIMEOUT, TAKE_OVER_AFTER};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use untorn_api::txn_log::WatchState;
+use untorn_applier::limits::LOG_LOST_AFTER;
+use untorn_core::record::Epoch;
+use untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER;
+
+/// Another daemon.
+#[derive(Default)]
+struct PeerDaemon {
+    bytes: Bytes,
+    heartbeat: Heartbeat,
+    /// The counted time since its heartbeat changed or was first seen.
+    silence: Duration,
+    /// Whether its heartbeat was seen to change. The first one observed may be from a dead daemon.
+    has_changed: bool,
+}
+
+impl PeerDaemon {
+    fn may_be_alive(&self) -> bool {
+        self.silence < TAKE_OVER_AFTER && !self.heartbeat.has_left
+    }
+}
+
+/// This daemon's term as the leader, starting when it claims the log.
+struct Term {
+    /// The epoch that this term succeeds.
+    after: Option<Epoch>,
+    /// Whether a round has confirmed this daemon as the owner.
+    is_confirmed: bool,
+    /// How long the successor has been reaching more source servers than this daemon.
+    successor_better_for: Duration,
+    /// Why this daemon must resign.
+    end: Option<String>,
+}
+
+/// One daemon's state in the leader election.
+pub(super) struct Election {
+    own: Heartbeat,
+    peers: BTreeMap<String, PeerDaemon>,
+    owner: Option<(Epoch, String)>,
+    /// When a round last succeeded.
+    succeeded_at: Option<Duration>,
+    /// Why the last round failed.
+    round_error: Option<String>,
+    /// No round has succeeded since this daemon's last term, so it does not know the log's current
+    /// owner.
+    is_stale: bool,
+    term: Option<Term>,
+}
+
+impl Election {
+    pub(super) fn new(profile: Profile) -> Self {
+        let own = Heartbeat { profile, ..Heartbeat::default() };
+        Self {
+            own,
+            peers: BTreeMap::new(),
+            owner: None,
+            succeeded_at: None,
+            round_error: None,
+            is_stale: true,
+            term: None,
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.own.profile.name
+    }
+
+    /// Returns the heartbeat that the next round stores.
+    pub(super) fn heartbeat(&self) -> &Heartbeat {
+        &self.own
+    }
+
+    /// Returns the timeout of a round that starts now. A leader that was paused gets one short
+    /// attempt.
+    pub(super) fn round_timeout(&self, now: Duration) -> Duration {
+        match self.term {
+            Some(_) => {
+                LOG_LOST_AFTER.saturating_sub(self.since_last_success(now)).max(ROUND_GAP_MAX)
+            }
+            None => ROUND_TIMEOUT,
+        }
+    }
+
+    fn since_last_success(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.succeeded_at.unwrap_or(now))
+    }
+
+    /// Handles the result of a round.
+    pub(super) fn handle_round(&mut self, now: Duration, result: Result<WatchState, String>) {
+        self.own.round += 1;
+        let gap = self.since_last_success(now);
+        match result {
+            Ok(watched) => {
+                let counted = if self.round_error.take().is_some() {
+                    Duration::ZERO
+                } else {
+                    gap.min(ROUND_GAP_MAX)
+                };
+                (self.succeeded_at, self.is_stale) = (Some(now), false);
+                self.observe(watched, counted);
+                self.review_term(counted);
+            }
+            Err(cause) => {
+                if let Some(term) = self.term.as_mut().filter(|_| gap >= LOG_LOST_AFTER) {
+                    term.end
+                        .get_or_insert(format!("the log has not answered for {gap:.1?}: {cause}"));
+                }
+                self.round_error = Some(cause);
+            }
+        }
+    }
+
+    fn observe(&mut self, WatchState { owner, heartbeats }: WatchState, counted: Duration) {
+        self.peers.values_mut().for_each(|peer| peer.silence += counted);
+        let is_owner = |name: &String| owner.as_ref().is_some_and(|(_, owner)| owner == name);
+        self.peers.retain(|name, _| heartbeats.contains_key(name) || is_owner(name));
+        for (name, bytes) in heartbeats {
+            let known = self.peers.get(&name);
+            if name != self.name() && known.is_none_or(|known| known.bytes != bytes) {
+                let (heartbeat, has_changed) = (Heartbeat::decode(&name, &bytes), known.is_some());
+                self.peers.insert(
+                    name,
+                    PeerDaemon { bytes, heartbeat, silence: Duration::ZERO, has_changed },
+                );
+            }
+        }
+        // Opening the log is a sign of life, even from a daemon that has no heartbeat.
+        if let Some((_, name)) =
+            owner.as_ref().filter(|(_, name)| owner != self.owner && name != self.name())
+        {
+            self.peers.entry(name.clone()).or_default().silence = Duration::ZERO;
+        }
+        self.owner = owner;
+    }
+
+    /// Decides after a successful round whether the leader must resign.
+    fn review_term(&mut self, counted: Duration) {
+        let (epoch, owns) = (self.epoch(), self.is_owner(&self.own));
+        let better = self.successor().filter(|next| {
+            next.unreachable_count() < self.own.unreachable_count()
+                && next.profile.version_numbers() <= self.own.profile.version_numbers()
+        });
+        let better = better.map(|next| next.profile.name.clone());
+        let Some(term) = &mut self.term else {
+            // This also covers an attempt to open the log that took effect late.
+            self.own.resigned = epoch.filter(|_| owns).unwrap_or_default();
+            return;
+        };
+        term.successor_better_for =
+            if better.is_some() { term.successor_better_for + counted } else { Duration::ZERO };
+        let end = match &self.owner {
+            _ if epoch == term.after && !term.is_confirmed => None,
+            _ if epoch > term.after && owns => {
+                term.is_confirmed = true;
+                let better = better.filter(|_| term.successor_better_for >= HAND_OVER_AFTER);
+                better.map(|name| format!("{name} reaches more source servers"))
+            }
+            Some((owner_epoch, name)) if epoch > term.after => Some(format!(
+                "another process has taken over: {name} owns the log under epoch {}",
+                owner_epoch.0
+            )),
+            _ => Some("the log has gone back to an earlier epoch".into()),
+        };
+        term.end = term.end.take().or(end);
+    }
+
+    /// Records which source servers this daemon cannot reach.
+    pub(super) fn handle_unreachable(&mut self, unreachable: Vec<String>) {
+        self.own.unreached = Some(unreachable);
+    }
+
+    /// Records why this daemon cannot read or take over the log, or that it can again.
+    pub(super) fn handle_error(&mut self, error: Option<String>) {
+        self.own.fault = error;
+    }
+
+    /// Records that this daemon starts to take over the log after this epoch. `since` is the
+    /// wall-clock time, for display.
+    pub(super) fn handle_claimed(&mut self, after: Option<Epoch>, since: u64) {
+        self.own.leads_since = Some(since);
+        self.term = Some(Term {
+            after,
+            is_confirmed: false,
+            successor_better_for: Duration::ZERO,
+            end: None,
+        });
+    }
+
+    /// Records that this daemon's applier has stopped or never started.
+    pub(super) fn handle_resigned(&mut self) {
+        (self.term, self.is_stale) = (None, true);
+    }
+
+    /// Records that this daemon's process is exiting.
+    pub(super) fn handle_left(&mut self) {
+        self.own.has_left = true;
+    }
+
+    /// Whether this daemon should take over the log now, succeeding [`Self::epoch`].
+    pub(super) fn is_elected(&self) -> bool {
+        let is_next = self.successor().is_some_and(|next| next.profile.name == self.name());
+        is_next && self.term.is_none() && !self.is_stale && self.leader().is_none()
+    }
+
+    /// Whether a recent round has shown who owns the log. If not, a successor may already be
+    /// serving newer data.
+    pub(super) fn is_up_to_date(&self, now: Duration) -> bool {
+        self.since_last_success(now) < TAKE_OVER_AFTER && self.term_end().is_none()
+    }
+
+    /// Returns why this daemon must resign, if it must.
+    pub(super) fn term_end(&self) -> Option<&str> {
+        self.term.as_ref()?.end.as_deref()
+    }
+
+    /// The highest epoch, as last seen.
+    pub(super) fn epoch(&self) -> Option<Epoch> {
+        self.owner.as_ref().map(|(epoch, _)| *epoch)
+    }
+
+    /// Returns why the last round failed, if it did.
+    pub(super) fn round_error(&self) -> Option<&str> {
+        self.round_error.as_deref()
+    }
+
+    /// Returns the leader if it is another daemon that was seen to be alive.
+    pub(super) fn live_leader(&self) -> Option<&Profile> {
+        let leader =
+            &self.leader().filter(|_| self.round_error.is_none() && !self.is_stale)?.profile;
+        self.peers.get(&leader.name)?.has_changed.then_some(leader)
+    }
+
+    /// Returns a daemon whose heartbeat has expired and should be removed by the leader.
+    pub(super) fn expired_peer(&self) -> Option<String> {
+        let mut expired = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| self.term.is_some() && peer.silence >= HEARTBEAT_EXPIRES_AFTER);
+        expired.next().map(|(name, _)| name.clone())
+    }
+
+    fn is_owner(&self, daemon: &Heartbeat) -> bool {
+        self.owner.as_ref().is_some_and(|(_, name)| *name == daemon.profile.name)
+    }
+
+    /// Returns the leader's heartbeat, or `None` if the log is vacant.
+    fn leader(&self) -> Option<&Heartbeat> {
+        if self.term.is_some() {
+            return Some(&self.own);
+        }
+        let (epoch, name) = self.owner.as_ref()?;
+        let owner = self.peers.get(name)?;
+        (owner.may_be_alive() && owner.heartbeat.resigned < *epoch).then_some(&owner.heartbeat)
+    }
+
+    /// Returns why a standby is not eligible, if it is not.
+    fn ineligibility(&self, standby: &Heartbeat) -> Option<String> {
+        let round_error = self.round_error.as_ref().filter(|_| standby.profile.name == self.name());
+        if let Some(error) = round_error.or(standby.fault.as_ref()) {
+            return Some(error.clone());
+        }
+        let Some(unreached) = &standby.unreached else { return Some("it is starting".into()) };
+        let owner = match self.peers.get(&self.owner.as_ref()?.1) {
+            Some(owner) => (owner.silence < HEARTBEAT_EXPIRES_AFTER).then_some(&owner.heartbeat)?,
+            None => &self.own,
+        };
+        (standby.unreachable_count() > owner.unreachable_count()
+            && standby.profile.home != owner.profile.home)
+            .then(|| format!("it does not reach {}", unreached.join(", ")))
+    }
+
+    /// Returns all daemons except the leader in order of succession, with the ineligible ones last.
+    fn standbys(&self) -> Vec<&Heartbeat> {
+        let alive =
+            self.peers.values().filter(|peer| peer.may_be_alive()).map(|rival| &rival.heartbeat);
+        let mut standbys: Vec<_> =
+            alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
+        standbys.sort_by_cached_key(|&daemon| {
+            let (is_ineligible, version) =
+                (self.ineligibility(daemon).is_some(), daemon.profile.version_numbers());
+            (
+                is_ineligible,
+                version,
+                daemon.unreachable_count(),
+                self.is_owner(daemon),
+                &daemon.profile.name,
+            )
+        });
+        standbys
+    }
+
+    fn successor(&self) -> Option<&Heartbeat> {
+        self.standbys().into_iter().next().filter(|first| self.ineligibility(first).is_none())
+    }
+
+    /// Returns the roster for display. It includes only daemons that are known to be alive.
+    pub(super) fn roster(&self) -> Roster {
+        let is_known = |daemon: &&Heartbeat| {
+            let is_alive =
+                self.peers.get(&daemon.profile.name).is_some_and(|peer| peer.has_changed);
+            daemon.profile.name == self.name() || is_alive && self.round_error.is_none()
+        };
+        let member = |daemon: &Heartbeat, obstacle| {
+            let Profile { name, admin, version, .. } = daemon.profile.clone();
+            Member { name, admin, version, obstacle }
+        };
+        let (leader, standbys) =
+            (self.leader().filter(is_known), self.standbys().into_iter().filter(is_known));
+        Roster {
+            name: self.name().to_owned(),
+            leader: leader.map(|leader| member(leader, None)),
+            since_micros: leader.and_then(|leader| leader.leads_since),
+            standbys: standbys
+                .map(|standby| member(standby, self.ineligibility(standby)))
+                .collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

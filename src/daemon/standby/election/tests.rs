@@ -1,0 +1,237 @@
+use super::*;
+use proptest::prelude::*;
+use untorn_api::limits::HEARTBEAT_EVERY;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Link {
+    Up,
+    Cut,
+    Frozen,
+}
+
+/// Simulated daemons `d0`, `d1`, … that share one log.
+struct World {
+    now: Duration,
+    log: WatchState,
+    daemons: Vec<Election>,
+    links: Vec<Link>,
+    /// Why leaders resigned.
+    ends: Vec<String>,
+}
+
+fn daemon(name: &str, home: usize) -> Election {
+    let profile = Profile {
+        name: name.into(),
+        home: home.to_string(),
+        admin: "here".into(),
+        version: "0.9.0".into(),
+    };
+    let mut election = Election::new(profile);
+    election.handle_unreachable(Vec::new());
+    election
+}
+
+impl World {
+    /// Creates a world in which `d0` leads.
+    fn of(count: usize) -> Self {
+        let daemons = (0..count).map(|index| daemon(&format!("d{index}"), index)).collect();
+        let links = vec![Link::Up; count];
+        let mut world = Self {
+            now: Duration::ZERO,
+            log: WatchState::default(),
+            daemons,
+            links,
+            ends: Vec::new(),
+        };
+        assert_eq!(world.after(SECOND), (1, vec![0]));
+        world
+    }
+
+    /// Advances time. Returns the epoch, and the daemons that believe they lead and are not frozen.
+    fn after(&mut self, time: Duration) -> (u64, Vec<usize>) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += HEARTBEAT_EVERY;
+            (0..self.daemons.len()).for_each(|index| self.round(index));
+            (0..self.daemons.len()).for_each(|index| self.act(index));
+        }
+        let leads = |index: &usize| {
+            self.daemons[*index].term.is_some() && self.links[*index] != Link::Frozen
+        };
+        (
+            self.log.owner.as_ref().map_or(0, |(epoch, _)| epoch.0),
+            (0..self.daemons.len()).filter(leads).collect(),
+        )
+    }
+
+    fn round(&mut self, index: usize) {
+        let daemon = &mut self.daemons[index];
+        match self.links[index] {
+            Link::Frozen => {}
+            Link::Cut => daemon.handle_round(self.now, Err("no route".into())),
+            Link::Up => {
+                self.log.heartbeats.insert(daemon.name().into(), daemon.heartbeat().encode());
+                self.log.heartbeats.remove(&daemon.expired_peer().unwrap_or_default());
+                daemon.handle_round(self.now, Ok(self.log.clone()));
+            }
+        }
+    }
+
+    fn act(&mut self, index: usize) {
+        let daemon = &mut self.daemons[index];
+        if let Some(end) = daemon.term_end() {
+            self.ends.push(end.into());
+            daemon.handle_resigned();
+        } else if daemon.is_elected() {
+            let after = daemon.epoch();
+            daemon.handle_claimed(after, 1_000_000);
+            if after == self.log.owner.as_ref().map(|(epoch, _)| *epoch) {
+                self.log.owner =
+                    Some((Epoch(after.unwrap_or_default().0 + 1), daemon.name().into()));
+            } else {
+                daemon.handle_resigned();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_silent_leader_is_succeeded_and_stands_by_when_it_wakes() {
+    let mut world = World::of(3);
+    assert_eq!(world.after(100 * SECOND), (1, vec![0]));
+    world.links[0] = Link::Frozen;
+    assert_eq!(world.after(SECOND), (1, vec![]));
+    assert_eq!(world.after(SECOND), (2, vec![1]));
+    assert_eq!([0, 1].map(|daemon| world.daemons[daemon].is_up_to_date(world.now)), [false, true]);
+    world.links[0] = Link::Up;
+    assert_eq!(world.after(10 * SECOND), (2, vec![1]));
+    assert_eq!(world.ends, ["another process has taken over: d1 owns the log under epoch 2"]);
+}
+
+#[test]
+fn a_leader_without_the_log_resigns_and_alone_takes_it_again() {
+    let mut world = World::of(1);
+    world.links[0] = Link::Cut;
+    assert_eq!(world.after(SECOND), (1, vec![0]));
+    assert_eq!(world.daemons[0].round_timeout(world.now), SECOND);
+    assert_eq!(world.after(SECOND), (1, vec![]));
+    assert_eq!(world.daemons[0].roster().own_obstacle(), Some("no route"));
+    world.links[0] = Link::Up;
+    assert_eq!(world.after(HEARTBEAT_EVERY), (2, vec![0]));
+}
+
+#[test]
+fn a_standby_counts_only_time_between_successful_rounds() {
+    for link in [Link::Cut, Link::Frozen] {
+        let mut world = World::of(2);
+        world.links = vec![Link::Frozen, link];
+        world.after(30 * SECOND);
+        world.links[1] = Link::Up;
+        assert_eq!(world.after(SECOND), (1, vec![]));
+        world.links[0] = Link::Up;
+        assert_eq!(world.after(10 * SECOND), (1, vec![0]));
+    }
+}
+
+#[test]
+fn lost_heartbeats_do_not_trigger_a_takeover() {
+    let mut world = World::of(2);
+    world.links[0] = Link::Cut;
+    world.log.heartbeats.clear();
+    assert_eq!(world.after(SECOND), (1, vec![0]));
+}
+
+#[test]
+fn a_leader_that_leaves_is_succeeded_at_once_and_expires_later() {
+    let mut world = World::of(2);
+    world.daemons[0].handle_left();
+    world.round(0);
+    world.links[0] = Link::Frozen;
+    assert_eq!(world.after(HEARTBEAT_EVERY), (2, vec![1]));
+    world.after(HEARTBEAT_EXPIRES_AFTER + SECOND);
+    assert_eq!((world.log.heartbeats.len(), world.daemons[1].peers.len()), (1, 0));
+}
+
+#[test]
+fn a_daemon_that_reaches_fewer_servers_leads_last_and_hands_over() {
+    let mut world = World::of(3);
+    world.daemons[1].handle_unreachable(vec!["shard-b".into()]);
+    world.after(SECOND);
+    let roster = world.daemons[0].roster().to_string();
+    let standbys = "standby: d2 (here, version 0.9.0) would follow\nstandby: d1 (here, version 0.9.0) would \
+         not follow: it does not reach shard-b\n";
+    assert!(
+        roster.starts_with("leader:  d0 (this daemon, version 0.9.0) since 1970-01-01 00:00:01"),
+        "{roster}"
+    );
+    assert!(roster.ends_with(standbys), "{roster}");
+    world.links[0] = Link::Frozen;
+    assert_eq!(world.after(3 * SECOND), (2, vec![2]));
+    world.links[2] = Link::Frozen;
+    assert_eq!(world.after(HEARTBEAT_EXPIRES_AFTER - SECOND), (2, vec![]));
+    assert_eq!(world.after(2 * SECOND), (3, vec![1]));
+    world.links[2] = Link::Up;
+    assert_eq!(world.after(HAND_OVER_AFTER - SECOND), (3, vec![1]));
+    assert_eq!(world.after(3 * SECOND), (4, vec![2]));
+}
+
+#[test]
+fn a_server_that_is_down_blocks_neither_a_restart_nor_a_standby() {
+    let mut world = World::of(2);
+    world.daemons[0] = daemon("d0-again", 0);
+    world.daemons.iter_mut().for_each(|daemon| daemon.handle_unreachable(vec!["shard-b".into()]));
+    assert_eq!(world.after(3 * SECOND), (2, vec![0]));
+    world.links[0] = Link::Frozen;
+    assert_eq!(world.after(2 * SECOND), (3, vec![1]));
+}
+
+#[test]
+fn a_newer_version_leads_only_when_no_older_one_can() {
+    let mut world = World::of(3);
+    world.daemons[1].own.profile.version = "0.10.0".into();
+    world.links[0] = Link::Frozen;
+    assert_eq!(world.after(2 * SECOND), (2, vec![2]));
+    world.daemons[0].handle_error(Some("permission denied".into()));
+    world.links = vec![Link::Up, Link::Up, Link::Frozen];
+    assert_eq!(world.after(2 * SECOND), (3, vec![1]));
+}
+
+#[test]
+fn an_owner_with_unreadable_heartbeats_is_alive_while_they_change() {
+    let mut world = World::of(2);
+    world.links[0] = Link::Frozen;
+    for byte in 0..10 {
+        world.log.heartbeats.insert("d0".into(), vec![byte].into());
+        assert_eq!(world.after(SECOND), (1, vec![]));
+    }
+    assert_eq!(world.after(SECOND), (2, vec![1]));
+}
+
+#[test]
+fn a_leader_resigns_from_a_log_that_went_back() {
+    let mut world = World::of(1);
+    world.log.owner = None;
+    world.after(HEARTBEAT_EVERY);
+    assert_eq!(world.ends, ["the log has gone back to an earlier epoch"]);
+}
+
+proptest! {
+    #[test]
+    fn after_any_faults_one_healthy_daemon_keeps_the_lead(
+        faults in prop::collection::vec((0..3_usize, 0..3_usize, 1..15_u32), 0..12),
+        works in 0..3_usize,
+    ) {
+        let mut world = World::of(3);
+        for (index, link, rounds) in faults {
+            world.links[index] = [Link::Up, Link::Cut, Link::Frozen][link];
+            world.after(rounds * HEARTBEAT_EVERY);
+        }
+        world.links[works] = Link::Up;
+        let (epoch, leaders) = world.after(3 * SECOND);
+        prop_assert!(matches!(leaders[..], [one] if world.links[one] == Link::Up), "{leaders:?}");
+        world.links.fill(Link::Up);
+        prop_assert_eq!(world.after(4 * SECOND), (epoch, leaders));
+    }
+}

@@ -1,0 +1,108 @@
+//! Follows a transaction log without opening it. A standby keeps its replayed state up to date, so
+//! a takeover reads only the last entries, and an unusable log is detected before anything is
+//! changed.
+
+use super::mismatch::Mismatch;
+use futures::future::join_all;
+use std::time::Duration;
+use tokio::time::timeout;
+use untorn_api::txn_log::{LogError, TransactionLog};
+use untorn_applier::{RecoveryError, ReplayedLog, Tablets};
+use untorn_core::coordinator::Settings;
+use untorn_txn_log as txn_log;
+use untorn_txn_log::EngineConfig;
+
+/// Why a log cannot be followed.
+#[derive(Debug, thiserror::Error)]
+pub enum FollowError {
+    #[error(transparent)]
+    Unreadable(#[from] RecoveryError),
+    #[error(transparent)]
+    Mismatch(#[from] Mismatch),
+}
+
+pub struct Follower {
+    config: EngineConfig,
+    settings: Settings,
+    /// Moved out during a call, because the log must be dropped if the call is canceled.
+    log: Option<Box<dyn TransactionLog>>,
+    /// `None` if there is no log yet.
+    pub replayed: Option<ReplayedLog>,
+}
+
+impl Follower {
+    pub fn new(config: EngineConfig, settings: Settings) -> Self {
+        Self { config, settings, log: None, replayed: None }
+    }
+
+    /// Replays new entries. The leader may trim entries while they are being read, so only a second
+    /// failure counts.
+    pub async fn catch_up(&mut self) -> Result<(), RecoveryError> {
+        match self.read().await {
+            Err(
+                RecoveryError::Missing { .. }
+                | RecoveryError::Log(LogError::Conflict { .. } | LogError::Damaged(_)),
+            ) => self.read().await,
+            read => read,
+        }
+    }
+
+    async fn read(&mut self) -> Result<(), RecoveryError> {
+        let mut log = self.log.take().map_or_else(|| txn_log::engine(self.config.clone()), Ok)?;
+        let (opened, earlier) = (log.inspect().await?, self.replayed.take());
+        if let Some(opened) = opened {
+            self.replayed = Some(
+                Box::pin(ReplayedLog::replay(log.as_mut(), opened, &self.settings, earlier))
+                    .await?
+                    .check_not_moved()?,
+            );
+        }
+        self.log = Some(log);
+        Ok(())
+    }
+
+    /// Replays new entries, and compares the log with the tablets that respond in time, since a
+    /// dead tablet must not delay a takeover. If no tablet responds, returns the reason.
+    pub async fn compare(
+        &mut self,
+        tablets: &Tablets,
+        tablet_timeout: Duration,
+    ) -> Result<Option<String>, FollowError> {
+        // A leader may be writing concurrently. In each comparison, the side that must be ahead is
+        // read last.
+        if self.replayed.is_none() {
+            self.catch_up().await?;
+        }
+        let results = join_all(tablets.named().iter().map(|tablet| async move {
+            match timeout(tablet_timeout, tablet.leader.binding()).await {
+                Ok(result) => result.map_err(|error| format!("{}: {error}", tablet.name)),
+                Err(_) => Err(format!("{} is silent", tablet.name)),
+            }
+        }))
+        .await;
+        let are_empty = results.iter().all(|result| matches!(result, Ok(None)));
+        if let Some(replayed) =
+            self.replayed.as_ref().filter(|fold| are_empty && fold.has_replica())
+        {
+            return Err(FollowError::Mismatch(match tablets.are_in_process() {
+                true => Mismatch::second_daemon("the first"),
+                false => Mismatch::of_empty_tablets(replayed),
+            }));
+        }
+        self.catch_up().await?;
+        let log = self.replayed.as_ref().map(|replayed| &replayed.opened);
+        for (tablet, result) in tablets.named().iter().zip(&results) {
+            if let Ok(Some(binding)) = result
+                && let Some(mismatch) = Mismatch::of_tablet(&tablet.name, binding, log)
+            {
+                return Err(mismatch.into());
+            }
+        }
+        Ok(match results.first() {
+            Some(Err(cause)) if results.iter().all(Result::is_err) => {
+                Some(format!("no replica tablet answers ({cause}); start the tablet servers"))
+            }
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,60 @@
+//! Several daemons on one shared log: one leads, and the others are standbys.
+//!
+//! # Safety does not depend on this module
+//!
+//! Opening the log raises its epoch, and the log and the tablets reject lower epochs
+//! (rule "fencing"). This module decides only *when* a daemon opens the log. A wrong decision only
+//! causes a pause. No daemon compares its clock with another's.
+//!
+//! # Leader election
+//!
+//! Every daemon runs several **rounds** per second: it stores its heartbeat alongside the log, then
+//! reads the log's owner and all heartbeats. Rounds have their own thread and connection, so a long
+//! snapshot does not delay them.
+//!
+//! 1. A daemon is **silent** once its heartbeat has not changed for [`TAKE_OVER_AFTER`]. Only the
+//!    time between two successful rounds of the observer counts, and a long gap is capped. So
+//!    neither a log outage nor a pause of the observer is mistaken for a dead daemon.
+//! 2. The log is **vacant** if it has no owner, or its owner is silent or has resigned.
+//! 3. A standby is **eligible** if it can read the log, and has no more unreachable source servers
+//!    than the owner last had. The second condition expires [`HEARTBEAT_EXPIRES_AFTER`] after the
+//!    owner's last heartbeat, because a server may have died together with the owner. It does not
+//!    apply to the restarted owner itself.
+//! 4. The **successor** is the first eligible standby in this order: the oldest version, so that
+//!    all daemons can read what it writes; then the fewest unreachable servers; then one that has
+//!    not just resigned; then by name.
+//! 5. The successor takes over a vacant log if the epoch is still the one that it saw. If two
+//!    daemons both consider themselves the successor, only one succeeds.
+//! 6. A leader **resigns** when it sees another owner, when the log has not responded for
+//!    [`LOG_LOST_AFTER`], or when its successor has reached more servers for [`HAND_OVER_AFTER`].
+//!    It drops its applier, which releases its slots, and becomes a standby.
+//!
+//! # Files
+//!
+//! | what | file |
+//! |---|---|
+//! | these rules, without clock or I/O | `election` |
+//! | what a daemon reports to other daemons, and to users | `heartbeat`, `roster` |
+//! | rounds, and checks of the source servers | `rounds` |
+//! | a standby's replay of the log, and whether log and tablets belong together | `follower`, `mismatch` |
+//! | the main loop: watch, lead, resign | `candidate` |
+//!
+//! [`TAKE_OVER_AFTER`]: crate::limits::TAKE_OVER_AFTER
+//! [`HEARTBEAT_EXPIRES_AFTER`]: untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER
+//! [`LOG_LOST_AFTER`]: untorn_applier::limits::LOG_LOST_AFTER
+//! [`HAND_OVER_AFTER`]: crate::limits::HAND_OVER_AFTER
+
+mod candidate;
+mod election;
+mod follower;
+mod heartbeat;
+mod mismatch;
+mod roster;
+mod rounds;
+
+pub use candidate::{Candidate, CandidateConfig, CandidateView};
+pub use follower::{FollowError, Follower};
+pub use heartbeat::Profile;
+pub use mismatch::Mismatch;
+pub use roster::{Member, Roster};
+pub use rounds::running_daemons;

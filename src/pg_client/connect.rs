@@ -1,0 +1,149 @@
+//! The connection target: a server and its database, as the configuration specifies them.
+
+use super::parameters::{HostAddress, Parameters};
+use super::tls::Tls;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio_postgres::config::Host;
+use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_core::problem::Server;
+
+/// A server and its database.
+#[derive(Clone)]
+pub struct Target {
+    name: String,
+    pub(super) parameters: Parameters,
+    pub(super) hosts: Vec<HostAddress>,
+    tls: Tls,
+    pub(super) password_file: Option<PathBuf>,
+    /// Whether only a server that accepts writes is acceptable.
+    pub(super) require_primary: bool,
+    /// The timeout for one connection attempt, including the login.
+    pub(super) connect_timeout: Duration,
+    /// Whether text is read as it is stored, without encoding conversion.
+    raw: Arc<AtomicBool>,
+}
+
+impl Target {
+    /// Creates a target from the `name`, `url` and `password_file` of a configuration entry. The
+    /// URL accepts libpq's parameters.
+    ///
+    /// # Errors
+    /// The URL is invalid, or a TLS file that it names is unusable.
+    pub fn parse(name: &str, url: &str, password_file: Option<PathBuf>) -> Result<Self, String> {
+        let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok())
+            .map_err(|what| format!("the URL {what}"))?;
+        let hosts = parameters.host_addresses().map_err(|what| format!("the URL {what}"))?;
+        if parameters.text("user").is_none() {
+            return Err("the URL names no user".into());
+        }
+        let tls = Tls::new(&parameters)?;
+        // Several hosts are a primary and its standbys: the one that accepts writes is used.
+        let wants_primary =
+            parameters.text("target_session_attrs").is_some_and(|wanted| wanted != "any");
+        let seconds = parameters
+            .text("connect_timeout")
+            .and_then(|text| text.parse().ok())
+            .filter(|seconds| *seconds > 0);
+        let connect_timeout = seconds.map_or(CONNECT_TIMEOUT, Duration::from_secs);
+        Ok(Self {
+            name: name.to_owned(),
+            require_primary: wants_primary || hosts.len() > 1,
+            parameters,
+            hosts,
+            tls,
+            password_file,
+            connect_timeout,
+            raw: Arc::default(),
+        })
+    }
+
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the server's label for messages: `shard-a (10.0.0.1:5432/app)`.
+    #[must_use]
+    pub fn label(&self) -> Server {
+        let servers: Vec<String> = self.hosts.iter().map(ToString::to_string).collect();
+        let label = format!("{} ({}/{})", self.name, servers.join(","), self.database());
+        Server { name: self.name.clone(), label }
+    }
+
+    /// The hosts of the URL, each with its port.
+    pub fn servers(&self) -> impl Iterator<Item = (&Host, u16)> {
+        self.hosts.iter().map(|address| (&address.host, address.port))
+    }
+
+    /// Returns the TLS settings for a new connection. Certificate files are reloaded, because they
+    /// may be renewed while the daemon runs. If loading fails because a file is being written, the
+    /// settings from startup are used.
+    #[must_use]
+    pub fn tls(&self) -> Tls {
+        let has_files =
+            ["sslrootcert", "sslcert"].iter().any(|name| self.parameters.text(name).is_some());
+        let renewed = (has_files && self.tls.client.is_some())
+            .then(|| Tls::new(&self.parameters).ok())
+            .flatten();
+        renewed.unwrap_or_else(|| self.tls.clone())
+    }
+
+    /// Whether text must be read as it is stored, because the server cannot convert some of it to
+    /// UTF-8.
+    #[must_use]
+    pub fn reads_raw_text(&self) -> bool {
+        self.raw.load(Ordering::Relaxed)
+    }
+
+    /// Switches to reading text as it is stored. Returns whether this changed the mode.
+    #[must_use]
+    pub fn enable_raw_text(&self) -> bool {
+        !self.raw.swap(true, Ordering::Relaxed)
+    }
+
+    /// The user who logs in.
+    #[must_use]
+    pub fn user(&self) -> &str {
+        self.parameters.text("user").unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn database(&self) -> &str {
+        self.parameters.text("dbname").unwrap_or_else(|| self.user())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_named_by_its_hosts_and_database() {
+        let target = |url: &str| Target::parse("a", url, None);
+        assert_eq!(
+            target("postgres://u:p@10.0.0.1:5433/app?sslmode=disable").unwrap().label().label,
+            "a (10.0.0.1:5433/app)"
+        );
+        assert_eq!(
+            target("postgres://u@h1:5433,h2:5434").unwrap().label().label,
+            "a (h1:5433,h2:5434/u)"
+        );
+        assert!(target("http://u@h/app").err().unwrap().contains("URL"));
+    }
+
+    #[test]
+    fn errors_name_missing_files() {
+        for (text, expected) in [
+            ("sslmode=verify-ca&sslrootcert=/no/such.crt", "sslrootcert /no/such.crt"),
+            ("sslcert=/no/such.crt&sslkey=/no/such.key", "sslcert /no/such.crt"),
+            ("sslcert=/no/such.crt", "sslkey"),
+        ] {
+            let error =
+                Target::parse("a", &format!("postgres://u@h/db?{text}"), None).err().unwrap();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

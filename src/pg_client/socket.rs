@@ -1,0 +1,181 @@
+//! The connection to a server: a socket, optionally with TLS.
+
+use super::chain;
+use super::error::Failure;
+use super::parameters::HostAddress;
+use super::require_auth::RequireAuth;
+use super::tls::{Tls, Transport};
+use crate::limits::CONNECTION_DEAD_AFTER;
+use postgres_protocol::message::frontend;
+use rustls::pki_types::ServerName;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_postgres::config::Host;
+use tokio_postgres::tls::{ChannelBinding, TlsStream};
+use tokio_rustls::TlsConnector;
+
+/// A bidirectional byte stream.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
+
+/// A connection before login.
+pub struct Wire {
+    socket: Box<dyn Socket>,
+    pub encrypted: bool,
+    /// The channel binding data: see `chain::server_end_point`.
+    pub server_end_point: Option<Vec<u8>>,
+    /// The authentication methods that the server may request, if they are restricted.
+    pub require_auth: Option<RequireAuth>,
+}
+
+impl Wire {
+    /// Connects. `wrap_tcp` turns a TCP connection into a socket.
+    ///
+    /// # Errors
+    /// The failure, and whether another transport to the same server may succeed.
+    pub async fn connect(
+        host: &HostAddress,
+        transport: Transport,
+        tls: &Tls,
+        wrap_tcp: fn(TcpStream) -> Box<dyn Socket>,
+    ) -> Result<Self, (Failure, bool)> {
+        let tcp = match (&host.host, host.address) {
+            (Host::Unix(dir), _) => {
+                let socket = UnixStream::connect(dir.join(format!(".s.PGSQL.{}", host.port))).await;
+                return Ok(Self::from_socket(socket.map_err(|e| (e.into(), false))?));
+            }
+            (_, Some(address)) => TcpStream::connect((address, host.port)).await,
+            (Host::Tcp(name), None) => TcpStream::connect((&name[..], host.port)).await,
+        };
+        let tcp = tcp.and_then(with_keepalive).map_err(|e| (e.into(), false))?;
+        let Host::Tcp(name) = &host.host else { return Ok(Self::plain(wrap_tcp(tcp))) };
+        match &tls.client {
+            Some(client) if transport != Transport::Plain => {
+                let connector = TlsConnector::from(client.clone());
+                Self::encrypt(wrap_tcp(tcp), name, connector, transport, tls.direct)
+                    .await
+                    .map_err(|failure| (failure, true))
+            }
+            _ => Ok(Self::plain(wrap_tcp(tcp))),
+        }
+    }
+
+    /// Wraps an existing socket, without TLS.
+    pub fn from_socket(socket: impl Socket + 'static) -> Self {
+        Self::plain(Box::new(socket))
+    }
+
+    fn plain(socket: Box<dyn Socket>) -> Self {
+        Self { socket, encrypted: false, server_end_point: None, require_auth: None }
+    }
+
+    async fn encrypt(
+        mut socket: Box<dyn Socket>,
+        host: &str,
+        connector: TlsConnector,
+        transport: Transport,
+        direct: bool,
+    ) -> Result<Self, Failure> {
+        if !direct {
+            let mut out = bytes::BytesMut::new();
+            frontend::ssl_request(&mut out);
+            socket.write_all(&out).await?;
+            if socket.read_u8().await? != b'S' {
+                return match transport {
+                    Transport::Encrypted => Err(Failure::connection(
+                        "the server does not offer TLS, which sslmode asks for",
+                    )),
+                    _ => Ok(Self::plain(socket)),
+                };
+            }
+        }
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|e| Failure::connection(format!("TLS to {host}: {e}")))?;
+        let stream = connector
+            .connect(name, socket)
+            .await
+            .map_err(|e| Failure::connection(format!("TLS: {e}{}", tls_hint(&e))))?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let server_end_point = certificate.and_then(chain::server_end_point);
+        Ok(Self { socket: Box::new(stream), encrypted: true, server_end_point, require_auth: None })
+    }
+
+    /// Drops the connection, even if the server is still sending.
+    pub fn close(&mut self) {
+        self.socket = Box::new(tokio::io::empty());
+    }
+}
+
+/// Returns a hint on how to fix a TLS error whose own message gives none.
+fn tls_hint(error: &io::Error) -> &'static str {
+    let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
+    match tls_error {
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
+            " (the server's certificate leads to no authority that is trusted: name its \
+             authority, or the certificate, in sslrootcert)"
+        }
+        Some(rustls::Error::AlertReceived(
+            rustls::AlertDescription::HandshakeFailure | rustls::AlertDescription::ProtocolVersion,
+        )) => {
+            " (untorn speaks TLS 1.3, and 1.2 with ECDHE, to servers whose key is RSA from 2048 \
+             bits on, ECDSA P-256 or P-384, or Ed25519)"
+        }
+        _ => "",
+    }
+}
+
+/// Enables TCP keepalives, so that a peer that disappears silently is detected.
+fn with_keepalive(socket: TcpStream) -> io::Result<TcpStream> {
+    socket.set_nodelay(true)?;
+    let options = socket2::SockRef::from(&socket);
+    options
+        .set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(CONNECTION_DEAD_AFTER / 2))?;
+    #[cfg(target_os = "linux")]
+    options.set_tcp_user_timeout(Some(CONNECTION_DEAD_AFTER))?;
+    Ok(socket)
+}
+
+impl AsyncRead for Wire {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.socket).poll_read(cx, buf);
+        match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
+            Some(Err(refused)) => Poll::Ready(Err(refused)),
+            _ => read,
+        }
+    }
+}
+
+impl AsyncWrite for Wire {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+/// Provides the channel binding data to tokio-postgres.
+impl TlsStream for Wire {
+    fn channel_binding(&self) -> ChannelBinding {
+        self.server_end_point
+            .clone()
+            .map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+    }
+}

@@ -1,0 +1,127 @@
+//! Applies a batch of decisions to the server in groups, while deleting the staged records that are
+//! already durable there.
+
+use super::group::DecisionBatch;
+use crate::error::{ReplicaError, tablet_error};
+use crate::sessions::all_servers::Sessions;
+use crate::state::applied::DurableProgress;
+use crate::state::table_parts::{PartSwitch, part_switches};
+use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState};
+use std::pin::pin;
+use untorn_api::tablet::{ApplyBatch, TabletError};
+use untorn_core::coordinator::{Decided, Work};
+use untorn_store::store::Store;
+
+impl<S: Store> PostgresReplica<S> {
+    pub(crate) async fn apply_to(
+        &self,
+        server: &mut ServerState,
+        batch: ApplyBatch,
+    ) -> Result<(), TabletError> {
+        if !server.progress.started && server.session.is_none() {
+            // Opening a session reveals whether a first cut committed although its response was
+            // lost.
+            server.session = Some(self.take_sessions(server).await?);
+        }
+        if !server.progress.started {
+            return self.apply_before_first_cut(server, batch).await;
+        }
+        let ApplyBatch { through, mut work, .. } = batch;
+        self.apply_to_copies(server, &work).await?;
+        let mut parts = part_switches(&work);
+        work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
+        self.remove_applied(server, &mut work, &mut parts);
+        if work.is_empty() && parts.is_empty() {
+            return Ok(());
+        }
+        self.discard_skipped(server, &mut work);
+        let mut session = self.take_sessions(server).await?;
+        // A new session may have found a commit whose response was lost.
+        self.remove_applied(server, &mut work, &mut parts);
+        let batch = DecisionBatch { work: &work.into(), parts: &parts, through };
+        if let Err(error) = self.apply_and_clean_up(server, &mut session, batch).await? {
+            let tried = batch.attempted(server.progress.position);
+            return Err(self.handle_failure(server, session, &tried, error).await);
+        }
+        if !self.options.synchronous_commit {
+            let lsns = session.first().wal_positions().await;
+            let (flushed, written) =
+                lsns.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+            server.awaiting_cleanup.durable_at(
+                written,
+                DurableProgress { through, progress: server.progress.position },
+            );
+            server.awaiting_cleanup.flushed(flushed);
+        }
+        server.session = Some(session);
+        Ok(())
+    }
+
+    /// Applies decisions, and concurrently deletes some staged records of earlier ones. The inner
+    /// error is from applying the decisions.
+    pub(crate) async fn apply_and_clean_up(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        batch: DecisionBatch<'_>,
+    ) -> Result<Result<(), ReplicaError>, TabletError> {
+        let mut cleanup = match server.cleanup.take() {
+            Some(cleanup) => cleanup,
+            None => self.start_cleanup(server)?,
+        };
+        let (done, cleaned_up) = {
+            let mut groups = pin!(self.apply_groups(server, session, batch));
+            tokio::select! {
+                biased;
+                forgotten = &mut cleanup => (groups.await, Some(forgotten)),
+                done = &mut groups => (done, None),
+            }
+        };
+        match cleaned_up {
+            Some(cleaned_up) => server.cleaned_up = cleaned_up?.applied,
+            None => server.cleanup = Some(cleanup),
+        }
+        if server.awaiting_cleanup.len() > CLEANUP_BATCH_DECISIONS {
+            // The cleanup is falling behind, and the staged data would keep growing.
+            Self::wait_for_cleanup(server).await?;
+        }
+        Ok(done)
+    }
+
+    /// Removes the decisions and part switches that the server has already applied. They are resent
+    /// after a lost response, or after a crash of the staging store, so they are recorded as
+    /// applied here.
+    pub(crate) fn remove_applied(
+        &self,
+        server: &mut ServerState,
+        work: &mut Vec<Decided>,
+        parts: &mut Vec<PartSwitch>,
+    ) {
+        let (part_count, server_position) = (parts.len(), server.progress.position);
+        let applied = work.partition_point(|decided| decided.position <= server_position);
+        let applied: Vec<Decided> = work.drain(..applied).collect();
+        self.note_applied(server, &applied);
+        parts.retain(|part| part.position > server_position);
+        if parts.len() < part_count {
+            self.refresh_hidden_parts(server_position);
+            server.copies_applied_at = Some(server_position);
+        }
+    }
+
+    /// Replaces the commits of transactions that are to be skipped with discards.
+    pub(crate) fn discard_skipped(&self, server: &mut ServerState, work: &mut [Decided]) {
+        server.skipped.clear();
+        if server.to_skip.is_empty() {
+            return;
+        }
+        for Decided { position, work } in work {
+            if let Work::Commit { transaction, branches, .. } = work
+                && server.to_skip.contains(transaction)
+            {
+                let cause = "refused by the server, and skipped by an operator".to_owned();
+                server.skipped.push((*position, *transaction, cause));
+                *work = Work::Discard { branches: std::mem::take(branches) };
+            }
+        }
+    }
+}

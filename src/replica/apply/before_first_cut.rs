@@ -1,0 +1,61 @@
+//! Decisions that arrive before the first cut are applied in the staging store. `copies::first_cut`
+//! explains why.
+
+use crate::sessions::take_over::ProgressRow;
+use crate::state::{PostgresReplica, ServerState};
+use untorn_api::tablet::{ApplyBatch, TabletError, TabletLeader};
+use untorn_core::coordinator::{Decided, ReadPoint, Work};
+use untorn_store::store::Store;
+
+impl<S: Store> PostgresReplica<S> {
+    /// Applies decisions in the staging store, and makes the first cut once there is a safe point.
+    pub(super) async fn apply_before_first_cut(
+        &self,
+        server: &mut ServerState,
+        mut batch: ApplyBatch,
+    ) -> Result<(), TabletError> {
+        let (safe, received) = (batch.safe, self.staging.received());
+        let source_progress = self.source_progress(&batch.work);
+        let newest = batch.work.iter().filter_map(|Decided { work, .. }| match work {
+            Work::Commit { time, .. } => Some(*time),
+            Work::TableSwitch { .. }
+            | Work::Discard { .. }
+            | Work::Left { .. }
+            | Work::Local(_) => None,
+        });
+        let newest = newest.max();
+        self.large_transactions.on_applied(&batch.work);
+        if received < batch.through {
+            // If an earlier cut failed after this step, its decisions are resent.
+            batch.work.retain(|decided| decided.position > received);
+            server.cleaned_up =
+                self.staging.apply(ApplyBatch { follows: received, ..batch }).await?.applied;
+        }
+        let Some(safe) = safe else { return Ok(()) };
+        let to = self.staging.received();
+        let mut session = self.take_sessions(server).await?;
+        // Record this before the server commits, not after: if the response is lost or this process
+        // exits, this code does not run again. It has no visible effect until the server has
+        // committed.
+        let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
+        self.staging.mark_transferred(ReadPoint { position: to, time }).await?;
+        if let Err(error) = self
+            .first_cut((server.owner()?, server.progress), &mut session, to, &source_progress)
+            .await
+        {
+            return Err(match self.handle_failure(server, session, &[].into(), error).await {
+                // None of the log entries is the cause, and under load a search for the refused one
+                // would never end.
+                TabletError::Refused(problem) => TabletError::RefusedCopies(problem),
+                error => error,
+            });
+        }
+        server.session = Some(session);
+        server.progress = ProgressRow { started: true, position: to };
+        server.needs_sync = !self.options.synchronous_commit;
+        server.is_copying = self.staging.is_copying().await?;
+        self.refresh_hidden_parts(to);
+        server.copies_applied_at = Some(to);
+        Ok(())
+    }
+}

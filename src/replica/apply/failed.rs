@@ -1,0 +1,113 @@
+//! Turns a failure on the server into a retryable error, or into a report of the refused write.
+
+use crate::checks::remedy;
+use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal, tablet_error};
+use crate::sessions::all_servers::Sessions;
+use crate::state::{PostgresReplica, ServerState};
+use crate::tables::types::is_missing_label;
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::Decided;
+use untorn_pg_client::Failure;
+use untorn_store::store::Store;
+
+impl<S: Store> PostgresReplica<S> {
+    /// Converts the failure of a group to a tablet error, and rolls back any open server
+    /// transaction.
+    pub(super) async fn handle_failure(
+        &self,
+        server: &mut ServerState,
+        mut session: Sessions,
+        work: &Arc<[Decided]>,
+        error: ReplicaError,
+    ) -> TabletError {
+        let mut refused_copy = None;
+        let (error, server_failure) = match error {
+            ReplicaError::Tablet(error) => (error, None),
+            ReplicaError::Copy(copy) => {
+                let RefusedCopy { shape, failure, values } = *copy;
+                refused_copy = Some((shape, values));
+                (tablet_error(&failure, session.label(), session.role()), Some(failure))
+            }
+            // The next session reads the current position and owner.
+            ReplicaError::ProgressMoved => {
+                return TabletError::Indeterminate(
+                    format!("{}: its progress is not where it was", session.label()).into(),
+                );
+            }
+            ReplicaError::Server(StatementError { failure, .. }) => {
+                (tablet_error(&failure, session.label(), session.role()), Some(failure))
+            }
+        };
+        self.clear_table_cache();
+        if session.roll_back().await.is_err() {
+            return error;
+        }
+        let result = match (error, server_failure, refused_copy) {
+            (_, Some(failure), _) if !is_refusal(&failure) => {
+                self.describe_server_error(&mut session, &failure).await
+            }
+            (TabletError::Refused(problem), Some(failure), Some((info, values))) => {
+                let message =
+                    format!("a copy of table {} cannot be shown: {}", info.quoted, problem.message);
+                let problem = problem.with_message(message);
+                let session = session.current_session();
+                let advised = match is_missing_label(&failure) {
+                    true => {
+                        session
+                            .advise_labels(problem.clone().with_table(&info.schema.name), values)
+                            .await
+                    }
+                    false => {
+                        remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
+                    }
+                };
+                TabletError::Refused(advised.unwrap_or(problem))
+            }
+            // This includes runs that could not even be prepared: a row that one of their
+            // transactions needs may have been deleted.
+            (error @ TabletError::Refused(_), ..) => {
+                Box::pin(self.find_refused_write(server, &mut session, work, error)).await
+            }
+            (error, ..) => error,
+        };
+        if session.roll_back().await.is_ok() {
+            server.session = Some(session);
+        }
+        // Any tables that were created in the meantime have been rolled back.
+        self.clear_table_cache();
+        result
+    }
+
+    /// Describes an error that no row caused, adding the lock holders or the missing privileges.
+    async fn describe_server_error(
+        &self,
+        session: &mut Sessions,
+        failure: &Failure,
+    ) -> TabletError {
+        let mut failure = failure.clone();
+        if failure.code == "55P03"
+            && let Ok(holders) = session.lock_holders().await
+        {
+            failure.message = format!("{}; {holders}", failure.message);
+        }
+        let error = tablet_error(&failure, session.label(), session.role());
+        let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine)
+        else {
+            return error;
+        };
+        // The error does not name the table's schema.
+        let tables: Vec<String> = self
+            .staging
+            .known_schemas()
+            .await
+            .into_iter()
+            .flatten()
+            .map(|schema| schema.name)
+            .collect();
+        TabletError::Refused(
+            remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables)
+                .await,
+        )
+    }
+}

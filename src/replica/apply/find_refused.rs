@@ -1,0 +1,326 @@
+//! Finds the row that a server refuses. The failed decisions are retried one transaction at a time,
+//! and the refused transaction's keys are then bisected. Each attempt runs under a savepoint, and
+//! none is committed.
+
+use super::group::{Group, GroupCommit};
+use super::run::Preparation;
+use crate::checks::remedy;
+use crate::error::{
+    NO_ROW, ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, tablet_error,
+};
+use crate::rows::changes::{Changes, ColumnarRows};
+use crate::rows::coalesce::KeyWriters;
+use crate::rows::narrow_columns;
+use crate::sessions::all_servers::Sessions;
+use crate::state::{PostgresReplica, RefusedTransaction, ServerState};
+use crate::statements::change::PutMode;
+use crate::tables::types::is_missing_label;
+use std::ops::Range;
+use std::sync::Arc;
+use untorn_api::tablet::{RefusedWrite, TabletError};
+use untorn_core::coordinator::{Decided, Work};
+use untorn_core::problem::{Details, Kind, Problem, command};
+use untorn_core::record::{SourceTabletId, TableId, TransactionId};
+use untorn_store::engine::Cursor;
+use untorn_store::store::Store;
+
+/// A stream's part of a table.
+type TablePart = (TableId, SourceTabletId);
+
+/// A row that the server refuses.
+struct RefusedRow {
+    /// Empty if no single row is refused.
+    key: String,
+    refusal: StatementError,
+    /// Includes the table and the remedy, if they are known.
+    advice: Problem,
+    /// If a row is missing: the table part whose copy would supply it.
+    missing_from: Option<TablePart>,
+}
+
+impl RefusedRow {
+    fn problem(&self, transaction: TransactionId) -> Problem {
+        let (Self { key, refusal: StatementError { failure, statement }, advice, .. }, id) =
+            (self, transaction.to_string());
+        let skip = command("skip", &id);
+        let row = if key.is_empty() { String::new() } else { format!(", row {key}") };
+        let summary = format!("it refuses transaction {id}{row}: {}", failure.message);
+        let details = Details { transaction: Some(id), ..advice.clone().into_details() };
+        if failure.code == SHARED_TRUNCATE {
+            let problem =
+                Problem::from(Details { kind: Kind::SharedTruncate, message: summary, ..details });
+            return problem
+                .with_remedy("skip it, and copy the table again")
+                .with_command(skip)
+                .with_recopy(&failure.origin.table);
+        }
+        let message =
+            format!("{summary} (SQLSTATE {}), in the statement {statement}", failure.code);
+        let problem = Problem::from(Details { message, ..details });
+        match (&advice.remedy, &advice.sql) {
+            (Some(remedy), Some(_)) => {
+                problem.with_remedy(format!("`{skip}` would give the transaction up, but {remedy}"))
+            }
+            (remedy, _) => {
+                let fix = remedy.as_deref().unwrap_or("fix the cause");
+                problem
+                    .with_remedy(format!(
+                        "{fix} (`untorn retry` tries at once), or give the transaction up"
+                    ))
+                    .with_command(skip)
+            }
+        }
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Finds the refused write among the decisions that the server has not applied, and applies
+    /// those at earlier log positions. Returns `batch_error`, the error of all decisions together,
+    /// if there is no more specific one.
+    pub(crate) async fn find_refused_write(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        batch_error: TabletError,
+    ) -> TabletError {
+        let from = work.partition_point(|decided| decided.position <= server.progress.position);
+        let found = match self.first_refused(session, work, from).await {
+            Ok(found) => found,
+            Err(ReplicaError::Tablet(error)) => return error,
+            Err(ReplicaError::Server(refusal)) => {
+                return tablet_error(&refusal.failure, session.label(), session.role());
+            }
+            Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return batch_error,
+        };
+        let Some((index, refused, missing_from)) = found else { return batch_error };
+        // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports
+        // that.
+        let before = work.partition_point(|decided| {
+            work.get(index).is_some_and(|at| decided.position < at.position)
+        });
+        let _ = self.apply_before(server, session, work, from..before).await;
+        if let Some((table, stream)) = missing_from {
+            return TabletError::MissingRow { stream, table, key: refused.key };
+        }
+        server.refused = Some(RefusedTransaction { index, work: Arc::clone(work) });
+        TabletError::RefusedWrite(Box::new(refused))
+    }
+
+    async fn apply_before(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        range: Range<usize>,
+    ) -> Result<(), ReplicaError> {
+        let before = work.get(range.clone()).unwrap_or_default();
+        let Some(last) = before.last() else { return Ok(()) };
+        let to = last.position;
+        let group = Group {
+            work,
+            at: Cursor::at(range.start),
+            end: range.end,
+            next_end: None,
+            written: None,
+        };
+        session.roll_back().await?;
+        let done = self
+            .commit_group(session, group, None, GroupCommit::new(server, to, &[])?, PutMode::Merge)
+            .await;
+        self.retry_with_replace(session, group, GroupCommit::new(server, to, &[])?, done).await?;
+        server.progress.position = to;
+        server.needs_sync = !self.options.synchronous_commit;
+        self.note_applied(server, before);
+        Ok(())
+    }
+
+    async fn first_refused(
+        &self,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        from: usize,
+    ) -> Result<Option<(usize, RefusedWrite, Option<TablePart>)>, ReplicaError> {
+        session.run_on_all("BEGIN").await?;
+        session.first().set_up_workers().await?;
+        for index in from..work.len() {
+            let Some(Decided { position, work: Work::Commit { transaction, .. } }) =
+                work.get(index)
+            else {
+                continue;
+            };
+            session.run_on_all("SAVEPOINT whole").await?;
+            let Some((run, refusal)) = self.try_transaction(session, work, index).await? else {
+                session.run_on_all("RELEASE whole").await?;
+                continue;
+            };
+            session.run_on_all("ROLLBACK TO whole").await?;
+            let found = self.find_key(session, work, index, run).await?;
+            let advice = session.label().problem(Kind::RowRefused, "");
+            let row = found.unwrap_or(RefusedRow {
+                key: String::new(),
+                refusal,
+                advice,
+                missing_from: None,
+            });
+            let (problem, RefusedRow { key, missing_from, .. }) = (row.problem(*transaction), row);
+            let refused =
+                RefusedWrite { transaction: *transaction, position: *position, key, problem };
+            return Ok(Some((index, refused, missing_from)));
+        }
+        Ok(None)
+    }
+
+    /// Writes one transaction to the server. If it is refused, returns the refused run's cursor and
+    /// key count, and the error.
+    async fn try_transaction(
+        &self,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        index: usize,
+    ) -> Result<Option<((Cursor, usize), StatementError)>, ReplicaError> {
+        let (mut at, mut writers) = (Cursor::at(index), KeyWriters::default());
+        while at.decision == index {
+            let (changes, next, next_writers) =
+                self.run_at(session, work, at, index, writers, None).await?;
+            let keys = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
+            if let Some(refusal) = session.try_changes(changes).await? {
+                return Ok(Some(((at, keys), refusal)));
+            }
+            (at, writers) = (next, next_writers);
+        }
+        Ok(None)
+    }
+
+    /// Writes the keys of a refused run to the server in order, halving the batch size until a
+    /// single key is refused.
+    async fn find_key(
+        &self,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        index: usize,
+        (at, keys): (Cursor, usize),
+    ) -> Result<Option<RefusedRow>, ReplicaError> {
+        let (mut from, mut batch_size) = (0, keys.div_ceil(2));
+        while from < keys {
+            let range = from..from + batch_size;
+            let (changes, ..) =
+                self.run_at(session, work, at, index, KeyWriters::default(), Some(range)).await?;
+            let (first, values) =
+                (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
+            let widening_sql = if batch_size == 1 {
+                narrow_columns::widening_sql(&changes)
+            } else {
+                String::new()
+            };
+            let table = changes
+                .first_changed()
+                .map(|table| (Arc::clone(&table.info), changes.stream_of(table)));
+            session.run_on_all("SAVEPOINT few").await?;
+            match session.try_changes(changes).await? {
+                None => {
+                    session.run_on_all("RELEASE few").await?;
+                    from += batch_size;
+                }
+                Some(refusal) if batch_size == 1 => {
+                    session.run_on_all("ROLLBACK TO few").await?;
+                    let (failure, mut missing_from) = (&refusal.failure, None);
+                    let mut advice = session.label().problem(Kind::RowRefused, "");
+                    if let Some((info, stream)) = table {
+                        advice = remedy::advise(
+                            &mut session.current_session().sql,
+                            advice,
+                            failure,
+                            &info,
+                        )
+                        .await?;
+                        // A trigger that suppressed the row would also suppress it in a copy.
+                        let copy_would_help = failure.code == NO_ROW && !info.may_suppress_rows;
+                        missing_from = stream
+                            .filter(|_| copy_would_help)
+                            .map(|stream| (info.schema.table, stream));
+                    }
+                    if let Some(values) = values.filter(|_| is_missing_label(failure)) {
+                        advice = session.current_session().advise_labels(advice, values).await?;
+                    }
+                    if narrow_columns::TOO_NARROW.contains(&&*failure.code)
+                        && !widening_sql.is_empty()
+                    {
+                        advice = advice
+                            .with_remedy("the source has more room for the value")
+                            .with_sql(widening_sql);
+                    }
+                    return Ok(first.map(|key| RefusedRow { key, refusal, advice, missing_from }));
+                }
+                Some(_) => {
+                    session.run_on_all("ROLLBACK TO few").await?;
+                    batch_size = batch_size.div_ceil(2);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn run_at(
+        &self,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        at: Cursor,
+        index: usize,
+        writers: KeyWriters,
+        only: Option<Range<usize>>,
+    ) -> Result<(Changes, Cursor, KeyWriters), ReplicaError> {
+        loop {
+            match self.build_run(work, at, index + 1, writers.clone(), only.clone()).await? {
+                Preparation::Ready(run) => return Ok((run.changes, run.next, run.writers)),
+                Preparation::UnknownTables(tables) => {
+                    self.look_up_tables(session, &tables, self.options.missing).await?
+                }
+            }
+        }
+    }
+}
+
+impl Sessions {
+    /// Writes a run to the server and checks deferred constraints. Returns the error if a row is
+    /// refused.
+    async fn try_changes(
+        &mut self,
+        changes: Changes,
+    ) -> Result<Option<StatementError>, ReplicaError> {
+        let refused = match self.apply_changes(changes, PutMode::Replace).await {
+            Ok(()) => {
+                let checked = self.run_on_all("SET CONSTRAINTS ALL IMMEDIATE").await;
+                checked.err().map(|failure| StatementError { failure, statement: "COMMIT".into() })
+            }
+            Err(refusal) => Some(refusal),
+        };
+        match refused {
+            Some(refusal) if !is_refusal(&refusal.failure) => Err(refusal.into()),
+            refused => Ok(refused),
+        }
+    }
+}
+
+/// Returns the types and values of a single-row run.
+fn typed_values(changes: &Changes) -> (Vec<String>, Vec<String>) {
+    let rows = changes
+        .tables
+        .iter()
+        .chain(&changes.row_by_row)
+        .flat_map(|table| table.puts.iter().chain(&table.patches));
+    let values_of = |rows: &ColumnarRows| {
+        let cells = rows
+            .column_indexes()
+            .zip(&rows.texts)
+            .filter_map(|(index, texts)| Some((index, texts.get(0)?.to_vec())));
+        let typed = |(index, text): (usize, Vec<u8>)| {
+            (rows.info.columns[index].1.clone(), String::from_utf8(text))
+        };
+        cells
+            .map(typed)
+            .filter_map(|(type_name, text)| Some((type_name, text.ok()?)))
+            .collect::<Vec<_>>()
+    };
+    rows.flat_map(values_of).unzip()
+}

@@ -1,0 +1,383 @@
+//! Applies decisions to the server: a group of complete source transactions becomes one server
+//! transaction.
+//!
+//! A group is sent in runs of bounded size. While the server executes one run, the next is read and
+//! prepared on the storage thread.
+
+use super::run::{Preparation, PreparedRun};
+use crate::error::ReplicaError;
+use crate::rows::coalesce::KeyWriters;
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::take_over::{Owner, ProgressRow};
+use crate::state::group_size::GroupSize;
+use crate::state::large_transactions::{EarlyWrites, WrittenPrefix};
+use crate::state::table_parts::PartSwitch;
+use crate::state::{PostgresReplica, ServerState};
+use crate::statements::change::PutMode;
+use futures::future::OptionFuture;
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::Decided;
+use untorn_core::record::{LogPosition, TransactionId};
+use untorn_pg_client::Failure;
+use untorn_store::engine::Cursor;
+use untorn_store::store::Store;
+
+impl<S: Store> PostgresReplica<S> {
+    /// Applies a group as one server transaction, which advances the server to `to`. `ready` is the
+    /// group's first run, if it is already prepared. Returns the number of changed rows, and the
+    /// first run of the next group, which was prepared in the meantime.
+    pub(crate) async fn commit_group(
+        &self,
+        session: &mut Sessions,
+        Group { work, at, end, next_end, written }: Group<'_>,
+        mut ready: Option<PreparedRun>,
+        commit: GroupCommit,
+        put_mode: PutMode,
+    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+        if written.is_none() && session.have_triggers_changed().await? {
+            // Tables with triggers are written differently.
+            self.clear_table_cache();
+            ready = None;
+        }
+        let mut rows = 0;
+        let mut run = match ready {
+            Some(run) => run,
+            None => self.prepare_run(session, work, at, end, KeyWriters::default()).await?,
+        };
+        let GroupCommit { owner, from: progress, to, parts, skipped } = commit;
+        let source_progress = self.source_progress(work.get(at.decision..end).unwrap_or_default());
+        if !session.begin(&owner, progress, to, &source_progress).await? {
+            session.roll_back().await?;
+            return Err(ReplicaError::ProgressMoved);
+        }
+        if let Some(written) = written {
+            self.note_written_tables(session, written).await?;
+        }
+        let ahead = loop {
+            let PreparedRun { changes, next, writers } = run;
+            rows += changes.row_count();
+            if next.decision >= end {
+                let next_end = next_end.map(|next_end| {
+                    self.build_run(work, Cursor::at(end), next_end, KeyWriters::default(), None)
+                });
+                let (changed, ahead) = tokio::join!(
+                    session.apply_changes(changes, put_mode),
+                    OptionFuture::from(next_end)
+                );
+                changed?;
+                break match ahead {
+                    Some(Ok(Preparation::Ready(run))) => Some(run),
+                    // Its missing table information, or its error, is handled when the next group
+                    // starts.
+                    Some(Ok(Preparation::UnknownTables(_)) | Err(_)) | None => None,
+                };
+            }
+            let retry_writers = writers.clone();
+            let (changed, built) = tokio::join!(
+                session.apply_changes(changes, put_mode),
+                self.build_run(work, next, end, writers, None)
+            );
+            changed?;
+            run = match built? {
+                Preparation::Ready(run) => run,
+                Preparation::UnknownTables(tables) => {
+                    self.look_up_tables(session, &tables, self.options.missing).await?;
+                    self.prepare_run(session, work, next, end, retry_writers).await?
+                }
+            };
+        };
+        if let Some(written) = written.filter(|written| written.follows_other_streams) {
+            written.refuse_shared(session).await?;
+        }
+        self.swap_in_copies(session, parts, put_mode).await?;
+        for (position, transaction, cause) in skipped {
+            let position = i64::try_from(position.0).unwrap_or(i64::MAX);
+            let note =
+                "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
+            session.first().execute(note, &[&position, &transaction.to_string(), &cause]).await?;
+        }
+        session.commit(&owner, to).await?;
+        Ok((rows, ahead))
+    }
+
+    /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.
+    pub(crate) async fn retry_with_replace(
+        &self,
+        session: &mut Sessions,
+        group: Group<'_>,
+        commit: GroupCommit,
+        result: Result<(u64, Option<PreparedRun>), ReplicaError>,
+    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+        let failure = match &result {
+            Err(ReplicaError::Server(refusal)) => Some(&refusal.failure),
+            Err(ReplicaError::Copy(copy)) => Some(&copy.failure),
+            _ => None,
+        };
+        if !failure.is_some_and(is_unique_violation) {
+            return result;
+        }
+        session.roll_back().await?;
+        self.clear_table_cache();
+        // Boxed, so that this rare path does not enlarge every caller's future.
+        Box::pin(self.commit_group(session, group, None, commit, PutMode::Replace)).await
+    }
+
+    /// Applies decisions in groups. The groups before a failure stay applied.
+    pub(crate) async fn apply_groups(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        mut batch: DecisionBatch<'_>,
+    ) -> Result<(), ReplicaError> {
+        let (mut from, mut ready, mut next_end) = (0, None, None);
+        loop {
+            // The run that was prepared ahead assumes this end.
+            let planned = next_end
+                .take()
+                .unwrap_or_else(|| batch.group_end(from, batch.parts, server.group_size));
+            let end = self.large_transactions.group_end(batch.work, from, planned);
+            let next = batch.next_group(from, end, server.group_size);
+            let ready_now = ready.take().filter(|_| end == planned);
+            let (rows, ahead) = self.apply_group(server, session, &next, ready_now).await?;
+            server.group_size.learn(end - from, rows);
+            let has_changed = self.note_group(server, session, &next).await?;
+            (ready, next_end) = (ahead.filter(|_| !has_changed), next.group.next_end);
+            (from, batch.parts) = (end, next.later);
+            if from >= batch.work.len() && batch.parts.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Applies a group: all of it, or the remainder if an early session has already written its
+    /// beginning.
+    async fn apply_group(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        next: &NextGroup<'_>,
+        ready: Option<PreparedRun>,
+    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+        let NextGroup { group, to, switches, .. } = *next;
+        let is_without_copies = switches.is_empty() && !server.is_copying;
+        let done = match self.take_early_writes(is_without_copies, group.decisions()).await {
+            None => {
+                self.commit_group(
+                    session,
+                    group,
+                    ready,
+                    GroupCommit::new(server, to, switches)?,
+                    PutMode::Merge,
+                )
+                .await
+            }
+            Some(early) => self.finish_early_group(server, session, next, early).await,
+        };
+        self.retry_with_replace(session, group, GroupCommit::new(server, to, switches)?, done).await
+    }
+
+    async fn finish_early_group(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        next: &NextGroup<'_>,
+        EarlyWrites { session: mut early, written }: EarlyWrites,
+    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+        let NextGroup { group, to, switches, .. } = *next;
+        let rest = Group {
+            at: group.at.skipping(written.branch, written.last_chunk),
+            written: Some(&written),
+            ..group
+        };
+        match self
+            .commit_group(
+                &mut early,
+                rest,
+                None,
+                GroupCommit::new(server, to, switches)?,
+                PutMode::Merge,
+            )
+            .await
+        {
+            // Retry as if nothing had been written. The progress row shows whether the early
+            // transaction really did not commit.
+            Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
+                self.clear_table_cache();
+                self.commit_group(
+                    session,
+                    group,
+                    None,
+                    GroupCommit::new(server, to, switches)?,
+                    PutMode::Merge,
+                )
+                .await
+            }
+            // The early session may hold locks for a while. Reopening the owner's session
+            // terminates it.
+            Err(ReplicaError::Server(_)) => Err(ReplicaError::ProgressMoved),
+            done => {
+                session.first().clear_caches();
+                done
+            }
+        }
+    }
+
+    /// Records that the server has applied a group. Returns whether that may have changed the
+    /// cached table information.
+    async fn note_group(
+        &self,
+        server: &mut ServerState,
+        session: &mut Sessions,
+        &NextGroup { group, to, switches, .. }: &NextGroup<'_>,
+    ) -> Result<bool, ReplicaError> {
+        server.progress = ProgressRow { started: true, position: to };
+        server.needs_sync = !self.options.synchronous_commit;
+        let mut has_changed = false;
+        if !switches.is_empty() {
+            self.refresh_hidden_parts(to);
+            self.large_transactions.clear();
+            if self.incomplete.note_visible_copies(switches) {
+                self.clear_table_cache();
+                has_changed = true;
+            }
+            if !self.incomplete.emptied().is_empty() {
+                self.incomplete.refresh_emptied(&self.staging, session).await??;
+                self.clear_table_cache();
+                has_changed = true;
+            }
+            // The staged rows of these copies are no longer needed.
+            server.copies_applied_at = Some(to);
+        }
+        server.remove_recorded_skips(to);
+        self.note_applied(server, group.decisions());
+        // If this fails, the next session reads them.
+        self.incomplete.refresh_overlaps(session).await?;
+        Ok(has_changed)
+    }
+}
+
+/// Decisions that are to be applied.
+#[derive(Clone, Copy)]
+pub(crate) struct DecisionBatch<'a> {
+    pub(crate) work: &'a Arc<[Decided]>,
+    /// The part switches among these decisions that have not been applied yet.
+    pub(crate) parts: &'a [PartSwitch],
+    /// The position that the batch advances the server to.
+    pub(crate) through: LogPosition,
+}
+
+impl<'a> DecisionBatch<'a> {
+    /// Returns the group of the decisions `from..end`, with the part switches that take effect with
+    /// it.
+    fn next_group(&self, from: usize, end: usize, size: GroupSize) -> NextGroup<'a> {
+        let &Self { work, parts, through } = self;
+        // A part switch takes effect with the last group before it.
+        let at = parts.first().map(|part| part.position);
+        let at = at.filter(|at| work.get(end).is_none_or(|next| next.position > *at));
+        let (switches, later) =
+            parts.split_at(at.map_or(0, |at| parts.partition_point(|part| part.position <= at)));
+        let to = match at {
+            _ if end == work.len() && later.is_empty() => through,
+            Some(at) => at,
+            None => work.get(end.saturating_sub(1)).map_or(through, |decided| decided.position),
+        };
+        // Which parts are hidden after a switch is not known in advance, so no run is prepared
+        // ahead.
+        let next_end =
+            (end < work.len() && switches.is_empty()).then(|| self.group_end(end, later, size));
+        NextGroup {
+            group: Group { work, at: Cursor::at(from), end, next_end, written: None },
+            to,
+            switches,
+            later,
+        }
+    }
+
+    /// Returns the decisions that may have caused a failure. Those after a pending part switch are
+    /// examined only once it is applied.
+    pub(crate) fn attempted(&self, applied: LogPosition) -> Arc<[Decided]> {
+        let next = self.parts.iter().find(|part| part.position > applied);
+        let end = next.map_or(self.work.len(), |part| {
+            self.work.partition_point(|d| d.position <= part.position)
+        });
+        if end < self.work.len() { self.work[..end].into() } else { Arc::clone(self.work) }
+    }
+
+    /// Returns the end of the group that starts at `from`. It never extends past the next part
+    /// switch.
+    fn group_end(&self, from: usize, parts: &[PartSwitch], size: GroupSize) -> usize {
+        let end = size.end(self.work, from);
+        let before = |part: &PartSwitch| {
+            self.work.partition_point(|decided| decided.position <= part.position)
+        };
+        parts.first().map_or(end, |part| end.min(before(part)))
+    }
+}
+
+/// Decisions that become one server transaction.
+#[derive(Clone, Copy)]
+pub(crate) struct Group<'a> {
+    pub(crate) work: &'a Arc<[Decided]>,
+    pub(crate) at: Cursor,
+    /// The index of the first decision after the group.
+    pub(crate) end: usize,
+    /// The end of the following group, if there is one.
+    pub(crate) next_end: Option<usize>,
+    /// The beginning of the group that the session's open transaction has already written.
+    pub(crate) written: Option<&'a WrittenPrefix>,
+}
+
+impl Group<'_> {
+    fn decisions(&self) -> &[Decided] {
+        self.work.get(self.at.decision..self.end).unwrap_or_default()
+    }
+}
+
+/// A group with its target position and its part switches.
+#[derive(Clone, Copy)]
+struct NextGroup<'a> {
+    group: Group<'a>,
+    /// The position that the group advances the server to.
+    to: LogPosition,
+    /// The part switches that take effect with the group. `later` has the remaining ones.
+    switches: &'a [PartSwitch],
+    later: &'a [PartSwitch],
+}
+
+/// What a group's transaction commits in addition to its rows.
+pub(crate) struct GroupCommit {
+    pub(crate) owner: Owner,
+    /// The server's current progress.
+    pub(crate) from: ProgressRow,
+    /// The position that the group advances the server to.
+    pub(crate) to: LogPosition,
+    /// The part switches that take effect with the group.
+    pub(crate) parts: Vec<PartSwitch>,
+    /// The skips to record, as in [`ServerState`].
+    pub(crate) skipped: Vec<(LogPosition, TransactionId, String)>,
+}
+
+impl GroupCommit {
+    pub(crate) fn new(
+        server: &ServerState,
+        to: LogPosition,
+        parts: &[PartSwitch],
+    ) -> Result<Self, TabletError> {
+        let skipped =
+            server.skipped.iter().filter(|(position, ..)| *position <= to).cloned().collect();
+        Ok(Self {
+            owner: server.owner()?,
+            from: server.progress,
+            to,
+            parts: parts.to_vec(),
+            skipped,
+        })
+    }
+}
+
+/// Whether a unique or exclusion constraint was violated, perhaps only because the conflicting row
+/// has not been updated yet.
+fn is_unique_violation(failure: &Failure) -> bool {
+    matches!(failure.code.as_str(), "23505" | "23P01")
+}

@@ -1,0 +1,126 @@
+//! Reads and prepares a run of staged writes, on the storage thread.
+
+use crate::error::ReplicaError;
+use crate::limits::REPLICA_RUN_BYTES;
+use crate::rows::changes::Changes;
+use crate::rows::coalesce::{KeyWriters, NetEffect, RunError};
+use crate::sessions::all_servers::Sessions;
+use crate::state::PostgresReplica;
+use crate::state::table_parts::TableParts;
+use crate::tables::info::TableCache;
+use std::ops::Range;
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::{Decided, Work};
+use untorn_core::record::TableId;
+use untorn_store::engine::{Cursor, StagedWrites};
+use untorn_store::store::Store;
+
+/// A prepared run, and the start of the next one.
+pub(crate) struct PreparedRun {
+    pub(crate) changes: Changes,
+    pub(crate) next: Cursor,
+    pub(crate) writers: KeyWriters,
+}
+
+/// The result of preparing a run.
+pub(crate) enum Preparation {
+    Ready(PreparedRun),
+    /// These tables must be looked up first. Then the same run is prepared again.
+    UnknownTables(UncachedTables),
+}
+
+/// Whether a decision's transaction wrote to this tablet through several streams.
+fn has_several_streams(decided: &Decided) -> bool {
+    match &decided.work {
+        Work::Commit { branches, .. } => branches
+            .iter()
+            .any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream)),
+        Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {
+            false
+        }
+    }
+}
+
+/// The tables and schema versions that must be looked up on the server.
+pub(crate) type UncachedTables = Vec<(TableId, u32)>;
+
+/// Converts staged writes to changes; see [`NetEffect::from_writes`] and
+/// [`Changes::from_net_effect`].
+pub(crate) fn build_run(
+    staged: &[StagedWrites<'_>],
+    cache: &TableCache,
+    several_and_hidden: (impl Fn(usize) -> bool, &TableParts),
+    writers: &mut KeyWriters,
+    only: Option<&Range<usize>>,
+) -> Result<Result<Changes, UncachedTables>, TabletError> {
+    let changes =
+        NetEffect::from_writes(staged, cache, several_and_hidden, writers).and_then(|net| {
+            let unknown = net.unknown_tables(cache)?;
+            if unknown.is_empty() {
+                Changes::from_net_effect(&net, cache, only)
+            } else {
+                Err(RunError::UnknownTables(unknown))
+            }
+        });
+    match changes {
+        Ok(changes) => Ok(Ok(changes)),
+        Err(RunError::UnknownTables(tables)) => Ok(Err(tables)),
+        Err(RunError::Tablet(error)) => Err(error),
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Reads and prepares the run at a cursor.
+    pub(crate) async fn build_run(
+        &self,
+        work: &Arc<[Decided]>,
+        at: Cursor,
+        end: usize,
+        writers: KeyWriters,
+        only: Option<Range<usize>>,
+    ) -> Result<Preparation, TabletError> {
+        let cache = Arc::clone(&self.table_cache());
+        // A row that is executed individually takes much more memory than its stored size.
+        let max_bytes = if cache.values().any(|info| info.is_order_sensitive) {
+            REPLICA_RUN_BYTES / 8
+        } else {
+            REPLICA_RUN_BYTES
+        };
+        let decisions = Arc::clone(work);
+        let hidden = self.incomplete.hidden();
+        let build_run = move |staged: &[StagedWrites<'_>]| {
+            let mut writers = writers;
+            let is_multi_stream =
+                |decision: usize| decisions.get(decision).is_some_and(has_several_streams);
+            let changes =
+                build_run(staged, &cache, (is_multi_stream, &hidden), &mut writers, only.as_ref())?;
+            Ok(changes.map(|changes| (changes, writers)))
+        };
+        let (built, next) =
+            self.staging.read_staged(Arc::clone(work), at, end, max_bytes, build_run).await?;
+        Ok(match built {
+            Ok((changes, writers)) => Preparation::Ready(PreparedRun { changes, next, writers }),
+            Err(unknown) => Preparation::UnknownTables(unknown),
+        })
+    }
+
+    /// Prepares a run, looking up the tables that it needs.
+    pub(crate) async fn prepare_run(
+        &self,
+        session: &mut Sessions,
+        work: &Arc<[Decided]>,
+        at: Cursor,
+        end: usize,
+        writers: KeyWriters,
+    ) -> Result<PreparedRun, ReplicaError> {
+        loop {
+            match self.build_run(work, at, end, writers.clone(), None).await? {
+                Preparation::Ready(run) => return Ok(run),
+                Preparation::UnknownTables(tables) => {
+                    self.look_up_tables(session, &tables, self.options.missing).await?
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Records in the progress row up to where each source server is visible, so that a client with
+//! access only to the replica can tell up to which position of each source server it is complete.
+//!
+//! Under `release = "ordered"`, a transaction is decided only after everything that ended before it
+//! in its stream, and a branch is identified by the end of its commit or PREPARE record. The last
+//! visible branch of each stream therefore gives the position, without querying the source.
+
+use crate::state::{PostgresReplica, StreamNames};
+use std::collections::BTreeMap;
+use untorn_core::coordinator::{Decided, Work};
+use untorn_core::record::SourceTabletId;
+use untorn_store::store::Store;
+
+impl<S: Store> PostgresReplica<S> {
+    /// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
+    pub(crate) fn source_progress(&self, work: &[Decided]) -> String {
+        let names = self.stream_names.lock();
+        source_progress(&names, work)
+    }
+}
+
+fn source_progress(names: &StreamNames, work: &[Decided]) -> String {
+    let mut ends: BTreeMap<SourceTabletId, u64> = BTreeMap::new();
+    if !names.is_empty() {
+        let commits = work.iter().filter(|decided| matches!(decided.work, Work::Commit { .. }));
+        for branch in commits.flat_map(|decided| decided.work.branches()) {
+            let end = ends.entry(branch.stream).or_default();
+            *end = (*end).max(branch.opened.term);
+        }
+    }
+    let lsn = |end: u64| format!("{:X}/{:X}", end >> 32, end & 0xFFFF_FFFF);
+    let advanced = ends
+        .into_iter()
+        .filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));
+    serde_json::Value::Object(advanced.collect()).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use untorn_core::record::{BranchId, HybridTime, LogPosition, OpId, TransactionId};
+
+    #[test]
+    fn the_last_committed_branch_of_each_stream_counts() {
+        let decided = |branches: &[(u32, u64)], commit: bool| {
+            let branch = |&(stream, end)| BranchId {
+                stream: SourceTabletId(stream),
+                opened: OpId::new(end, 1),
+            };
+            let branches = branches.iter().map(branch).collect();
+            let (transaction, time) = (TransactionId(1), HybridTime::MIN);
+            let work = if commit {
+                Work::Commit { transaction, time, branches, tablets: Vec::new() }
+            } else {
+                Work::Discard { branches }
+            };
+            Decided { position: LogPosition(1), work }
+        };
+        let work = [
+            decided(&[(0, 0x1_0000_00FF), (1, 7)], true),
+            decided(&[(0, 9)], true),
+            decided(&[(1, 99)], false),
+            decided(&[(2, 5)], true),
+        ];
+        let names: StreamNames =
+            [(SourceTabletId(0), "a".to_owned()), (SourceTabletId(1), "b".to_owned())].into();
+        assert_eq!(source_progress(&names, &work), r#"{"a":"1/FF","b":"0/7"}"#);
+        assert_eq!(source_progress(&StreamNames::new(), &work), "{}");
+    }
+}

@@ -1,0 +1,54 @@
+//! The additional checks of `untorn check --connect` on a Citus coordinator.
+
+use crate::sessions::citus::is_distributed;
+use crate::tables::names::quoted;
+use untorn_core::record::TableSchema;
+use untorn_pg_client::{Failure, Sql, citus_version};
+
+/// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its
+/// workers.
+const MISSING_WORKER_GRANT: &str = "
+    SELECT pg_catalog.format('SELECT run_command_on_workers(%L);',
+               pg_catalog.format('GRANT SET ON PARAMETER session_replication_role TO %I', current_user))
+    FROM pg_catalog.run_command_on_workers($$SELECT has_parameter_privilege('session_replication_role', 'SET')$$)
+    WHERE result = 'f' LIMIT 1";
+
+/// Returns the findings, each as: whether it is an error, its text, and the SQL that fixes it.
+pub(super) async fn findings(
+    sql: &mut Sql,
+    tables: &[TableSchema],
+    has_several_servers: bool,
+) -> Result<Vec<(bool, String, String)>, Failure> {
+    let mut found = Vec::new();
+    if citus_version(sql).await?.is_none() {
+        return Ok(found);
+    }
+    if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
+        found.push((
+            true,
+            "the role may not set session_replication_role at the Citus workers".to_owned(),
+            grant,
+        ));
+    }
+    for table in tables
+        .iter()
+        .filter(|table| has_several_servers || table.columns.iter().all(|column| !column.key))
+    {
+        let name = quoted(&table.name);
+        if is_distributed(sql, &name).await? {
+            let cause = match has_several_servers {
+                true => {
+                    "Citus cannot prepare a transaction that writes to it; make this the only \
+                     replica server"
+                }
+                false => "it has no key, so its first UPDATE or DELETE stops replication",
+            };
+            found.push((
+                has_several_servers,
+                format!("table {name} is distributed: {cause}"),
+                String::new(),
+            ));
+        }
+    }
+    Ok(found)
+}

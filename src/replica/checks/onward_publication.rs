@@ -1,0 +1,65 @@
+//! Cascading replication: a publication on the replica may forbid the changes that untorn applies.
+
+use untorn_core::record::TableSchema;
+use untorn_pg_client::{Failure, Sql};
+
+/// The SQLSTATEs for a published table with an insufficient replica identity: it has none, or the
+/// publication's column list or row filter does not fit it.
+const REPLICA_IDENTITY_ERRORS: [&str; 2] = ["55000", "42P10"];
+
+/// Returns the SQL that allows a statement which a publication on the server has forbidden.
+pub(crate) async fn remedy(
+    sql: &mut Sql,
+    failure: &Failure,
+    quoted: &str,
+) -> Result<Option<String>, Failure> {
+    if !REPLICA_IDENTITY_ERRORS.contains(&&*failure.code)
+        || failure.origin.routine != "CheckCmdReplicaIdentity"
+    {
+        return Ok(None);
+    }
+    // With a column list, REPLICA IDENTITY FULL would require even more columns.
+    let has_column_list = "SELECT FROM pg_catalog.pg_publication_rel WHERE prrelid = pg_catalog.to_regclass($1) \
+         AND prattrs IS NOT NULL";
+    Ok(sql
+        .query(has_column_list, &[&quoted])
+        .await?
+        .is_empty()
+        .then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
+}
+
+/// Checks whether a publication on the server forbids changes to a table. Returns whether that is
+/// an error, its text, and the SQL that fixes it. Changes nothing, and does not abort the open
+/// transaction.
+pub(crate) async fn check(
+    sql: &mut Sql,
+    table: &TableSchema,
+    quoted: &str,
+    relation: &str,
+) -> Result<Option<(bool, String, String)>, Failure> {
+    // Rows of a table without a key are only inserted and deleted.
+    let has_key = table.columns.iter().any(|column| column.key);
+    let column = table
+        .columns
+        .first()
+        .map(|column| untorn_pg_client::quote(&column.name))
+        .unwrap_or_default();
+    let change = if has_key {
+        format!("UPDATE {relation} AS t SET {column} = t.{column}")
+    } else {
+        format!("DELETE FROM {relation}")
+    };
+    // The server checks its publications when it starts a statement, even under EXPLAIN.
+    let planned = sql.text(&format!("SAVEPOINT planned; EXPLAIN {change}")).await;
+    sql.text("ROLLBACK TO planned").await?;
+    let Err(failure) = planned else { return Ok(None) };
+    if !REPLICA_IDENTITY_ERRORS.contains(&&*failure.code) {
+        return Ok(None);
+    }
+    let condition = if has_key { "" } else { ", if the source deletes or updates any" };
+    let text = format!(
+        "a publication here refuses changes of rows of table {quoted}{condition}: {}",
+        failure.message
+    );
+    Ok(Some((has_key, text, remedy(sql, &failure, quoted).await?.unwrap_or_default())))
+}

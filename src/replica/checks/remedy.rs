@@ -1,0 +1,172 @@
+//! Remedies for rows that a replica server has refused. The source accepted them, so a constraint
+//! that refuses them on the replica does not exist on the source, or does not apply to them there.
+
+use super::onward_publication;
+use crate::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW};
+use crate::tables::catalog::read_table;
+use crate::tables::find::mismatched_types;
+use crate::tables::info::TableInfo;
+use crate::tables::names::{alter_type, quoted};
+use std::collections::BTreeSet;
+use untorn_core::problem::{Details, Kind, Problem};
+use untorn_pg_client::{Failure, Sql, literal, quote};
+
+/// Looks up a constraint or unique index by table and name, or the one on a partitioned table that
+/// it is inherited from. Returns the statement that drops it, and its columns.
+const CONSTRAINT: &str = "
+    WITH RECURSIVE up(constraint_oid, index_oid, depth) AS (
+        SELECT (SELECT oid FROM pg_catalog.pg_constraint WHERE conrelid = $1::text::regclass AND conname = $2),
+               (SELECT indexrelid FROM pg_catalog.pg_index JOIN pg_catalog.pg_class c ON c.oid = indexrelid
+                WHERE indrelid = $1::text::regclass AND relname = $2), 0
+        UNION ALL
+        SELECT parent.oid, h.inhparent, depth + 1 FROM up
+        LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
+        LEFT JOIN pg_catalog.pg_constraint parent ON parent.oid = k.conparentid OR k.contype = 'c' AND parent.conname = k.conname
+            AND parent.conrelid IN (SELECT inhparent FROM pg_catalog.pg_inherits WHERE inhrelid = k.conrelid)
+        LEFT JOIN pg_catalog.pg_inherits h ON h.inhrelid = index_oid
+        WHERE parent.oid IS NOT NULL OR h.inhparent IS NOT NULL)
+    SELECT CASE WHEN k.oid IS NOT NULL THEN pg_catalog.format('ALTER TABLE %I.%I DROP CONSTRAINT %I', n.nspname, c.relname, k.conname)
+                ELSE pg_catalog.format('DROP INDEX %I.%I', n.nspname, c.relname) END
+           || CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND conindid = index_oid)
+                   THEN ' CASCADE;' ELSE ';' END,
+           ARRAY(SELECT attname::text FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute ON attrelid = i.indrelid
+                 WHERE i.indexrelid = index_oid AND attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
+    FROM up LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
+    JOIN pg_catalog.pg_class c ON c.oid = coalesce(k.conrelid, index_oid) JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+    ORDER BY depth DESC LIMIT 1";
+
+/// Adds a remedy to `problem`, derived from the error and the catalog. The session must not be in a
+/// failed transaction.
+pub(crate) async fn advise(
+    sql: &mut Sql,
+    problem: Problem,
+    failure: &Failure,
+    info: &TableInfo,
+) -> Result<Problem, Failure> {
+    let (problem, table, origin) =
+        (problem.with_table(&info.schema.name), &info.quoted, &failure.origin);
+    if let Some(fix) = onward_publication::remedy(sql, failure, table).await? {
+        return Ok(problem.with_remedy("a publication of this server's asks for it").with_sql(fix));
+    }
+    if let Some(constrained) = failure.table().filter(|_| !origin.constraint.is_empty())
+        && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
+    {
+        let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>(1).into_iter().collect();
+        let key: BTreeSet<&str> =
+            info.key.iter().map(|&index| &*info.schema.columns[index].name).collect();
+        return Ok(match &*failure.code {
+            "23505" if info.may_suppress_rows => problem.with_remedy(
+                "a trigger or rule here may have given the row another key, or another table",
+            ),
+            "23505" if columns == key && !key.is_empty() => problem.with_remedy(
+                "another source server has a row with the same key, or had one before it was \
+                 removed: delete one of the two at its source, or the old one here",
+            ),
+            "23505" => problem
+                .with_remedy(
+                    "that is not the source's key (any more): drop it, unless the other row is \
+                     wrong",
+                )
+                .with_sql(row.get::<_, &str>(0)),
+            _ => problem
+                .with_remedy("the source has accepted the row, so drop the constraint here")
+                .with_sql(row.get::<_, &str>(0)),
+        });
+    }
+    Ok(match &*failure.code {
+        "23502" if !origin.column.is_empty() => {
+            let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
+            let fix =
+                format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(&origin.column));
+            problem.with_remedy("the source has no value for that column").with_sql(fix)
+        }
+        "23514" if info.partitioned && origin.constraint.is_empty() => {
+            let partition = quoted(&format!("{}_default", info.schema.name));
+            let fix = format!("CREATE TABLE {partition} PARTITION OF {table} DEFAULT;");
+            problem.with_remedy("none of its partitions takes the row").with_sql(fix)
+        }
+        "23514" if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
+            let fix =
+                format!("ALTER TABLE {} DETACH PARTITION {table};", quoted(&info.ancestors[0]));
+            problem
+                .with_remedy("it is a partition with other bounds at the source, or none")
+                .with_sql(fix)
+        }
+        "22P02" if origin.routine == "record_in" => problem.with_remedy(
+            "a composite type has other attributes here; `untorn check --connect` prints the \
+             ALTER TYPE that it needs",
+        ),
+        "22P05" => problem.with_remedy(
+            "the encoding of this database lacks a character; one with ENCODING 'UTF8' has all",
+        ),
+        code if code.starts_with("22") => {
+            let replica_table = read_table(sql, table).await?;
+            let alter = |(name, replica_type, source_type): (String, String, String)| {
+                alter_type(table, (&name, &replica_type), &quote(&source_type))
+            };
+            let fixes: Vec<String> = replica_table
+                .iter()
+                .flat_map(|held| mismatched_types(&info.schema, held))
+                .map(alter)
+                .collect();
+            if fixes.is_empty() {
+                return Ok(problem);
+            }
+            let problem =
+                Problem::from(Details { kind: Kind::ColumnType, ..problem.into_details() });
+            problem
+                .with_remedy("the source has sent it for a column of another type")
+                .with_sql(fixes.join("\n"))
+        }
+        DISTRIBUTED_WITHOUT_KEY => {
+            problem.with_sql(format!("SELECT undistribute_table({});", literal(table)))
+        }
+        NO_ROW => problem.with_remedy("put the row back"),
+        _ => problem,
+    })
+}
+
+/// Returns the problem for a table that already has rows before its first copy.
+pub(crate) async fn not_empty(
+    sql: &mut Sql,
+    quoted: &str,
+    relation: &str,
+) -> Result<Problem, Failure> {
+    let referenced = "SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND confrelid = \
+         pg_catalog.to_regclass($1)";
+    let fix = match sql.query(referenced, &[&quoted]).await?.is_empty() {
+        true => format!("TRUNCATE {relation};"),
+        // The server refuses to truncate a table that a foreign key references.
+        false => format!(
+            "BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {relation}; COMMIT;"
+        ),
+    };
+    let message =
+        format!("table {quoted} holds rows already, and the initial copy brings all of them");
+    Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
+}
+
+/// Adds to a privilege problem the statements that grant what the role lacks on these tables, their
+/// schemas, and the schemas of their types.
+pub(crate) async fn advise_grants(sql: &mut Sql, problem: Problem, tables: &[String]) -> Problem {
+    let query = "
+        WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
+                   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                   WHERE n.nspname || '.' || c.relname = ANY ($1::text[]))
+        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user), name
+        FROM pg_catalog.pg_namespace n, pg_catalog.unnest($1::text[]) name
+        WHERE pg_catalog.starts_with(name, nspname || '.') AND NOT pg_catalog.has_schema_privilege(n.oid, 'USAGE')
+        UNION SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %s TO %I;', typnamespace::regnamespace, current_user), nspname || '.' || relname
+        FROM t JOIN pg_catalog.pg_attribute ON attrelid = t.oid JOIN pg_catalog.pg_type y ON y.oid = atttypid
+        WHERE NOT pg_catalog.has_schema_privilege(typnamespace, 'USAGE') AND typnamespace <> schema
+        UNION SELECT pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I;', nspname, relname, current_user), nspname || '.' || relname
+        FROM t, pg_catalog.unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) p WHERE NOT pg_catalog.has_table_privilege(t.oid, p)
+        ORDER BY 1";
+    let rows = sql.query(query, &[&tables]).await.unwrap_or_default();
+    let mut grants: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    grants.dedup();
+    match rows.first() {
+        Some(row) => problem.with_table(row.get::<_, &str>(1)).with_sql(grants.join("\n")),
+        None => problem,
+    }
+}

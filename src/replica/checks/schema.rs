@@ -1,0 +1,336 @@
+//! Checks that the servers' tables have the sources' current columns and preserve their values,
+//! even while nothing is being written.
+
+use super::remedy::advise_grants;
+use crate::sessions::take_over::RESET;
+use crate::state::PostgresReplica;
+use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
+use crate::tables::find::{Lineage, MissingPolicy, TableLookupError, find};
+use crate::tables::layout::Layout;
+use crate::tables::names::{alter_type, quoted};
+use async_trait::async_trait;
+use std::collections::BTreeSet;
+use std::slice;
+use std::sync::Arc;
+use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, TableProblems};
+use untorn_core::definition::column_types::ColumnTypes;
+use untorn_core::definition::{ColumnDefinition, TableDefinition};
+use untorn_core::problem::{Kind, Problem, Server, command};
+use untorn_core::record::TableSchema;
+use untorn_pg_client::quote;
+use untorn_store::store::Store;
+
+/// All pairs of a partitioned table on any source and one of its partitions.
+type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
+
+#[async_trait]
+impl<S: Store> ReplicaSchema for PostgresReplica<S> {
+    async fn refresh(&self) -> Result<bool, Problem> {
+        // Only reopening the applier's session reveals whether the server still has what was
+        // applied.
+        if let Ok(mut server) = self.server.try_lock() {
+            server.session.take_if(|session| !session.are_alive());
+            if server.progress.started && server.session.is_none() {
+                return Err(Problem::new(
+                    Kind::ReplicaUnavailable,
+                    "the connection to the replica was lost",
+                ));
+            }
+        }
+        let mut has_changed = false;
+        for catalog in self.catalogs.lock().await.iter_mut() {
+            has_changed |= catalog.refresh().await.map_err(|failure| catalog.problem(&failure))?;
+        }
+        Ok(has_changed)
+    }
+
+    async fn compare(
+        &self,
+        tables: &[ExpectedTable<'_>],
+    ) -> Result<Vec<SchemaComparison>, Problem> {
+        let columns = tables.iter().flat_map(|table| &table.definition.columns);
+        let types = columns.filter_map(|defined| {
+            Some((defined.column.type_name.clone(), defined.create_type.clone()?))
+        });
+        self.create_types.lock().extend(types);
+        let (mut catalogs, mut results) = (self.catalogs.lock().await, Vec::new());
+        let partitions: Partitions<'_> = tables
+            .iter()
+            .filter_map(|table| {
+                Some((&*table.definition.partition.as_ref()?.parent, &*table.definition.name))
+            })
+            .collect();
+        for table in tables {
+            let columns = table.definition.logged_columns().cloned().collect();
+            let schema = TableSchema {
+                table: table.id,
+                name: table.definition.name.clone(),
+                version: 1,
+                columns,
+            };
+            let mut result = SchemaComparison::Same;
+            // A table that is placed on no server is reported by its copy.
+            for &server in
+                self.servers.sharding(&schema).iter().flat_map(|sharding| sharding.servers())
+            {
+                match self.compare_at(&mut catalogs[server], table, &schema, &partitions).await? {
+                    SchemaComparison::Same => {}
+                    _ if matches!(result, SchemaComparison::NeedsCopy(_)) => {}
+                    other => result = other,
+                }
+            }
+            results.push(result);
+        }
+        Ok(results)
+    }
+
+    async fn save_layouts(&self) -> Result<(), Problem> {
+        for catalog in self.catalogs.lock().await.iter_mut() {
+            catalog.save_layouts().await.map_err(|failure| catalog.problem(&failure))?;
+        }
+        Ok(())
+    }
+
+    async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem> {
+        let mut catalogs = self.catalogs.lock().await;
+        let Some(catalog) = catalogs.iter_mut().find(|catalog| catalog.tables.contains_key(table))
+        else {
+            return Ok(None);
+        };
+        let name = quoted(table);
+        let dependents = "SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
+            AND refobjid = pg_catalog.to_regclass($1) AND deptype = 'n' AND NOT EXISTS (
+                SELECT FROM pg_catalog.pg_depend o WHERE (o.classid, o.objid, o.refobjid) = (d.classid, d.objid, d.refobjid)
+                    AND o.deptype <> 'n')";
+        let found = async {
+            let mut sql = catalog.take_session().await?;
+            let found = sql.query(dependents, &[&name]).await?;
+            catalog.sql = Some(sql);
+            Ok(found)
+        };
+        let (with, cascade) =
+            match found.await.map_err(|failure| catalog.problem(&failure))?.is_empty() {
+                true => ("", ""),
+                false => (", with the views and foreign keys that depend on it", " CASCADE"),
+            };
+        let message = format!(
+            "table {name} was dropped or renamed at the source, and still has its old rows here"
+        );
+        let remedy = format!("keep it with `{}`, or drop it{with}", command("skip --table", table));
+        let problem = catalog.target.label().problem(Kind::TableDropped, message).with_table(table);
+        Ok(Some(problem.with_remedy(remedy).with_sql(format!("DROP TABLE {name}{cascade};"))))
+    }
+
+    fn overlaps(&self) -> Arc<TableProblems> {
+        self.incomplete.overlaps()
+    }
+
+    fn reset_sql(&self) -> Vec<(String, String)> {
+        self.servers.targets().map(|target| (target.name().to_owned(), RESET.to_owned())).collect()
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    async fn compare_at(
+        &self,
+        catalog: &mut CatalogWatch,
+        table: &ExpectedTable<'_>,
+        schema: &TableSchema,
+        partitions: &Partitions<'_>,
+    ) -> Result<SchemaComparison, Problem> {
+        let (definition, server) = (table.definition, catalog.target.label());
+        let replica_table = catalog.tables.get(&definition.name);
+        if let Some(replica_table) = replica_table {
+            let before = catalog.stored_layouts.get(&definition.name);
+            if before != Some(&replica_table.layout) {
+                catalog
+                    .changed_layouts
+                    .insert(definition.name.clone(), replica_table.layout.clone());
+            }
+            if let Some(cause) =
+                before.and_then(|before| recopy_reason(definition, before, &replica_table.layout))
+            {
+                return Ok(SchemaComparison::NeedsCopy(cause));
+            }
+            let parent = definition
+                .partition
+                .as_ref()
+                .and_then(|partition| catalog.tables.get(&partition.parent));
+            if let Some(problem) = rounding_problem(&server, definition, replica_table)
+                .or_else(|| detached_problem(&server, definition, replica_table, parent))
+                .or_else(|| attached_problem(&server, &definition.name, replica_table, partitions))
+            {
+                return Ok(SchemaComparison::Different(problem));
+            }
+        }
+        if replica_table.is_some_and(|replica_table| {
+            definition
+                .logged_columns()
+                .all(|column| replica_table.layout.types.contains_key(&column.name))
+        }) {
+            return Ok(SchemaComparison::Same);
+        }
+        if !table.is_copied {
+            return Ok(SchemaComparison::Unknown);
+        }
+        // Look the table up as the next write would: that reports what is missing, adds it, or
+        // finds the table under a new name.
+        let schemas =
+            self.staging.known_schemas().await.map_err(|error| error.problem(&server.name))?;
+        let create_types = self.create_types.lock().clone();
+        let lineage = Lineage::new(schema, &schemas, &create_types);
+        let missing = MissingPolicy { has_rows: true, ..self.options.missing };
+        let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
+        let found = find(&mut sql, schema, missing, &lineage).await;
+        let result = match found {
+            Ok(_) => SchemaComparison::Same,
+            Err(TableLookupError::Mismatch(problem)) => {
+                SchemaComparison::Different(problem.at(&server).with_table(&definition.name))
+            }
+            // A lock wait timed out, or a concurrent write has added the column.
+            Err(TableLookupError::Server(failure))
+                if ["55P03", "42701"].contains(&&*failure.code) =>
+            {
+                SchemaComparison::Unknown
+            }
+            Err(TableLookupError::Server(failure)) => {
+                let problem = catalog.problem(&failure).with_table(&definition.name);
+                SchemaComparison::Different(match problem.kind {
+                    Kind::ReplicaPrivilege => {
+                        advise_grants(&mut sql, problem, slice::from_ref(&definition.name)).await
+                    }
+                    _ => problem,
+                })
+            }
+        };
+        catalog.sql = Some(sql);
+        Ok(result)
+    }
+}
+
+/// Returns the reason why a table's rows cannot be trusted after it was altered on the replica, if
+/// any.
+fn recopy_reason(table: &TableDefinition, before: &Layout, now: &Layout) -> Option<&'static str> {
+    let is_retyped = |defined: &ColumnDefinition| {
+        now.types.get(&defined.column.name) != before.types.get(&defined.column.name)
+    };
+    if rounded_columns(table, &before.types).any(is_retyped) {
+        return Some("a column that may have rounded values has another type now");
+    }
+    let is_replaced =
+        table.logged_columns().any(|column| now.is_column_replaced(before, &column.name));
+    is_replaced.then_some("the replica's table, or a column of it, was replaced or rewritten")
+}
+
+/// Returns the source's columns whose values may be rounded by these types.
+fn rounded_columns<'a>(
+    table: &'a TableDefinition,
+    types: &'a ColumnTypes,
+) -> impl Iterator<Item = &'a ColumnDefinition> {
+    table.columns.iter().filter(|defined| {
+        types.get(&defined.column.name).is_some_and(|held| held.may_round(&defined.exact))
+    })
+}
+
+fn rounding_problem(
+    server: &Server,
+    table: &TableDefinition,
+    replica_table: &WatchedTable,
+) -> Option<Problem> {
+    let (mut columns, mut sql) = (Vec::new(), Vec::new());
+    // A partition has the columns of its parent.
+    let altered = table
+        .partition
+        .as_ref()
+        .filter(|_| replica_table.parent.is_some())
+        .map_or(&table.name, |partition| &partition.parent);
+    let altered = quoted(altered);
+    for ColumnDefinition { column, exact, .. } in
+        rounded_columns(table, &replica_table.layout.types)
+    {
+        let (name, replica_type, source_type) =
+            (quote(&column.name), &replica_table.layout.types.get(&column.name)?.sql, &exact.sql);
+        // The source qualifies every type name, while the replica omits schemas that are in its
+        // `search_path`.
+        if replica_type == source_type
+            || Some(&**replica_type) == source_type.strip_prefix("public.")
+        {
+            // The domain or composite type itself has to be changed.
+            columns.push(format!(
+                "type {replica_type} of column {name} of table {altered} is defined otherwise at \
+                 the source"
+            ));
+        } else {
+            columns.push(format!(
+                "column {name} of table {altered} is {replica_type} here and {source_type} at \
+                 the source"
+            ));
+            sql.push(alter_type(&altered, (&name, replica_type), source_type));
+        }
+    }
+    let problem = server
+        .problem(Kind::ColumnType, format!("{}, so values may be rounded", columns.join("; ")));
+    let problem = problem
+        .with_remedy(
+            "give it the source's type (drop views that use it first), and the table is copied \
+             again",
+        )
+        .with_sql(sql.join("\n"));
+    (!columns.is_empty()).then(|| problem.with_table(&table.name))
+}
+
+fn detached_problem(
+    server: &Server,
+    table: &TableDefinition,
+    replica_table: &WatchedTable,
+    parent: Option<&WatchedTable>,
+) -> Option<Problem> {
+    let partition = table.partition.as_ref().filter(|_| replica_table.parent.is_none())?;
+    let parent = parent.filter(|parent| parent.is_partitioned)?;
+    let (name, parent_name) = (quoted(&table.name), quoted(&partition.parent));
+    // A partition needs its parent's exact types and constraints, which a table created by untorn
+    // lacks.
+    let mut sql = Vec::new();
+    for (column, expected) in &parent.layout.types {
+        let (actual, column, expected) =
+            (replica_table.layout.types.get(column), quote(column), &expected.sql);
+        match actual {
+            Some(actual) if actual.sql == *expected => {}
+            Some(actual) => sql.push(alter_type(&name, (&column, &actual.sql), expected)),
+            None => sql.push(format!("ALTER TABLE {name} ADD COLUMN {column} {expected};")),
+        }
+    }
+    sql.extend(
+        parent.inherited.iter().map(|constraint| format!("ALTER TABLE {name} {constraint};")),
+    );
+    sql.push(format!("ALTER TABLE {parent_name} ATTACH PARTITION {name} {};", partition.bound));
+    let sql = sql.join("\n");
+    let message = format!(
+        "table {name} is a partition of {parent_name} at the source and not here, so \
+         {parent_name} lacks its rows"
+    );
+    Some(server.problem(Kind::PartitionDetached, message).with_table(&table.name).with_sql(sql))
+}
+
+/// Reports a table that is a partition only on the replica. A partitioned table that exists on no
+/// source is ignored.
+fn attached_problem(
+    server: &Server,
+    table: &str,
+    replica_table: &WatchedTable,
+    partitions: &Partitions<'_>,
+) -> Option<Problem> {
+    let parent = replica_table.parent.as_deref()?;
+    let is_at_source =
+        partitions.range((parent, "")..).next().is_some_and(|(found, _)| *found == parent);
+    if !is_at_source || partitions.contains(&(parent, table)) {
+        return None;
+    }
+    let (name, parent_name) = (quoted(table), quoted(parent));
+    let message = format!(
+        "table {name} is a partition of {parent_name} here and not at the source, so \
+         {parent_name} has too many rows"
+    );
+    let sql = format!("ALTER TABLE {parent_name} DETACH PARTITION {name};");
+    Some(server.problem(Kind::PartitionAttached, message).with_table(table).with_sql(sql))
+}

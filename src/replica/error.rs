@@ -1,0 +1,132 @@
+//! Errors of a replica server: their classification and their remedies.
+
+use crate::tables::info::TableInfo;
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_pg_client::{Failure, quote};
+
+/// PostgreSQL's SQLSTATE for "no data". untorn raises it itself when a required row is missing.
+pub(crate) const NO_ROW: &str = "02000";
+
+/// untorn's own SQLSTATE for a TRUNCATE of a table that several sources write to.
+pub(crate) const SHARED_TRUNCATE: &str = "UN002";
+
+/// untorn's own SQLSTATE for a table without a primary key that Citus has distributed.
+pub(crate) const DISTRIBUTED_WITHOUT_KEY: &str = "UN003";
+
+/// Whether the error is temporary or has to be fixed on the server. Such a statement is retried
+/// indefinitely.
+fn is_transient(code: &str) -> bool {
+    [
+        "", "25006", "55P03", "57P01", "57P02", "57P03", "28P01", "28000", "57014", "40001",
+        "40P01", "55006",
+    ]
+    .contains(&code)
+        || ["08", "53", "58", "XX"].iter().any(|class| code.starts_with(class))
+}
+
+/// Converts a server error to a problem, as far as that is possible without querying the server.
+pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem {
+    let Failure { code, message, origin } = failure;
+    let unavailable =
+        |what: &str| server.problem(Kind::ReplicaUnavailable, format!("{what}{message}"));
+    let with_sqlstate = format!("{message} (SQLSTATE {code})");
+    match code.as_str() {
+        "" => unavailable("no connection: "),
+        "25006" => unavailable("the server is read-only: "),
+        "53100" => unavailable("the server's disk is full: "),
+        "55P03" => unavailable("a session holds a lock that is needed: "),
+        "57P01" | "57P02" | "57P03" => unavailable("the server restarts: "),
+        "28P01" | "28000" => unavailable("the server rejected the login: ").with_remedy(
+            "check the user, the password in the URL, password_file or PGPASSFILE, and pg_hba.conf",
+        ),
+        "57014" | "40001" | "40P01" | "55006" => unavailable(""),
+        code if is_transient(code) => server.problem(Kind::ReplicaUnavailable, with_sqlstate),
+        "42501" if ["check_enable_rls", "ExecWithCheckOptions"].contains(&&*origin.routine) => {
+            server
+                .problem(Kind::ReplicaPrivilege, message)
+                .with_sql(format!("ALTER ROLE {} BYPASSRLS;", quote(role)))
+        }
+        "42501" => server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role)),
+        _ => server.problem(Kind::RowRefused, with_sqlstate),
+    }
+}
+
+/// Converts a server error to the error that the tablet returns.
+pub(crate) fn tablet_error(failure: &Failure, server: &Server, role: &str) -> TabletError {
+    let problem = problem(failure, server, role);
+    if is_transient(&failure.code) {
+        TabletError::Indeterminate(problem)
+    } else {
+        TabletError::Refused(problem)
+    }
+}
+
+/// Returns the SQL that grants the privileges a role needs on a replica server. Schemas other than
+/// `public` are covered by the code that examines the tables.
+#[must_use]
+pub fn grants(role: &str) -> String {
+    let role = quote(role);
+    format!(
+        "CREATE SCHEMA IF NOT EXISTS untorn;\nALTER SCHEMA untorn OWNER TO {role};\nGRANT ALL ON \
+         ALL TABLES IN SCHEMA untorn TO {role};\nGRANT SET ON PARAMETER session_replication_role \
+         TO {role};\nGRANT USAGE ON SCHEMA public TO {role};\nGRANT SELECT, INSERT, UPDATE, \
+         DELETE ON ALL TABLES IN SCHEMA public TO {role};\nGRANT USAGE ON ALL SEQUENCES IN \
+         SCHEMA public TO {role};\n-- the same for every other schema with replicated tables; \
+         untorn check --connect says what is missing then\n-- where tables have row security: \
+         ALTER ROLE {role} BYPASSRLS;"
+    )
+}
+
+/// A server error and the statement that caused it.
+#[derive(Debug, Clone)]
+pub struct StatementError {
+    pub failure: Failure,
+    pub statement: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct RefusedCopy {
+    pub(crate) shape: Arc<TableInfo>,
+    pub(crate) failure: Failure,
+    /// If an enum lacks a label: the types and values among which to look for it.
+    pub(crate) values: (Vec<String>, Vec<String>),
+}
+
+/// Why a group was not applied. The server transaction is then rolled back, or its outcome is
+/// unknown and the session is unusable.
+#[derive(Debug)]
+pub(crate) enum ReplicaError {
+    Tablet(TabletError),
+    /// The server rejected a statement.
+    Server(StatementError),
+    /// The server rejected rows of a copy. They belong to no transaction, so they cannot be
+    /// skipped.
+    Copy(Box<RefusedCopy>),
+    /// The progress row has an unexpected position or another owner.
+    ProgressMoved,
+}
+
+impl From<TabletError> for ReplicaError {
+    fn from(error: TabletError) -> Self {
+        Self::Tablet(error)
+    }
+}
+
+impl From<Failure> for ReplicaError {
+    fn from(failure: Failure) -> Self {
+        Self::Server(StatementError { failure, statement: String::new() })
+    }
+}
+
+impl From<StatementError> for ReplicaError {
+    fn from(refusal: StatementError) -> Self {
+        Self::Server(refusal)
+    }
+}
+
+/// Whether the server refused the data itself, so that the offending row should be searched for.
+pub(crate) fn is_refusal(failure: &Failure) -> bool {
+    !is_transient(&failure.code) && failure.code != "42501"
+}

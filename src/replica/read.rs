@@ -1,0 +1,225 @@
+//! Reads a table as it is currently visible on the servers: one transaction with one snapshot per
+//! server, streamed.
+
+use super::error::tablet_error;
+use super::sessions::citus;
+use super::state::PostgresReplica;
+use super::tables::catalog::read_relation_expr;
+use super::tables::names::quoted;
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use futures::future::try_join_all;
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::time::{Duration, Instant};
+use tokio_postgres::CopyOutStream;
+use untorn_api::tablet::{TabletError, TabletSnapshot, VersionedRow};
+use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
+use untorn_pg_client::{Sql, citus_version, copy_text, key_condition, quote, settings};
+use untorn_store::limits::READ_WAIT_MS;
+use untorn_store::store::Store;
+
+/// The number of rows per page, which may be slightly exceeded.
+const PAGE_ROWS: usize = 500;
+/// The delay before retrying servers that were in the middle of a joint commit. They commit within
+/// milliseconds.
+const RETRY_DELAY: Duration = Duration::from_millis(3);
+
+/// A snapshot of one table on one server.
+struct ServerSnapshot {
+    sql: Sql,
+    label: untorn_core::problem::Server,
+    role: String,
+    schema: TableSchema,
+    position: LogPosition,
+    select: String,
+    /// The stream of rows, once it has started. `partial` is an incomplete line from it.
+    copy: Option<Pin<Box<CopyOutStream>>>,
+    partial: BytesMut,
+    is_finished: bool,
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Takes a snapshot of a table once the server has reached a log position.
+    pub(super) async fn snapshot_table(
+        &self,
+        schema: TableSchema,
+        at: LogPosition,
+        keys: Option<&[Key]>,
+    ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
+        let mut visible = self.visible.subscribe();
+        let waited = tokio::time::timeout(
+            Duration::from_millis(READ_WAIT_MS),
+            visible.wait_for(|shown| *shown >= at),
+        );
+        let position = match waited.await {
+            Ok(Ok(position)) => *position,
+            _ => {
+                return Err(TabletError::Indeterminate(
+                    format!(
+                        "{}: it has applied the log up to {} and {at} was waited for; status \
+                         says why",
+                        self.servers.label(),
+                        *self.visible.borrow()
+                    )
+                    .into(),
+                ));
+            }
+        };
+        let sharding = self.servers.sharding(&schema)?;
+        let columns: Vec<String> =
+            schema.columns.iter().map(|column| quote(&column.name)).collect();
+        let key = schema.columns.iter().zip(&columns).filter(|(column, _)| column.key);
+        let key: Vec<String> = key.map(|(_, quoted)| quoted.clone()).collect();
+        let order =
+            if key.is_empty() { String::new() } else { format!(" ORDER BY {}", key.join(", ")) };
+        let filter =
+            keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
+        let (columns, table) = (columns.join(", "), quoted(&schema.name));
+        let (mut per_server, mut lock_session) = (Vec::new(), None);
+        for target in
+            sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server))
+        {
+            let (label, role) = (target.label(), target.user().to_owned());
+            let failed = |failure| tablet_error(&failure, &label, &role);
+            // Use the same text form as on the source.
+            let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
+            if keys.is_some() {
+                let compared = schema
+                    .columns
+                    .iter()
+                    .filter(|column| column.key)
+                    .map(|column| &column.name[..]);
+                settings::add_operator_schemas(&mut sql, &table, &compared.collect::<Vec<_>>())
+                    .await
+                    .map_err(failed)?;
+            }
+            if citus_version(&mut sql).await.map_err(failed)?.is_some() {
+                citus::block_commits(lock_session.insert(target.sql().await.map_err(failed)?))
+                    .await
+                    .map_err(failed)?;
+            }
+            let relation = read_relation_expr(&mut sql, &table).await.map_err(failed)?;
+            let select = format!("SELECT {columns} FROM {relation}{filter}{order}");
+            let (schema, copy, partial) = (schema.clone(), None, BytesMut::new());
+            per_server.push(ServerSnapshot {
+                sql,
+                label,
+                role,
+                schema,
+                position,
+                select,
+                copy,
+                partial,
+                is_finished: false,
+            });
+        }
+        let deadline = Instant::now() + Duration::from_millis(READ_WAIT_MS);
+        loop {
+            let positions = try_join_all(per_server.iter_mut().map(ServerSnapshot::begin)).await?;
+            if positions.windows(2).all(|pair| pair[0] == pair[1]) {
+                let mut snapshots = ServerSnapshots { per_server: per_server.into(), first: None };
+                if lock_session.is_some() {
+                    // Citus reads all shards before it sends the first row, so commits need not be
+                    // blocked after that.
+                    snapshots.first = Some(snapshots.next().await?);
+                }
+                return Ok(Box::new(snapshots));
+            }
+            // Only some servers had committed a joint commit, so their snapshots are inconsistent.
+            if Instant::now() > deadline {
+                return Err(TabletError::Indeterminate(
+                    format!(
+                        "{}: they commit releases too fast to read table {} at one moment",
+                        self.servers.label(),
+                        schema.name
+                    )
+                    .into(),
+                ));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+            try_join_all(per_server.iter_mut().map(ServerSnapshot::end)).await?;
+        }
+    }
+}
+
+/// A consistent snapshot of a table on all servers that store rows of it.
+struct ServerSnapshots {
+    per_server: VecDeque<ServerSnapshot>,
+    /// Rows that were read ahead.
+    first: Option<Vec<VersionedRow>>,
+}
+
+#[async_trait]
+impl TabletSnapshot for ServerSnapshots {
+    async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
+        if let Some(rows) = self.first.take() {
+            return Ok(rows);
+        }
+        while let Some(snapshot) = self.per_server.front_mut() {
+            match snapshot.next().await? {
+                rows if rows.is_empty() => self.per_server.pop_front(),
+                rows => return Ok(rows),
+            };
+        }
+        Ok(Vec::new())
+    }
+}
+
+impl ServerSnapshot {
+    /// Starts the snapshot and returns the log position that it contains.
+    async fn begin(&mut self) -> Result<Option<String>, TabletError> {
+        let begin =
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT position FROM untorn.progress";
+        self.sql
+            .text(begin)
+            .await
+            .map_err(|failure| tablet_error(&failure, &self.label, &self.role))
+    }
+
+    async fn end(&mut self) -> Result<(), TabletError> {
+        let result = self.sql.text("ROLLBACK").await;
+        result.map(|_| ()).map_err(|failure| tablet_error(&failure, &self.label, &self.role))
+    }
+
+    /// Returns the next rows, or none at the end. It uses COPY, because a `SQL_ASCII` database can
+    /// contain arbitrary bytes.
+    async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
+        let failed = |failure| tablet_error(&failure, &self.label, &self.role);
+        let copy = match &mut self.copy {
+            Some(copy) => copy,
+            none => {
+                let select = format!("COPY ({}) TO STDOUT", self.select);
+                none.insert(self.sql.copy_out(&select).await.map_err(failed)?)
+            }
+        };
+        let mut rows = Vec::new();
+        while rows.len() < PAGE_ROWS && !self.is_finished {
+            let fragment = self.sql.next_copy_data(copy).await.map_err(failed)?;
+            self.is_finished = fragment.is_none();
+            for line in copy_text::lines(&mut self.partial, fragment.unwrap_or_default()) {
+                rows.push(parse_row(&self.schema, self.position, &line)?);
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// Parses a row from a line of COPY output.
+fn parse_row(
+    schema: &TableSchema,
+    position: LogPosition,
+    line: &Bytes,
+) -> Result<VersionedRow, TabletError> {
+    let cells = copy_text::cells(line, schema.columns.len())
+        .map_err(|cause| TabletError::Indeterminate(cause.into()))?;
+    let key_cells = schema.columns.iter().zip(&cells).filter(|(column, _)| column.key);
+    let key = Key::from_columns(key_cells.map(|(_, cell)| match cell {
+        Cell::Text(text) => &text[..],
+        Cell::Null | Cell::Unchanged => &[],
+    }));
+    let row = Row { schema_version: schema.version, cells };
+    // The server stores neither commit times nor streams.
+    let (time, stream) = (HybridTime::MIN, SourceTabletId::default());
+    Ok(VersionedRow { key, row: Some(row), time, position, stream })
+}

@@ -1,0 +1,686 @@
+//! Pure code that reduces a run of writes to the last write of each key. The lost ordering is not
+//! observable, because the whole run becomes visible atomically.
+
+use crate::tables::info::{TableCache, TableInfo, newest};
+use indexmap::IndexMap;
+use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_api::tablet::TabletError;
+use untorn_core::record::{Key, SourceTabletId, TableId};
+use untorn_store::engine::StagedWrites;
+use untorn_store::format::{StoredOp, StoredWrite};
+
+/// A borrowed view of a stored row; see [`untorn_core::record::Row`].
+#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+pub struct RowRef<'a> {
+    /// The schema version.
+    pub version: u32,
+    #[serde(borrow)]
+    pub cells: Vec<CellRef<'a>>,
+}
+
+/// A cell; see [`untorn_core::record::Cell`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+pub enum CellRef<'a> {
+    Null,
+    Text(#[serde(borrow)] &'a [u8]),
+    Unchanged,
+}
+
+/// The net effect on one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RowEffect<'a> {
+    /// The new row, as its stored bytes.
+    Put(&'a [u8]),
+    /// The new row, with some cells taken from an earlier write in the run.
+    Merged(RowRef<'a>),
+    /// A partial update: the cells that are marked as unchanged keep their values.
+    Patch(RowRef<'a>),
+    /// The new row, whose unchanged cells are those that the server stored under another key before
+    /// the run.
+    Moved { row: RowRef<'a>, from: &'a [u8] },
+    /// The row is deleted.
+    Delete,
+}
+
+/// The net effect on one table.
+#[derive(Default)]
+pub struct TableEffect<'a> {
+    /// Whether all existing rows are deleted first.
+    pub truncated: bool,
+    /// The streams that wrote to the table.
+    pub streams: BTreeSet<SourceTabletId>,
+    /// The keys in arrival order, which is usually the order of the server's index.
+    pub keys: IndexMap<&'a [u8], RowEffect<'a>, FxBuildHasher>,
+    /// The ascending indexes in `keys` of the keys whose first write is an INSERT. They should not
+    /// exist on the server.
+    pub inserted: Vec<usize>,
+    /// A key that was inserted although an earlier write in the run had left a row under it.
+    pub overlap: Option<&'a [u8]>,
+    /// The rows to delete from a table without a key: the key derived from their content, and a row
+    /// with that content.
+    pub removed: Vec<(&'a [u8], &'a [u8])>,
+    /// The schema version with which each stream writes keyless rows.
+    versions: FxHashMap<SourceTabletId, u32>,
+}
+
+impl<'a> TableEffect<'a> {
+    /// Returns the effect of a single write.
+    fn from_write(
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+        cache: &TableCache,
+    ) -> Result<Self, RunError> {
+        let mut table = Self::default();
+        table.apply(stream, write, cache)?;
+        Ok(table)
+    }
+
+    /// Adds the next write of the run.
+    fn apply(
+        &mut self,
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+        cache: &TableCache,
+    ) -> Result<(), RunError> {
+        let key = write.key.0;
+        match write.op {
+            StoredOp::Put(row) => drop(self.keys.insert(key, RowEffect::Put(row.0))),
+            StoredOp::Insert(row) => match self.keys.insert_full(key, RowEffect::Put(row.0)) {
+                (index, None) => self.inserted.push(index),
+                (_, Some(RowEffect::Delete)) => {}
+                (_, Some(_)) => self.overlap = Some(key),
+            },
+            StoredOp::Delete => drop(self.keys.insert(key, RowEffect::Delete)),
+            StoredOp::Remove(row) => self.removed.push((key, row.0)),
+            StoredOp::Truncate => {
+                self.keys.clear();
+                self.inserted.clear();
+                self.removed.clear();
+                self.truncated = true;
+            }
+            StoredOp::Fill { row, from } => {
+                let from = from.map_or(key, |from| from.0);
+                self.apply_patch((stream, write.table), key, (row.0, from), cache)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a row whose unchanged cells come from an earlier write in the run, or else from the
+    /// server's row.
+    fn apply_patch(
+        &mut self,
+        (stream, table): (SourceTabletId, TableId),
+        key: &'a [u8],
+        (bytes, from): (&'a [u8], &'a [u8]),
+        cache: &TableCache,
+    ) -> Result<(), RunError> {
+        let mut new = decode_row(bytes)?;
+        let base = self.keys.get(from);
+        if base == Some(&RowEffect::Delete) || base.is_none() && self.truncated {
+            return match newest(cache, table) {
+                None => Err(RunError::UnknownTables(vec![(table, new.version)])),
+                Some(info) if info.may_lack_rows() => Ok(()),
+                Some(_) => Err(RunError::Tablet(TabletError::Refused(format!(
+                    "a write of stream {stream} to table {table} leaves cells unchanged, and the \
+                     row {:?} that they are to be taken from is gone",
+                    Key(bytes::Bytes::copy_from_slice(from))
+                ).into()))),
+            };
+        }
+        let effect = match base.cloned() {
+            Some(base) => {
+                if let Some(old) = base.resulting_row()? {
+                    fill(cache, table, &mut new, &old)?;
+                }
+                if from != key && matches!(base, RowEffect::Patch(_)) {
+                    RowEffect::Moved { row: new.clone(), from }.with(new)
+                } else {
+                    base.with(new)
+                }
+            }
+            None if from == key => RowEffect::Patch(new),
+            None => RowEffect::Moved { row: new, from },
+        };
+        self.keys.insert(key, effect);
+        Ok(())
+    }
+
+    /// Records the schema version with which a stream writes a keyless row. If the version has
+    /// changed, takes out and returns the effect accumulated so far.
+    fn change_version(
+        &mut self,
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+    ) -> Result<Option<Self>, RunError> {
+        let (StoredOp::Put(row) | StoredOp::Remove(row)) = write.op else { return Ok(None) };
+        if !Key::has_content(write.key.0) {
+            return Ok(None);
+        }
+        let current = decode_version(row.0)?;
+        if self.versions.insert(stream, current).is_none_or(|before| before == current) {
+            return Ok(None);
+        }
+        let altered = Self { versions: self.versions.clone(), ..Self::default() };
+        Ok(Some(std::mem::replace(self, altered)))
+    }
+
+    /// Whether the effect is exactly one put, under a key other than `key`.
+    fn is_put_of_other_key(&self, key: &[u8]) -> bool {
+        let put = self.keys.first().filter(|_| self.keys.len() == 1);
+        put.is_some_and(|(put, effect)| {
+            *put != key && matches!(effect, RowEffect::Put(_) | RowEffect::Moved { .. })
+        })
+    }
+
+    /// Cancels removals against rows that the same run adds. It does not matter which of several
+    /// identical rows is removed.
+    fn cancel_removed(&mut self) {
+        let mut added: FxHashMap<&[u8], Vec<&[u8]>> = FxHashMap::default();
+        let removed_contents: FxHashSet<&[u8]> =
+            self.removed.iter().map(|(content, _)| *content).collect();
+        for key in self.keys.keys().filter(|key| removed_contents.contains(Key::routing_part(key)))
+        {
+            added.entry(Key::routing_part(key)).or_default().push(key);
+        }
+        self.removed.retain(|(content, _)| match added.get_mut(content).and_then(Vec::pop) {
+            Some(key) => self.keys.swap_remove(key).is_none(),
+            None => true,
+        });
+    }
+}
+
+/// The net effect of a run of writes, by table.
+#[derive(Default)]
+pub struct NetEffect<'a> {
+    pub tables: BTreeMap<TableId, TableEffect<'a>>,
+    /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a
+    /// table is altered, the content of its rows is encoded differently.
+    pub before: Vec<(TableId, TableEffect<'a>)>,
+    /// Effects on tables whose triggers or rules observe each change: one per write, in order,
+    /// after everything else. An update that changes a key is one effect, which includes the delete
+    /// of the old key.
+    pub row_by_row: Vec<(TableId, TableEffect<'a>)>,
+}
+
+/// For the current multi-stream transaction: the keys that it has put and not deleted, each with
+/// the stream that put it. Its streams are processed one after another, and such a row has moved to
+/// that stream, so other streams' writes to the key are ignored.
+#[derive(Clone, Default, Debug)]
+pub struct KeyWriters {
+    decision: usize,
+    keys: FxHashMap<(TableId, Key), SourceTabletId>,
+}
+
+impl KeyWriters {
+    /// Starts a decision, discarding the keys of the previous one.
+    fn begin(&mut self, decision: usize) {
+        if self.decision != decision {
+            *self = Self { decision, keys: FxHashMap::default() };
+        }
+    }
+
+    /// Records a stream's write, and returns whether it takes effect.
+    fn record_write(&mut self, stream: SourceTabletId, write: &StoredWrite<'_>) -> bool {
+        let row_key = (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0)));
+        match write.op {
+            StoredOp::Delete if self.keys.get(&row_key).is_some_and(|by| *by != stream) => false,
+            StoredOp::Delete => {
+                self.keys.remove(&row_key);
+                true
+            }
+            StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. } => {
+                *self.keys.entry(row_key).or_insert(stream) == stream
+            }
+            StoredOp::Truncate | StoredOp::Remove(_) => true,
+        }
+    }
+}
+
+/// Why a run cannot be prepared.
+#[derive(Debug)]
+pub enum RunError {
+    /// These tables must be looked up first.
+    UnknownTables(Vec<(TableId, u32)>),
+    /// The run is corrupt, or contains an impossible write.
+    Tablet(TabletError),
+}
+
+fn corrupt(cause: impl std::fmt::Display) -> RunError {
+    RunError::Tablet(TabletError::Poisoned(format!("a staged row is damaged: {cause}")))
+}
+
+/// Decodes a stored row.
+pub fn decode_row(bytes: &[u8]) -> Result<RowRef<'_>, RunError> {
+    postcard::from_bytes(bytes).map_err(corrupt)
+}
+
+/// Fills a row's unchanged cells from an earlier row. Cells that the earlier row lacks too remain
+/// unchanged.
+fn fill<'a>(
+    cache: &TableCache,
+    table: TableId,
+    new: &mut RowRef<'a>,
+    old: &RowRef<'a>,
+) -> Result<(), RunError> {
+    let info_of = |version: u32| {
+        cache.get(&(table, version)).ok_or(RunError::UnknownTables(vec![(table, version)]))
+    };
+    let is_same_version = new.version == old.version;
+    let (new_info, old_info) = (info_of(new.version)?, info_of(old.version)?);
+    for (index, cell) in
+        new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged)
+    {
+        let from =
+            if is_same_version { Some(index) } else { same_column(new_info, index, old_info) };
+        if let Some(found) = from.and_then(|from| old.cells.get(from)) {
+            *cell = *found;
+        }
+    }
+    Ok(())
+}
+
+fn same_column(new: &TableInfo, index: usize, old: &TableInfo) -> Option<usize> {
+    let name = &new.schema.columns.get(index)?.name;
+    old.schema.columns.iter().position(|column| column.name == *name)
+}
+
+impl<'a> RowEffect<'a> {
+    /// The resulting row, if it is known completely or partially.
+    fn resulting_row(&self) -> Result<Option<RowRef<'a>>, RunError> {
+        Ok(match self {
+            Self::Put(bytes) => Some(decode_row(bytes)?),
+            Self::Merged(row) | Self::Patch(row) | Self::Moved { row, .. } => Some(row.clone()),
+            Self::Delete => None,
+        })
+    }
+
+    fn with(self, row: RowRef<'a>) -> Self {
+        let is_complete = !row.cells.contains(&CellRef::Unchanged);
+        match self {
+            Self::Moved { from, .. } if !is_complete => Self::Moved { row, from },
+            _ if is_complete => Self::Merged(row),
+            _ => Self::Patch(row),
+        }
+    }
+}
+
+impl<'a> NetEffect<'a> {
+    /// Computes the net effect of staged writes, in order. `is_multi_stream` returns whether a
+    /// decision's transaction has several streams. Writes to hidden table parts are ignored.
+    pub fn from_writes(
+        staged: &[StagedWrites<'a>],
+        cache: &TableCache,
+        (is_multi_stream, hidden): (impl Fn(usize) -> bool, &BTreeSet<(TableId, SourceTabletId)>),
+        writers: &mut KeyWriters,
+    ) -> Result<Self, RunError> {
+        let mut net = Self::default();
+        let order_sensitive: BTreeSet<TableId> = cache
+            .values()
+            .filter(|info| info.is_order_sensitive)
+            .map(|shape| shape.schema.table)
+            .collect();
+        for StagedWrites { decision, stream, writes } in staged {
+            let (several, first) = (is_multi_stream(*decision), net.row_by_row.len());
+            if several {
+                writers.begin(*decision);
+            }
+            for write in writes {
+                if hidden.contains(&(write.table, *stream)) {
+                    continue;
+                }
+                let table = net.tables.entry(write.table).or_default();
+                if let Some(before) = table.change_version(*stream, write)? {
+                    net.before.push((write.table, before));
+                }
+                if !table.streams.contains(stream) {
+                    table.streams.insert(*stream);
+                }
+                if several && !writers.record_write(*stream, write) {
+                    continue;
+                }
+                // A transaction on several source servers may move a row between them, so its
+                // delete may still follow.
+                let write = &match write.op {
+                    StoredOp::Insert(row) if several => {
+                        StoredWrite { op: StoredOp::Put(row), ..*write }
+                    }
+                    _ => *write,
+                };
+                if !order_sensitive.is_empty() && order_sensitive.contains(&write.table) {
+                    net.add_row_by_row(first, *stream, write, cache)?;
+                } else {
+                    table.apply(*stream, write, cache)?;
+                }
+            }
+        }
+        let all = net.before.iter_mut().map(|(_, table)| table).chain(net.tables.values_mut());
+        all.filter(|table| !table.removed.is_empty()).for_each(TableEffect::cancel_removed);
+        Ok(net)
+    }
+
+    /// Adds a write to those that are executed row by row. `first` is the index at which those of
+    /// its decision and stream start.
+    fn add_row_by_row(
+        &mut self,
+        first: usize,
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+        cache: &TableCache,
+    ) -> Result<(), RunError> {
+        match (write.op, &mut self.row_by_row[first..]) {
+            (StoredOp::Delete, [.., (table, put)])
+                if *table == write.table && put.is_put_of_other_key(write.key.0) =>
+            {
+                put.keys.insert(write.key.0, RowEffect::Delete);
+            }
+            _ => {
+                self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?))
+            }
+        }
+        Ok(())
+    }
+
+    /// Iterates over the effects on the tables, in the order in which they are applied.
+    pub fn in_order(&self) -> impl Iterator<Item = (TableId, &TableEffect<'a>)> {
+        let before = self.before.iter().map(|(id, table)| (*id, table));
+        before.chain(self.tables.iter().map(|(id, table)| (*id, table)))
+    }
+
+    /// Returns the tables and schema versions that are not in the cache.
+    pub fn unknown_tables(&self, cache: &TableCache) -> Result<Vec<(TableId, u32)>, RunError> {
+        let mut unknown = Vec::new();
+        let single = self.row_by_row.iter().map(|(id, table)| (*id, table));
+        for (table, net) in self.in_order().chain(single) {
+            let mut known = None;
+            let versions = net.keys.values().filter_map(|effect| match effect {
+                RowEffect::Put(bytes) => Some(decode_version(bytes)),
+                RowEffect::Merged(row) | RowEffect::Patch(row) | RowEffect::Moved { row, .. } => {
+                    Some(Ok(row.version))
+                }
+                RowEffect::Delete => None,
+            });
+            for version in versions.chain(net.removed.iter().map(|(_, row)| decode_version(row))) {
+                let version = version?;
+                if known != Some(version) {
+                    known = Some(version);
+                    if !cache.contains_key(&(table, version)) {
+                        unknown.push((table, version));
+                    }
+                }
+            }
+            // Deletes and truncations work with any version.
+            if known.is_none() && !cache.keys().any(|(known, _)| *known == table) {
+                unknown.push((table, 0));
+            }
+        }
+        unknown.sort_unstable();
+        unknown.dedup();
+        Ok(unknown)
+    }
+}
+
+/// Decodes only the schema version of a stored row.
+pub fn decode_version(bytes: &[u8]) -> Result<u32, RunError> {
+    postcard::take_from_bytes(bytes).map(|(version, _)| version).map_err(corrupt)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::changes::Changes;
+    use crate::servers::sharding::Sharding;
+    use std::sync::Arc;
+    use untorn_core::record::{Cell, Column, Row, TableSchema};
+    use untorn_store::format::{Raw, encode_row};
+
+    const TABLE: TableId = TableId(1);
+
+    fn table_cache() -> TableCache {
+        let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
+        let columns = vec![column("id", true), column("a", false), column("b", false)];
+        let schema = TableSchema { table: TABLE, name: "public.t".into(), version: 1, columns };
+        let columns =
+            ["id", "a", "b"].map(|name| (name.to_owned(), "pg_catalog.int8".to_owned())).into();
+        let (quoted, relation_expr) = ("t".to_owned(), "ONLY t".to_owned());
+        let (key, key_operators) = (vec![0], vec![(String::new(), "=".to_owned())]);
+        let (exact_types, sharding) = (vec!["bigint".to_owned(); 3], Sharding::default());
+        let (added, retyped) = (Vec::new(), Vec::new());
+        let (integer_key, has_other_unique) = (true, false);
+        let (is_order_sensitive, may_suppress_rows, unlogged) = (false, false, false);
+        let info = TableInfo {
+            has_check_functions: false,
+            schema,
+            quoted,
+            relation_expr,
+            key,
+            key_operators,
+            columns,
+            exact_types,
+            added,
+            retyped,
+            ambiguous_keys: Vec::new(),
+            integer_key,
+            has_other_unique,
+            partitioned: false,
+            is_order_sensitive,
+            may_suppress_rows,
+            awaits_copy: false,
+            unlogged,
+            ancestors: Vec::new(),
+            has_citus: false,
+            sharding,
+        };
+        Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))
+    }
+
+    fn row_of(cells: &[&'static str]) -> Vec<u8> {
+        let cell = |text: &&'static str| match *text {
+            "-" => Cell::Unchanged,
+            text => Cell::Text(bytes::Bytes::from_static(text.as_bytes())),
+        };
+        encode_row(&Row { schema_version: 1, cells: cells.iter().map(cell).collect() }).unwrap()
+    }
+
+    fn key(id: &str) -> Vec<u8> {
+        Key::from_columns([id.as_bytes()]).0.to_vec()
+    }
+
+    /// Returns the net effect of a run of `stream key row|delete|truncate [from]`, one line per
+    /// key.
+    fn net(several: bool, writes: &[(u32, &str, &[&'static str], Option<&str>)]) -> Vec<String> {
+        let stored: Vec<_> = writes
+            .iter()
+            .map(|(stream, id, cells, from)| {
+                (*stream, key(id), row_of(cells), from.map(key), cells.first().copied())
+            })
+            .collect();
+        let staged: Vec<_> = stored
+            .iter()
+            .map(|(stream, key, row, from, first)| {
+                let op = match *first {
+                    Some("delete") => StoredOp::Delete,
+                    Some("truncate") => StoredOp::Truncate,
+                    _ if row_has_unchanged(row) => {
+                        StoredOp::Fill { row: Raw(row), from: from.as_deref().map(Raw) }
+                    }
+                    _ => StoredOp::Put(Raw(row)),
+                };
+                let writes = vec![StoredWrite { table: TABLE, key: Raw(key), op }];
+                StagedWrites { decision: 0, stream: SourceTabletId(*stream), writes }
+            })
+            .collect();
+        let cache = table_cache();
+        let net = NetEffect::from_writes(
+            &staged,
+            &cache,
+            (|_| several, &BTreeSet::new()),
+            &mut KeyWriters::default(),
+        )
+        .unwrap();
+        Changes::from_net_effect(&net, &cache, None).unwrap();
+        let table = &net.tables[&TABLE];
+        let mut lines: Vec<String> = table
+            .keys
+            .iter()
+            .map(|(key, effect)| {
+                let key = Key(bytes::Bytes::copy_from_slice(key));
+                let cells = effect.resulting_row().unwrap().map_or_else(String::new, |row| {
+                    let text = |cell: &CellRef<'_>| match cell {
+                        CellRef::Text(text) => String::from_utf8_lossy(text).into_owned(),
+                        CellRef::Null => "null".into(),
+                        CellRef::Unchanged => "-".into(),
+                    };
+                    row.cells.iter().map(text).collect::<Vec<_>>().join(" ")
+                });
+                let kind = match effect {
+                    RowEffect::Put(_) | RowEffect::Merged(_) => "put".to_owned(),
+                    RowEffect::Patch(_) => "patch".to_owned(),
+                    RowEffect::Moved { from, .. } => {
+                        format!("from {:?}", Key(bytes::Bytes::copy_from_slice(from)))
+                    }
+                    RowEffect::Delete => "delete".to_owned(),
+                };
+                format!("{key:?} {kind} {cells}").trim_end().to_owned()
+            })
+            .collect();
+        lines.sort();
+        if table.truncated {
+            lines.insert(0, "truncated".into());
+        }
+        lines
+    }
+
+    fn row_has_unchanged(bytes: &[u8]) -> bool {
+        decode_row(bytes).unwrap().cells.contains(&CellRef::Unchanged)
+    }
+
+    #[test]
+    fn the_last_write_of_a_key_counts() {
+        let writes: &[(u32, &str, &[&str], Option<&str>)] = &[
+            (1, "1", &["1", "a", "b"], None),
+            (1, "1", &["1", "c", "d"], None),
+            (1, "2", &["2", "a", "b"], None),
+            (1, "2", &["delete"], None),
+            (1, "3", &["delete"], None),
+            (1, "3", &["3", "x", "y"], None),
+        ];
+        assert_eq!(net(false, writes), ["(1) put 1 c d", "(2) delete", "(3) put 3 x y"]);
+    }
+
+    #[test]
+    fn unchanged_cells_come_from_the_run_or_stay() {
+        let writes: &[(u32, &str, &[&str], Option<&str>)] = &[
+            (1, "1", &["1", "a", "b"], None),
+            (1, "1", &["1", "c", "-"], None),
+            (1, "2", &["2", "x", "-"], None),
+            (1, "2", &["2", "-", "y"], None),
+            // A changed key: the row is filled from the old key, in the run or on the server.
+            (1, "4", &["4", "-", "n"], Some("1")),
+            (1, "1", &["delete"], None),
+            (1, "5", &["5", "-", "n"], Some("9")),
+            (1, "9", &["delete"], None),
+        ];
+        let expected =
+            ["(1) delete", "(2) put 2 x y", "(4) put 4 c n", "(5) from (9) 5 - n", "(9) delete"];
+        assert_eq!(net(false, writes), expected);
+    }
+
+    #[test]
+    fn a_truncation_empties_what_came_before_it() {
+        let writes: &[(u32, &str, &[&str], Option<&str>)] = &[
+            (1, "1", &["1", "a", "b"], None),
+            (1, "", &["truncate"], None),
+            (1, "2", &["2", "a", "b"], None),
+        ];
+        assert_eq!(net(false, writes), ["truncated", "(2) put 2 a b"]);
+    }
+
+    #[test]
+    fn a_row_that_moved_between_servers_is_not_deleted_by_the_one_it_left() {
+        let writes: &[(u32, &str, &[&str], Option<&str>)] = &[
+            (2, "1", &["1", "a", "b"], None),
+            (1, "1", &["delete"], None),
+            (2, "2", &["2", "a", "b"], None),
+            (2, "2", &["delete"], None),
+        ];
+        assert_eq!(net(true, writes), ["(1) put 1 a b", "(2) delete"]);
+        assert_eq!(net(false, writes), ["(1) delete", "(2) delete"]);
+    }
+
+    #[test]
+    fn an_insert_expects_its_key_to_be_free() {
+        let (keys, row) = (["1", "2", "3"].map(key), row_of(&["1", "a", "b"]));
+        let (put, insert, delete) =
+            (StoredOp::Put(Raw(&row)), StoredOp::Insert(Raw(&row)), StoredOp::Delete);
+        let expected = |several: bool, ops: &[(usize, StoredOp<'_>)]| {
+            let writes = ops
+                .iter()
+                .map(|&(key, op)| StoredWrite { table: TABLE, key: Raw(&keys[key]), op })
+                .collect();
+            let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
+            let net = NetEffect::from_writes(
+                &staged,
+                &table_cache(),
+                (|_| several, &BTreeSet::new()),
+                &mut KeyWriters::default(),
+            )
+            .unwrap();
+            let table =
+                Changes::from_net_effect(&net, &table_cache(), None).unwrap().tables.remove(0);
+            let inserted =
+                table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted.clone());
+            (inserted.collect::<Vec<_>>(), table.overlap.is_some())
+        };
+        assert_eq!(
+            expected(false, &[(2, insert), (0, put), (1, insert), (2, put)]),
+            (vec![false, true, true], false)
+        );
+        assert_eq!(expected(false, &[(0, insert), (0, delete)]), (vec![true], false));
+        assert_eq!(expected(false, &[(0, delete), (0, insert)]), (vec![false], false));
+        assert_eq!(expected(false, &[(0, put), (0, insert)]), (vec![false], true));
+        assert_eq!(
+            expected(true, &[(0, insert), (1, put), (1, insert)]),
+            (vec![false, false], false)
+        );
+    }
+
+    #[test]
+    fn a_removal_takes_a_row_of_the_run_or_one_of_the_server() {
+        let (x, y) = (row_of(&["1", "x", "b"]), row_of(&["1", "y", "b"]));
+        let cells = |text: &'static str| [Cell::Text(bytes::Bytes::from_static(text.as_bytes()))];
+        let columns = [Column { name: "a".into(), type_name: "text".into(), key: false }];
+        let [x_key, y_key] = ["x", "y"].map(|text| Key::of_content("a", &columns, &cells(text)));
+        let keys = [x_key.with_origin(7, 0), x_key.with_origin(8, 0), y_key.with_origin(9, 0)]
+            .map(|key| key.0);
+        let write = |key, op| StoredWrite { table: TABLE, key: Raw(key), op };
+        let writes = vec![
+            write(&keys[0], StoredOp::Put(Raw(&x))),
+            write(&keys[2], StoredOp::Put(Raw(&y))),
+            write(&x_key.0, StoredOp::Remove(Raw(&x))),
+            write(&x_key.0, StoredOp::Remove(Raw(&x))),
+            write(&x_key.0, StoredOp::Remove(Raw(&x))),
+            write(&keys[1], StoredOp::Put(Raw(&x))),
+        ];
+        let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
+        let cache = table_cache();
+        let net = NetEffect::from_writes(
+            &staged,
+            &cache,
+            (|_| false, &BTreeSet::new()),
+            &mut KeyWriters::default(),
+        )
+        .unwrap();
+        let table = &net.tables[&TABLE];
+        assert_eq!(
+            (table.keys.len(), table.removed.len()),
+            (1, 1),
+            "two of them cancel each other out"
+        );
+        assert!(table.keys.contains_key(&keys[2][..]));
+        let changes = Changes::from_net_effect(&net, &cache, None).unwrap();
+        assert_eq!((changes.row_count(), changes.tables[0].removes[0].count), (2, 1));
+    }
+}

@@ -1,0 +1,124 @@
+//! Finds replica columns that are too narrow for the source's values. The server reports that a
+//! value is too long or out of range, but not in which column.
+
+use crate::rows::array::Array;
+use crate::rows::changes::{Changes, ColumnarRows};
+use crate::tables::info::TableInfo;
+use untorn_pg_client::Failure;
+
+/// The SQLSTATEs for a string that is too long and for a number that is out of range.
+pub(crate) const TOO_NARROW: [&str; 2] = ["22001", "22003"];
+
+/// Returns the SQL that widens the columns which cannot store this run's values.
+pub(crate) fn widening_sql(changes: &Changes) -> String {
+    let all = changes.tables.iter().chain(&changes.row_by_row);
+    let rows = all.flat_map(|table| table.removes.iter().chain(&table.puts).chain(&table.patches));
+    let mut sql: Vec<String> = rows.flat_map(widening_statements).collect();
+    sql.sort_unstable();
+    sql.dedup();
+    sql.join("\n")
+}
+
+/// Returns the index and length limit of each of a table's `varchar(n)` columns.
+pub(crate) fn length_limits(info: &TableInfo) -> Vec<(usize, usize)> {
+    let limit =
+        |exact: &str| exact.strip_prefix("character varying(")?.strip_suffix(')')?.parse().ok();
+    info.exact_types
+        .iter()
+        .enumerate()
+        .filter_map(|(index, exact)| Some((index, limit(exact)?)))
+        .collect()
+}
+
+/// Refuses a value that is too long and ends with a space, because the server would truncate it
+/// silently.
+pub(crate) fn check_length(
+    info: &TableInfo,
+    index: usize,
+    limit: usize,
+    text: &[u8],
+) -> Result<(), Failure> {
+    if text.len() <= limit
+        || !text.ends_with(b" ")
+        || String::from_utf8_lossy(text).chars().count() <= limit
+    {
+        return Ok(());
+    }
+    Err(Failure::new(
+        "22001",
+        format!(
+            "value too long for column {} of type {}",
+            info.columns[index].0, info.exact_types[index]
+        ),
+    ))
+}
+
+pub(crate) fn check_lengths(rows: &ColumnarRows) -> Result<(), Failure> {
+    for (index, limit) in length_limits(&rows.info) {
+        let Some((_, texts)) =
+            rows.column_indexes().zip(&rows.texts).find(|(included, _)| *included == index)
+        else {
+            continue;
+        };
+        texts
+            .cells()
+            .flatten()
+            .try_for_each(|text| check_length(&rows.info, index, limit, text))?;
+    }
+    Ok(())
+}
+
+fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
+    let widen_column = |(index, texts): (usize, &Array)| {
+        let (info, exact) = (&rows.info, rows.info.exact_types.get(index)?);
+        let wider = texts
+            .cells()
+            .flatten()
+            .find_map(|text| wider_type(exact, std::str::from_utf8(text).ok()?))?;
+        Some(format!(
+            "ALTER TABLE {} ALTER COLUMN {} TYPE {wider};",
+            info.quoted, info.columns[index].0
+        ))
+    };
+    rows.column_indexes().zip(&rows.texts).filter_map(widen_column)
+}
+
+/// Returns a wider type if the type `exact` cannot store this value.
+fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
+    let (name, precision) =
+        exact.strip_suffix(')').and_then(|exact| exact.split_once('(')).unwrap_or((exact, ""));
+    let mut numbers = precision.split(',').map(|number| number.parse::<i64>().ok());
+    let (first, second) = (numbers.next().flatten(), numbers.next().flatten());
+    let is_beyond =
+        |min: i64, max: i64| text.parse::<i128>().is_ok_and(|n| n < min.into() || n > max.into());
+    match name {
+        "character varying" if text.chars().count() as i64 > first? => Some("varchar"),
+        // Trailing blanks do not count.
+        "character" if text.trim_end_matches(' ').chars().count() as i64 > first? => Some("text"),
+        "smallint" if is_beyond(i16::MIN.into(), i16::MAX.into()) => Some("bigint"),
+        "integer" if is_beyond(i32::MIN.into(), i32::MAX.into()) => Some("bigint"),
+        "bigint" if is_beyond(i64::MIN, i64::MAX) => Some("numeric"),
+        "numeric" => {
+            let integer = text.trim_start_matches('-').split('.').next()?.trim_start_matches('0');
+            (integer.len() as i64 > first? - second.unwrap_or_default()).then_some("numeric")
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::wider_type;
+
+    #[test]
+    fn a_column_that_is_too_narrow_is_widened() {
+        assert_eq!(wider_type("character varying(3)", "äöü"), None);
+        assert_eq!(wider_type("character varying(3)", "äöüß"), Some("varchar"));
+        assert_eq!(wider_type("character(3)", "abc  "), None);
+        assert_eq!(wider_type("smallint", "40000"), Some("bigint"));
+        assert_eq!(wider_type("integer", "40000"), None);
+        assert_eq!(wider_type("numeric(5,2)", "-999.99"), None);
+        assert_eq!(wider_type("numeric(5,2)", "1000"), Some("numeric"));
+        assert_eq!((wider_type("numeric", "1000"), wider_type("text", "1000")), (None, None));
+    }
+}

@@ -1,0 +1,239 @@
+//! Pure code that locates a table's rows: all on one server, or sharded over several by the first
+//! key column.
+//!
+//! A client of a sharded table must know which server to query. The rule therefore depends only on
+//! that column's text, and can be expressed in SQL. With `n` servers, a row is on the server whose
+//! index is the first 32 bits of the text's SHA-256 modulo `n`, or on the last server whose lower
+//! bound is at or below the value. Tables that are sharded identically over the same servers keep
+//! rows with equal first columns together, so joins on that column work on each server.
+
+use sha2::{Digest, Sha256};
+use untorn_core::record::TableSchema;
+
+/// Types whose values compare as numbers.
+const INTEGER_TYPES: [&str; 3] = ["int2", "int4", "int8"];
+/// Types whose text form sorts bytewise in the same order as their values. Strings sort as under
+/// COLLATE "C".
+const TEXT_ORDERED_TYPES: [&str; 7] =
+    ["text", "varchar", "bpchar", "uuid", "date", "timestamp", "timestamptz"];
+
+/// The distribution of one table's rows over the servers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Sharding {
+    servers: Vec<usize>,
+    by: ShardRule,
+    rule: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum ShardRule {
+    /// The table is on one server.
+    Unsharded,
+    Hash,
+    /// Integer ranges: the lower bound of each server but the first.
+    IntegerRanges(Vec<i64>),
+    /// Text ranges: the lower bound of each server but the first.
+    TextRanges(Vec<String>),
+}
+
+impl Default for Sharding {
+    fn default() -> Self {
+        Self::unsharded(0)
+    }
+}
+
+impl Sharding {
+    /// Places all rows on one server.
+    #[must_use]
+    pub fn unsharded(server: usize) -> Self {
+        Self { servers: vec![server], by: ShardRule::Unsharded, rule: None }
+    }
+
+    /// Shards rows over several servers, each given by index and name: by range, with the lower
+    /// bound of each server but the first in `from_keys`, or by hash if that is empty.
+    ///
+    /// # Errors
+    /// Why the table cannot be sharded this way, and how to fix it.
+    pub fn sharded(
+        schema: &TableSchema,
+        servers: &[(usize, &str)],
+        from_keys: &[String],
+    ) -> Result<Self, (String, &'static str)> {
+        let name = &schema.name;
+        let Some(column) = schema.columns.iter().find(|column| column.key) else {
+            let message =
+                format!("table {name} has no primary key, by which its rows could be sharded");
+            return Err((message, "name it in tables of one server"));
+        };
+        let (key, type_name) = (&column.name, column.type_name.as_str());
+        let by = if from_keys.is_empty() {
+            ShardRule::Hash
+        } else if INTEGER_TYPES.contains(&type_name) {
+            let numbers: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
+            ShardRule::IntegerRanges(numbers.map_err(|_| {
+                let message = format!(
+                    "{from_keys:?} are not all whole numbers, as {key} ({type_name}) of \
+                         table {name} is"
+                );
+                (message, "write values of that column")
+            })?)
+        } else if TEXT_ORDERED_TYPES.contains(&type_name) {
+            ShardRule::TextRanges(from_keys.to_vec())
+        } else {
+            let message =
+                format!("{key} of table {name} is of type {type_name}, which is not cut by ranges");
+            return Err((message, "leave from_keys out: it is sharded by hash then"));
+        };
+        let is_ascending = match &by {
+            ShardRule::IntegerRanges(from) => from.is_sorted_by(|a, b| a < b),
+            ShardRule::TextRanges(from) => from.is_sorted_by(|a, b| a < b),
+            ShardRule::Unsharded | ShardRule::Hash => true,
+        };
+        if !is_ascending {
+            let message = format!(
+                "{from_keys:?} do not rise as values of {key} ({type_name}) of table {name}"
+            );
+            return Err((
+                message,
+                "order them; texts compare byte by byte, as under COLLATE \"C\"",
+            ));
+        }
+        let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
+        let rule = if from_keys.is_empty() {
+            format!("by hash over {}", names.join(", "))
+        } else {
+            let later = names
+                .iter()
+                .skip(1)
+                .zip(from_keys)
+                .map(|(name, from)| format!(", from {from} on {name}"));
+            let kind = if matches!(by, ShardRule::IntegerRanges(_)) { "number" } else { "text" };
+            format!("by {kind}: {}{}", names.first().unwrap_or(&""), later.collect::<String>())
+        };
+        Ok(Self {
+            servers: servers.iter().map(|(index, _)| *index).collect(),
+            by,
+            rule: Some(rule),
+        })
+    }
+
+    /// The indexes of the servers that store the table's rows.
+    #[must_use]
+    pub fn servers(&self) -> &[usize] {
+        &self.servers
+    }
+
+    /// A human-readable description of the sharding rule. It is also stored, to detect a changed
+    /// rule.
+    #[must_use]
+    pub fn rule(&self) -> Option<&str> {
+        self.rule.as_deref()
+    }
+
+    /// Returns the index in [`Self::servers`] for the row with this encoded key.
+    #[must_use]
+    pub fn shard_of_key(&self, key: &[u8]) -> usize {
+        if self.by == ShardRule::Unsharded {
+            return 0;
+        }
+        // Text never contains a zero byte, and one terminates the first column.
+        self.shard_of_value(memchr::memchr(0, key).map_or(key, |end| &key[..end]))
+    }
+
+    /// Returns the index in [`Self::servers`] for this text of the first key column.
+    #[must_use]
+    pub fn shard_of_value(&self, text: &[u8]) -> usize {
+        match &self.by {
+            ShardRule::Unsharded => 0,
+            ShardRule::Hash => {
+                let hash = Sha256::digest(text);
+                let first =
+                    hash.iter().take(4).fold(0, |number, byte| number << 8 | usize::from(*byte));
+                first % self.servers.len()
+            }
+            ShardRule::IntegerRanges(from) => {
+                let number = std::str::from_utf8(text)
+                    .ok()
+                    .and_then(|text| text.parse().ok())
+                    .unwrap_or(i64::MIN);
+                from.partition_point(|from| *from <= number)
+            }
+            ShardRule::TextRanges(from) => from.partition_point(|from| from.as_bytes() <= text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use untorn_core::record::{Column, Key, TableId};
+
+    fn schema(type_name: &str, key: bool) -> TableSchema {
+        let column = |name: &str, type_name: &str, key| Column {
+            name: name.into(),
+            type_name: type_name.into(),
+            key,
+        };
+        let columns = vec![
+            column("note", "text", false),
+            column("id", type_name, key),
+            column("n", "int4", key),
+        ];
+        TableSchema { table: TableId(1), name: "public.t".into(), version: 1, columns }
+    }
+
+    fn sharded(type_name: &str, from_keys: &[&str]) -> Result<Sharding, String> {
+        let from_keys: Vec<String> = from_keys.iter().map(|&from| from.to_owned()).collect();
+        let servers = [(2, "east"), (0, "west"), (1, "north")];
+        let servers =
+            if from_keys.is_empty() { &servers[..] } else { &servers[..=from_keys.len()] };
+        Sharding::sharded(&schema(type_name, true), servers, &from_keys).map_err(|(what, _)| what)
+    }
+
+    fn server_of(sharding: &Sharding, id: &str) -> usize {
+        sharding.servers()[sharding.shard_of_key(&Key::from_columns([id.as_bytes(), b"7"]).0)]
+    }
+
+    #[test]
+    fn hash_placement_is_stable() {
+        let sharding = sharded("int8", &[]).unwrap();
+        let found: Vec<usize> = (0..12).map(|id| server_of(&sharding, &id.to_string())).collect();
+        // SELECT substr(sha256(id::text::bytea)::text, 2, 9)::bit(32)::int8 % 3 FROM
+        // generate_series(0, 11) id
+        assert_eq!(
+            found,
+            GOLDEN.map(|shard| [2, 0, 1][shard]),
+            "the rule stands in the documentation, and rows are where it says"
+        );
+        assert_eq!(sharding.rule(), Some("by hash over east, west, north"));
+    }
+
+    const GOLDEN: [usize; 12] = [2, 0, 2, 0, 2, 1, 2, 2, 0, 2, 2, 0];
+
+    #[test]
+    fn ranges_compare_as_the_column_does() {
+        let numbers = sharded("int4", &["9", "100"]).unwrap();
+        assert_eq!(
+            ["-5", "8", "9", "99", "100"].map(|id| server_of(&numbers, id)),
+            [2, 2, 0, 0, 1]
+        );
+        assert_eq!(numbers.rule(), Some("by number: east, from 9 on west, from 100 on north"));
+        let texts = sharded("text", &["m"]).unwrap();
+        assert_eq!(["", "Zoe", "lena", "m", "ö"].map(|id| server_of(&texts, id)), [2, 2, 2, 0, 0]);
+        let days = sharded("timestamptz", &["2026-01-01"]).unwrap();
+        assert_eq!(
+            ["2025-12-31 23:59:59.9+00", "2026-01-01 00:00:00+00"].map(|at_| server_of(&days, at_)),
+            [2, 0]
+        );
+    }
+
+    #[test]
+    fn invalid_sharding_is_reported() {
+        let error = |sharding: Result<Sharding, String>| sharding.unwrap_err();
+        assert!(error(sharded("int4", &["m"])).contains("not all whole numbers"));
+        assert!(error(sharded("text", &["9", "100"])).contains("do not rise"));
+        assert!(error(sharded("jsonb", &["9"])).contains("is not cut by ranges"));
+        let keyless = Sharding::sharded(&schema("int4", false), &[(0, "east"), (1, "west")], &[]);
+        assert!(keyless.unwrap_err().0.contains("has no primary key"));
+    }
+}

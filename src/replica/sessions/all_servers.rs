@@ -1,0 +1,316 @@
+//! One owner's sessions, one per server, and their joint commit.
+
+use super::joint_commit::{JointCommitState, JointCommitStep, gid};
+use super::session::ReplicaSession;
+use super::take_over::{Leftovers, Owner, ProgressRow};
+use crate::error::{ReplicaError, StatementError};
+use crate::servers::Servers;
+use crate::servers::sharding::Sharding;
+use std::sync::Arc;
+use untorn_api::tablet::{JointCommitLog, TabletError};
+use untorn_core::coordinator::JointCommitId;
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_core::record::{LogPosition, TableSchema};
+use untorn_pg_client::{Failure, literal};
+
+/// An open session on every server.
+pub struct Sessions {
+    all: Vec<ReplicaSession>,
+    servers: Servers,
+    /// The most recently used server, to which a failure is attributed.
+    current: usize,
+    /// With several servers: the log that decides joint commits.
+    commit_log: Option<Arc<dyn JointCommitLog>>,
+    /// The current or most recent joint commit.
+    joint_commit: Option<(JointCommitId, JointCommitState)>,
+}
+
+impl Sessions {
+    /// Opens all sessions (see [`ReplicaSession::open`]) and returns the servers' progress, which
+    /// must be the same on all.
+    ///
+    /// # Errors
+    /// A session cannot be opened, or the servers' positions differ.
+    pub async fn open(
+        servers: &Servers,
+        owner: &Owner,
+        durable: bool,
+        commit_log: Option<Arc<dyn JointCommitLog>>,
+    ) -> Result<(Self, ProgressRow), TabletError> {
+        // The previous owner's epoch is already fenced in the log, so it cannot decide another
+        // joint commit before its sessions are terminated.
+        let leftovers = match &commit_log {
+            Some(commit_log) => Some(Leftovers { last: commit_log.last(owner.tablet).await? }),
+            None => None,
+        };
+        let mut opened = Vec::new();
+        for target in servers.targets() {
+            let session = ReplicaSession::open(target, owner, durable, leftovers).await;
+            // An unreachable server must not prevent the others from committing what the log has
+            // decided.
+            let should_continue = matches!(session, Ok(_) | Err(TabletError::Indeterminate(_)));
+            opened.push(session);
+            if !should_continue {
+                break;
+            }
+        }
+        let (mut all, mut common): (Vec<ReplicaSession>, Option<ProgressRow>) = (Vec::new(), None);
+        for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
+            if let Some(first) = common.filter(|first| *first != progress) {
+                return Err(TabletError::Refused(Problem::new(
+                    Kind::ReplicaLost,
+                    format!(
+                        "{}: it shows the log up to {}, and {} up to {}: one of them lost what \
+                         it had committed, perhaps by being restored",
+                        session.label(),
+                        progress.position,
+                        all[0].label(),
+                        first.position
+                    ),
+                )));
+            }
+            common = Some(progress);
+            all.push(session);
+        }
+        let progress =
+            common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
+        // The number of a decided joint commit is never reused.
+        let decided =
+            leftovers.and_then(|leftovers| leftovers.last).filter(|last| last.epoch == owner.epoch);
+        let joint_commit = decided.map(|last| (last, JointCommitState::finished()));
+        Ok((Self { all, servers: servers.clone(), current: 0, commit_log, joint_commit }, progress))
+    }
+
+    /// Opens an early session on the only server; see [`ReplicaSession::open_early`].
+    pub async fn open_early(
+        servers: &Servers,
+        owner: &Owner,
+        durable: bool,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(target) = servers.targets().next() else { return Ok(None) };
+        let session = ReplicaSession::open_early(target, owner, durable).await?;
+        Ok(session.map(|session| Self {
+            all: vec![session],
+            servers: servers.clone(),
+            current: 0,
+            commit_log: None,
+            joint_commit: None,
+        }))
+    }
+
+    /// The label of the most recently used server.
+    #[must_use]
+    pub fn label(&self) -> &Server {
+        self.all[self.current].label()
+    }
+
+    /// The role on the most recently used server.
+    #[must_use]
+    pub fn role(&self) -> &str {
+        self.all[self.current].role()
+    }
+
+    /// Returns where a table's rows belong.
+    ///
+    /// # Errors
+    /// The table cannot be placed.
+    pub fn sharding(&self, schema: &TableSchema) -> Result<Sharding, TabletError> {
+        self.servers.sharding(schema)
+    }
+
+    /// The number of servers.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    /// Returns the session on the server with this index.
+    pub fn at(&mut self, server: usize) -> &mut ReplicaSession {
+        self.current = server;
+        &mut self.all[server]
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ReplicaSession> {
+        self.all.iter_mut()
+    }
+
+    /// Returns the first error among the results from all servers, and makes its server the current
+    /// one. Callers await all servers first, so that none is left in the middle of a statement.
+    pub(crate) fn first_error(
+        &mut self,
+        results: Vec<Result<(), StatementError>>,
+    ) -> Result<(), StatementError> {
+        let failed = results.into_iter().enumerate().find(|(_, done)| done.is_err());
+        failed.map_or(Ok(()), |(server, result)| {
+            self.current = server;
+            result
+        })
+    }
+
+    /// The most recently used session.
+    pub fn current_session(&mut self) -> &mut ReplicaSession {
+        &mut self.all[self.current]
+    }
+
+    /// The session on the first server.
+    pub fn first(&mut self) -> &mut ReplicaSession {
+        self.current = 0;
+        &mut self.all[0]
+    }
+
+    /// Whether all sessions are still open, as far as is known without a query.
+    pub fn are_alive(&mut self) -> bool {
+        self.all.iter_mut().all(|session| session.sql.is_alive())
+    }
+
+    /// See [`ReplicaSession::have_triggers_changed`].
+    pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
+        let mut has_changed = false;
+        for index in 0..self.all.len() {
+            has_changed |= self.at(index).have_triggers_changed().await?;
+        }
+        Ok(has_changed)
+    }
+
+    /// Starts a transaction on every server; see [`ReplicaSession::begin`].
+    pub async fn begin(
+        &mut self,
+        owner: &Owner,
+        from: ProgressRow,
+        to: LogPosition,
+        source_progress: &str,
+    ) -> Result<bool, Failure> {
+        for index in 0..self.all.len() {
+            self.current = index;
+            if !self.all[index].begin(owner, from, to, source_progress).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Runs a statement on every server.
+    pub async fn run_on_all(&mut self, sql: &str) -> Result<(), Failure> {
+        for (index, session) in self.all.iter_mut().enumerate() {
+            let result = session.sql.text(sql).await;
+            if let Err(failure) = result {
+                self.current = index;
+                return Err(failure);
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits on all servers, which makes `to` visible. With several servers, none commits until
+    /// all have prepared.
+    ///
+    /// # Errors
+    /// If the outcome is unknown after an error, [`Sessions::roll_back`] fails too.
+    pub(crate) async fn commit(
+        &mut self,
+        owner: &Owner,
+        to: LogPosition,
+    ) -> Result<(), ReplicaError> {
+        let Some(commit_log) = self.commit_log.clone() else {
+            return Ok(self.first().commit().await?);
+        };
+        let number = self.joint_commit.map_or(1, |(before, _)| before.number + 1);
+        let id = JointCommitId { epoch: owner.epoch, number };
+        let mut state = JointCommitState::new(self.all.len());
+        while let Some(step) = state.next() {
+            state.begin_step();
+            self.joint_commit = Some((id, state));
+            match step {
+                JointCommitStep::Prepare(index) => {
+                    self.current = index;
+                    self.all[index].prepare_transaction(id).await?;
+                }
+                JointCommitStep::Decide => commit_log.decide(owner.tablet, id, to).await?,
+                JointCommitStep::Commit(index) => {
+                    self.current = index;
+                    if let Err(failure) = self.all[index].commit_prepared(id).await {
+                        // The commit is decided, so finish it on the other servers. Reopening the
+                        // sessions completes it wherever it failed.
+                        for session in &mut self.all[index + 1..] {
+                            let _ = session.commit_prepared(id).await;
+                        }
+                        return Err(failure.into());
+                    }
+                }
+            }
+            state.finish_step();
+            self.joint_commit = Some((id, state));
+        }
+        Ok(())
+    }
+
+    /// Rolls back the open transactions, if any.
+    ///
+    /// # Errors
+    /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must
+    /// then be reopened.
+    pub async fn roll_back(&mut self) -> Result<(), Failure> {
+        if let Some((id, state)) = self.joint_commit.filter(|(_, release)| release.next().is_some())
+        {
+            let prepared = state.servers_to_roll_back();
+            let prepared = prepared.ok_or_else(|| {
+                Failure::connection("the log has to say what became of the release")
+            })?;
+            for index in prepared {
+                self.all[index].roll_back_prepared(id).await?;
+            }
+            self.joint_commit = Some((id, JointCommitState::finished()));
+        }
+        for session in &mut self.all {
+            session.roll_back().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes everything committed so far durable.
+    pub async fn sync(&mut self) -> Result<(), Failure> {
+        for index in 0..self.all.len() {
+            self.current = index;
+            self.all[index].sync().await?;
+        }
+        Ok(())
+    }
+
+    /// Whether every progress row still belongs to this owner.
+    pub async fn is_owned(&mut self, owner: &Owner) -> Result<bool, Failure> {
+        for index in 0..self.all.len() {
+            self.current = index;
+            if !self.all[index].is_owned(owner).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Describes the lock holders on the most recently used server.
+    pub async fn lock_holders(&mut self) -> Result<String, Failure> {
+        self.all[self.current].lock_holders().await
+    }
+}
+
+impl ReplicaSession {
+    async fn prepare_transaction(&mut self, id: JointCommitId) -> Result<(), Failure> {
+        self.sql.text("SET CONSTRAINTS ALL IMMEDIATE").await?;
+        let prepare = format!("PREPARE TRANSACTION {}", literal(&gid(&self.gid_prefix, id)));
+        self.sql.text(&prepare).await.map(|_| ())
+    }
+
+    async fn commit_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
+        self.sql
+            .text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gid_prefix, id))))
+            .await
+            .map(|_| ())
+    }
+
+    async fn roll_back_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
+        self.sql
+            .text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gid_prefix, id))))
+            .await
+            .map(|_| ())
+    }
+}

@@ -1,0 +1,86 @@
+//! Support for a Citus coordinator as the replica server.
+//!
+//! Citus commits the coordinator's part, including `untorn.progress`, and then the workers' parts
+//! one by one. There is no snapshot across all nodes. Each commit therefore takes an advisory lock
+//! that readers can take in shared mode. Nothing is written while a worker has not committed its
+//! part, because a DELETE would miss the rows that are only prepared there.
+
+use untorn_pg_client::{Failure, Sql, citus_version};
+
+/// Citus holds a transaction's locks until its workers have acknowledged the commit.
+const COMMIT: &str =
+    "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
+const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
+
+/// Citus needs a statement's array values to plan it. With several connections per worker, it
+/// refuses to write both tables of a foreign key. And unless the coordinator's commit is flushed
+/// before the workers commit, a crash could undo it alone.
+const SETTINGS: &str =
+    "SET plan_cache_mode = force_custom_plan; SET citus.multi_shard_modify_mode = sequential;
+     SET citus.propagate_set_commands = local; SET synchronous_commit = on";
+
+const UNFINISHED: &str = "
+    SELECT pg_catalog.format('the Citus worker %s:%s %s', nodename, nodeport, CASE WHEN success
+               THEN 'has not ended ' || result || '; Citus does that within citus.recover_2pc_interval, or at once by SELECT \
+                    recover_prepared_transactions();'
+               ELSE 'does not answer: ' || result END)
+    FROM pg_catalog.pg_dist_local_group, pg_catalog.run_command_on_workers(pg_catalog.format(
+        'SELECT min(gid) FROM pg_prepared_xacts WHERE owner = current_user AND database = current_database() AND gid ^@ %L',
+        'citus_' || groupid || '_'))
+    WHERE NOT success OR result <> '' LIMIT 1";
+
+/// The state of a session on a Citus coordinator.
+pub struct CitusSession {
+    /// The session's warning count when it was last verified that no worker has a prepared part
+    /// left. Citus only warns if a worker misses a commit.
+    verified_warnings: Option<u64>,
+}
+
+impl CitusSession {
+    /// Configures the session for Citus. Returns `None` if Citus is not installed.
+    pub async fn set_up(sql: &mut Sql) -> Result<Option<Self>, Failure> {
+        if citus_version(sql).await?.is_none() {
+            return Ok(None);
+        }
+        sql.text(SETTINGS).await?;
+        Ok(Some(Self { verified_warnings: None }))
+    }
+
+    /// Sets up a transaction that has just started.
+    pub async fn on_begin(&mut self, sql: &mut Sql, lock_timeout: &str) -> Result<(), Failure> {
+        if self.verified_warnings != Some(sql.warnings()) {
+            check_finished(sql).await?;
+            self.verified_warnings = Some(sql.warnings());
+        }
+        // Send this as a separate message, because Citus forwards the whole message text to the
+        // workers.
+        let for_workers = format!(
+            "SET LOCAL session_replication_role = replica; SET LOCAL row_security = off; SET \
+             LOCAL lock_timeout = '{lock_timeout}'"
+        );
+        sql.text(&for_workers).await.map(drop)
+    }
+
+    /// Commits once no reader holds the shared lock.
+    pub async fn commit(sql: &mut Sql) -> Result<(), Failure> {
+        sql.text(COMMIT).await.map(drop)
+    }
+}
+
+/// Blocks commits, which keeps all nodes at the same cut, until the session closes.
+pub async fn block_commits(sql: &mut Sql) -> Result<(), Failure> {
+    sql.text(BLOCK_COMMITS).await?;
+    check_finished(sql).await
+}
+
+async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
+    // 55006 (object in use) is treated as transient.
+    sql.text(UNFINISHED).await?.map_or(Ok(()), |message| Err(Failure::new("55006", message)))
+}
+
+/// Whether Citus manages the table with this quoted name.
+pub async fn is_distributed(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
+    let query =
+        "SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = pg_catalog.to_regclass($1)";
+    Ok(!sql.query(query, &[&table]).await?.is_empty())
+}

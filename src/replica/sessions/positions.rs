@@ -1,0 +1,99 @@
+//! The sessions that write the positions which `untorn.wait_for` reads. Applying rows never waits
+//! for them.
+
+use super::take_over::{Owner, to_bigint};
+use async_trait::async_trait;
+use futures::future::try_join_all;
+use tokio::sync::watch;
+use untorn_api::tablet::positions::PositionTable;
+use untorn_core::coordinator::SourcePositions;
+use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_core::record::LogPosition;
+use untorn_pg_client::{Failure, Sql, Target, literal};
+
+/// Waiting readers hold this lock in shared mode. Its first key is "unto" in ASCII.
+const IS_AWAITED: &str = "SELECT NOT pg_catalog.pg_try_advisory_xact_lock(1970173039, 1)";
+
+/// One session per server, with the server's label.
+pub(crate) struct PositionSessions {
+    sessions: Vec<(untorn_core::problem::Server, Sql)>,
+    /// A query that returns a row if the server belongs to this owner (rule "fencing") and has not
+    /// lost applied commits.
+    ownership_query: String,
+    visible: watch::Receiver<LogPosition>,
+}
+
+impl PositionSessions {
+    /// `applied` is awaited after the sessions are open, so a crash that loses commits either
+    /// closes them or is detected by it.
+    pub(crate) async fn open(
+        targets: Vec<&Target>,
+        applied: impl Future<Output = Option<(Owner, LogPosition)>>,
+        visible: watch::Receiver<LogPosition>,
+    ) -> Result<Self, String> {
+        let settings = [
+            ("application_name", "untorn positions"),
+            ("synchronous_commit", "off"),
+            ("lock_timeout", "5s"),
+        ];
+        let mut sessions = Vec::new();
+        for target in targets {
+            let sql = target.sql_with(&settings).await;
+            sessions.push((
+                target.label(),
+                sql.map_err(|failure| format!("{}: {}", target.label(), failure.message))?,
+            ));
+        }
+        let (owner, applied) = applied.await.ok_or("the replica is being taken over")?;
+        let (log_id, epoch, applied) =
+            (literal(&owner.log_id), to_bigint(owner.epoch.0), to_bigint(applied.0));
+        let ownership_query = format!(
+            "SELECT true FROM untorn.progress WHERE log_id = {log_id} AND epoch = {epoch} AND \
+             position >= {applied}"
+        );
+        Ok(Self { sessions, ownership_query, visible })
+    }
+
+    /// Runs a query on every server, and returns for each whether the result is true.
+    async fn query_all(&mut self, query: &str) -> Result<Vec<bool>, String> {
+        try_join_all(self.sessions.iter_mut().map(|(label, sql)| async move {
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(query)).await;
+            let result =
+                result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+            Ok(result.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref()
+                == Some("t"))
+        }))
+        .await
+    }
+}
+
+#[async_trait]
+impl PositionTable for PositionSessions {
+    fn visible_position(&self) -> LogPosition {
+        *self.visible.borrow()
+    }
+
+    async fn has_waiters(&mut self) -> Result<bool, String> {
+        Ok(self.query_all(IS_AWAITED).await?.contains(&true))
+    }
+
+    async fn write(&mut self, positions: &SourcePositions) -> Result<(), String> {
+        let servers = positions
+            .iter()
+            .map(|(name, at)| (name.clone(), format!("{:X}/{:X}", at >> 32, at & 0xFFFF_FFFF)));
+        let servers = literal(&serde_json::Value::from_iter(servers).to_string());
+        let write = format!(
+            "WITH owned AS ({}),
+                  updated AS (UPDATE untorn.positions SET servers = {servers} FROM owned RETURNING true),
+                  inserted AS (INSERT INTO untorn.positions SELECT {servers} FROM owned WHERE NOT EXISTS (TABLE updated))
+             TABLE owned",
+            self.ownership_query
+        );
+        let is_refused = self.query_all(&write).await?.contains(&false);
+        if is_refused {
+            Err("the replica has another owner, or has lost commits".into())
+        } else {
+            Ok(())
+        }
+    }
+}

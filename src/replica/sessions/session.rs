@@ -1,0 +1,399 @@
+//! The session that writes to the server.
+
+use super::citus::CitusSession;
+use super::joint_commit;
+use super::method_trial::{Trial, WriteMethod};
+use super::take_over::{
+    EARLY_APPLICATION_NAME, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, from_bigint, settings,
+    take_over, to_bigint,
+};
+use crate::error::{ReplicaError, tablet_error};
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, Statement};
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::Server;
+use untorn_core::record::{LogPosition, SourceTabletId, TableId, TableSchema};
+use untorn_pg_client::{Failure, Sql, Target, literal};
+
+/// How often to check whether triggers or rules have changed.
+const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The lock timeout of an early session. It is below the one second after which the server checks
+/// for deadlocks, so that the owner's session is never the deadlock victim.
+const EARLY_LOCK_TIMEOUT: &str = "500ms";
+pub struct ReplicaSession {
+    pub(crate) sql: Sql,
+    label: Server,
+    role: String,
+    /// The prefix of the gids of this session's prepared transactions.
+    pub(crate) gid_prefix: String,
+    statements: HashMap<String, Statement>,
+    /// The results of the fast write methods, by table.
+    pub(crate) trials: HashMap<(TableId, WriteMethod), Trial>,
+    /// The cached contents of `untorn.writers`. Cleared on rollback.
+    writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
+    /// Whether `untorn.key_overlaps` is unchanged since it was last read.
+    pub(crate) are_overlaps_known: bool,
+    /// Whether the transaction is an early one, which writes rows before it updates the progress
+    /// row.
+    pub(crate) is_early: bool,
+    /// The number of savepoints that the early transaction has used.
+    pub(crate) savepoints: u32,
+    /// The tables that are known to be in `untorn.relations`. Cleared on rollback.
+    pub(crate) relations: BTreeSet<TableId>,
+    /// When the active triggers and rules were last checked, and their hash.
+    triggers_checked: Option<(Instant, i64)>,
+    citus: Option<CitusSession>,
+}
+
+/// The maximum number of cached prepared statements. Patches need one per set of columns. When the
+/// cache is full, it is cleared.
+const STATEMENT_CACHE_MAX: usize = 256;
+
+impl ReplicaSession {
+    /// Opens a session as this owner: terminates the backends of previous owners and of this
+    /// owner's lost sessions, takes over the progress row, and returns the server's progress. All
+    /// earlier commits are durable afterward.
+    ///
+    /// # Errors
+    /// The server is unreachable, denies a privilege, belongs to another log, or has seen a higher
+    /// epoch.
+    pub async fn open(
+        target: &Target,
+        owner: &Owner,
+        durable: bool,
+        leftovers: Option<Leftovers>,
+    ) -> Result<(Self, ProgressRow), TabletError> {
+        let label = target.label();
+        let gid_prefix = joint_commit::gid_prefix(&owner.log_id, target.name());
+        let to_error = |failure: Failure| tablet_error(&failure, &label, target.user());
+        let mut sql = target.sql().await.map_err(to_error)?;
+        let taken =
+            take_over(&mut sql, owner, &label, leftovers.map(|left| (left, &gid_prefix[..]))).await;
+        let progress = taken.map_err(|error| match error {
+            ReplicaError::Tablet(error) => error,
+            ReplicaError::Server(refusal) => to_error(refusal.failure),
+            ReplicaError::ProgressMoved | ReplicaError::Copy(..) => {
+                TabletError::Indeterminate(format!("{label}: another owner was quicker").into())
+            }
+        })?;
+        let synchronous = if durable { "on" } else { "off" };
+        let settings = format!("SET synchronous_commit = {synchronous}");
+        sql.text(&settings).await.map_err(to_error)?;
+        let citus = CitusSession::set_up(&mut sql).await.map_err(to_error)?;
+        Ok((Self { citus, ..Self::new(sql, target, gid_prefix) }, progress))
+    }
+
+    fn new(sql: Sql, target: &Target, gid_prefix: String) -> Self {
+        Self {
+            sql,
+            label: target.label(),
+            role: target.user().to_owned(),
+            gid_prefix,
+            statements: HashMap::new(),
+            trials: HashMap::new(),
+            writers: None,
+            are_overlaps_known: false,
+            is_early: false,
+            savepoints: 0,
+            relations: BTreeSet::new(),
+            triggers_checked: None,
+            citus: None,
+        }
+    }
+
+    /// Whether the active triggers or rules have changed since the last check. The server is
+    /// queried only periodically.
+    pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
+        let hash_query = "SELECT pg_catalog.hashtextextended(coalesce(pg_catalog.string_agg(acts, ',' ORDER BY acts), ''), 0)
+                    FROM (SELECT tgrelid::text || tgenabled::text || tgtype::text FROM pg_catalog.pg_trigger
+                          WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
+                          UNION ALL SELECT ev_class::text || ev_enabled::text || ev_type::text FROM pg_catalog.pg_rewrite
+                          WHERE ev_type <> '1') AS t (acts)";
+        if self
+            .triggers_checked
+            .is_some_and(|(checked_at, _)| checked_at.elapsed() < TRIGGER_POLL_INTERVAL)
+        {
+            return Ok(false);
+        }
+        let hash = self.query(hash_query, &[]).await?.first().map_or(0, |row| row.get(0));
+        let before = self.triggers_checked.replace((Instant::now(), hash));
+        Ok(before.is_none_or(|(_, before)| before != hash))
+    }
+
+    /// Opens an early session alongside the owner's, and starts its transaction. Returns `None` if
+    /// another owner has taken the server over.
+    pub async fn open_early(
+        target: &Target,
+        owner: &Owner,
+        durable: bool,
+    ) -> Result<Option<Self>, Failure> {
+        let mut sql = target.sql().await?;
+        let settings = settings(EARLY_LOCK_TIMEOUT, durable);
+        sql.text(&format!("SET application_name = '{EARLY_APPLICATION_NAME}'; {settings}")).await?;
+        // An early session never prepares a transaction, so it needs no gid prefix.
+        let mut session = Self { is_early: true, ..Self::new(sql, target, String::new()) };
+        let is_owned = session.is_owned(owner).await?;
+        // Each statement sees what was committed before it.
+        session.sql.text("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
+        Ok(is_owned.then_some(session))
+    }
+
+    /// Whether another session is waiting for a lock that this session's transaction holds.
+    pub async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
+        let waits = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks WHERE NOT granted
+                         AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid)))";
+        Ok(self.query(waits, &[]).await?.first().is_some_and(|row| row.get(0)))
+    }
+
+    /// The server's label for messages.
+    #[must_use]
+    pub fn label(&self) -> &Server {
+        &self.label
+    }
+
+    /// The role that the session logged in as.
+    #[must_use]
+    pub fn role(&self) -> &str {
+        &self.role
+    }
+
+    /// Starts a transaction and advances the progress row from `from` to `to`. Returns `false` if
+    /// the row has another position or owner, in which case nothing may be written.
+    /// `source_progress` has the new positions of the source servers that advance.
+    pub async fn begin(
+        &mut self,
+        owner: &Owner,
+        from: ProgressRow,
+        to: LogPosition,
+        source_progress: &str,
+    ) -> Result<bool, Failure> {
+        let begin = if std::mem::take(&mut self.is_early) {
+            self.clear_caches();
+            format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; ")
+        } else {
+            "BEGIN; ".to_owned()
+        };
+        // Use a single round trip: on a busy machine, another one costs more than planning this
+        // statement again.
+        let advance = format!(
+            "{begin}UPDATE untorn.progress SET position = {}, started = true, streams = streams || {}
+             WHERE log_id = {} AND epoch = {} AND position = {} AND started = {} RETURNING true",
+            to_bigint(to.0),
+            literal(source_progress),
+            literal(&owner.log_id),
+            to_bigint(owner.epoch.0),
+            to_bigint(from.position.0),
+            from.started
+        );
+        let has_advanced = self.sql.text(&advance).await?.is_some();
+        self.set_up_workers().await?;
+        Ok(has_advanced)
+    }
+
+    /// See [`CitusSession::on_begin`].
+    pub(crate) async fn set_up_workers(&mut self) -> Result<(), Failure> {
+        let Some(citus) = &mut self.citus else { return Ok(()) };
+        citus.on_begin(&mut self.sql, LOCK_TIMEOUT).await
+    }
+
+    /// Checks deferred constraints and then commits. A violation is thus a definite failure,
+    /// because the server never reaches the COMMIT.
+    ///
+    /// # Errors
+    /// If there is no response to COMMIT, the outcome is unknown.
+    pub async fn commit(&mut self) -> Result<(), Failure> {
+        if self.citus.is_some() {
+            return CitusSession::commit(&mut self.sql).await;
+        }
+        self.sql.text("SET CONSTRAINTS ALL IMMEDIATE; COMMIT").await.map(|_| ())
+    }
+
+    /// Makes all earlier commits durable. Needed when commits are asynchronous.
+    pub async fn sync(&mut self) -> Result<(), Failure> {
+        let statement = "BEGIN; SET LOCAL synchronous_commit = on; UPDATE untorn.progress SET position = \
+             position; COMMIT";
+        self.sql.text(statement).await.map(|_| ())
+    }
+
+    /// Returns the server's WAL flush and insert positions. Everything committed so far is durable
+    /// once the WAL is flushed up to that insert position.
+    pub async fn wal_positions(&mut self) -> Result<(u64, u64), Failure> {
+        let query = "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8,
+                            (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8";
+        let rows = self.query(query, &[]).await?;
+        Ok(rows
+            .first()
+            .map_or((0, u64::MAX), |row| (from_bigint(row.get(0)), from_bigint(row.get(1)))))
+    }
+
+    /// Rolls back the open transaction, if any.
+    ///
+    /// # Errors
+    /// The session is lost.
+    pub async fn roll_back(&mut self) -> Result<(), Failure> {
+        self.clear_caches();
+        self.sql.text("ROLLBACK").await.map(|_| ())
+    }
+
+    /// Clears the cached contents of untorn's own tables, because a rollback or another session may
+    /// have changed them.
+    pub fn clear_caches(&mut self) {
+        self.writers = None;
+        self.are_overlaps_known = false;
+        self.relations.clear();
+    }
+
+    /// Whether a stream is known to write to a table.
+    pub async fn is_writer(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+    ) -> Result<bool, Failure> {
+        if let Some(writers) = &self.writers {
+            return Ok(writers.contains(&(table, stream)));
+        }
+        let rows = self.query("SELECT table_id, stream FROM untorn.writers", &[]).await?;
+        let known = rows.iter().filter_map(|row| {
+            let (table, stream) =
+                (u32::try_from(row.get::<_, i64>(0)), u32::try_from(row.get::<_, i64>(1)));
+            Some((TableId(table.ok()?), SourceTabletId(stream.ok()?)))
+        });
+        Ok(self.writers.insert(known.collect()).contains(&(table, stream)))
+    }
+
+    /// Records that a stream writes to a table, in the open transaction.
+    pub async fn add_writer(
+        &mut self,
+        table: TableId,
+        stream: SourceTabletId,
+    ) -> Result<(), Failure> {
+        let insert =
+            "INSERT INTO untorn.writers (table_id, stream) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+        self.execute(insert, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
+        self.writers.get_or_insert_default().insert((table, stream));
+        Ok(())
+    }
+
+    /// Records a table's sharding rule, in the open transaction.
+    pub async fn store_shard_rule(
+        &mut self,
+        schema: &TableSchema,
+        rule: &str,
+    ) -> Result<(), Failure> {
+        let upsert = "INSERT INTO untorn.sharded (table_id, name, rule) VALUES ($1, $2, $3)
+                    ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, rule = excluded.rule";
+        self.execute(upsert, &[&i64::from(schema.table.0), &schema.name, &rule]).await.map(|_| ())
+    }
+
+    /// Returns the recorded sharding rule of a table that has rows on this server, or `None` if it
+    /// is not sharded.
+    pub async fn shard_rule(&mut self, table: TableId) -> Result<Option<String>, Failure> {
+        let rows = self
+            .query("SELECT rule FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        Ok(rows.first().map(|row| row.get(0)))
+    }
+
+    /// Whether any stream has written to a table on this server.
+    pub async fn has_writers(&mut self, table: TableId) -> Result<bool, Failure> {
+        self.is_writer(table, SourceTabletId(u32::MAX)).await?;
+        Ok(self.writer_count(table) > 0)
+    }
+
+    /// The streams that have written to a table.
+    pub async fn all_writers_of(&mut self, table: TableId) -> Result<Vec<SourceTabletId>, Failure> {
+        self.is_writer(table, SourceTabletId(u32::MAX)).await?;
+        let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
+        Ok(self
+            .writers
+            .iter()
+            .flat_map(|writers| writers.range(all.clone()))
+            .map(|(_, stream)| *stream)
+            .collect())
+    }
+
+    /// Deletes the bookkeeping for a table whose rows have all been removed, in the open
+    /// transaction.
+    pub async fn clear_writers_of(&mut self, table: TableId) -> Result<(), Failure> {
+        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)])
+            .await?;
+        self.are_overlaps_known = false;
+        self.writers
+            .iter_mut()
+            .for_each(|writers| writers.retain(|(written, _)| *written != table));
+        Ok(())
+    }
+
+    /// The number of streams that write to a table, according to the cache.
+    #[must_use]
+    pub fn writer_count(&self, table: TableId) -> usize {
+        let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
+        self.writers.as_ref().map_or(0, |writers| writers.range(all).count())
+    }
+
+    /// Whether the progress row still belongs to this owner.
+    pub async fn is_owned(&mut self, owner: &Owner) -> Result<bool, Failure> {
+        let query = "SELECT FROM untorn.progress WHERE log_id = $1 AND epoch = $2";
+        Ok(!self.query(query, &[&owner.log_id, &to_bigint(owner.epoch.0)]).await?.is_empty())
+    }
+
+    /// Returns a human-readable description of who holds table locks in this database.
+    pub async fn lock_holders(&mut self) -> Result<String, Failure> {
+        let query =
+            "WITH locks AS (
+                 SELECT * FROM pg_catalog.pg_locks
+                 WHERE granted AND locktype = 'relation' AND mode <> 'AccessShareLock'
+                   AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
+             SELECT format('process %s (user %s, application %L, %s) holds locks on %s', a.pid, a.usename,
+                           a.application_name, a.state, l.relation::regclass)
+             FROM locks l JOIN pg_catalog.pg_stat_activity a USING (pid) WHERE a.pid <> pg_catalog.pg_backend_pid()
+             UNION SELECT format('the prepared transaction %L of user %s holds locks on %s until it is committed or rolled back',
+                                 p.gid, p.owner, l.relation::regclass)
+             FROM locks l JOIN pg_catalog.pg_locks x USING (virtualtransaction)
+             JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid WHERE l.pid IS NULL
+             LIMIT 3";
+        let rows = self.query(query, &[]).await?;
+        let names: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
+        Ok(names.join("; "))
+    }
+
+    /// Executes a statement, which is prepared on first use.
+    pub async fn execute(
+        &mut self,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<u64, Failure> {
+        let statement = self.prepared(sql).await?;
+        self.sql.execute(&statement, parameters).await
+    }
+
+    /// Runs a query, which is prepared on first use, and returns its rows.
+    pub async fn query(
+        &mut self,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, Failure> {
+        let statement = self.prepared(sql).await?;
+        self.sql.query(&statement, parameters).await
+    }
+
+    pub(crate) async fn prepared(&mut self, sql: &str) -> Result<Statement, Failure> {
+        if let Some(statement) = self.statements.get(sql) {
+            return Ok(statement.clone());
+        }
+        let statement = self.sql.prepare(sql).await?;
+        if self.statements.len() >= STATEMENT_CACHE_MAX {
+            self.statements.clear();
+        }
+        self.statements.insert(sql.to_owned(), statement.clone());
+        Ok(statement)
+    }
+}

@@ -1,0 +1,348 @@
+//! Taking over a server, and the progress row that records its position.
+//!
+//! `untorn.progress` is the authoritative state of the server. A single UPDATE compares and sets
+//! it, in the same transaction as the rows. A source transaction is therefore applied at most once,
+//! whichever process crashes, and a replaced owner finds another epoch there and changes nothing
+//! (rule "fencing").
+
+use super::joint_commit;
+use super::joint_commit::PreparedOutcome;
+use crate::error::ReplicaError;
+use std::time::{Duration, SystemTime};
+use tokio_postgres::Row;
+use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::JointCommitId;
+use untorn_core::problem::{Kind, Problem, Server};
+use untorn_core::record::{Epoch, LogPosition, ReplicaTabletId};
+use untorn_pg_client::{Failure, Sql, literal};
+
+/// The SQL that creates the function with which readers wait for their own writes, and its table.
+const WAIT_FOR: &str = include_str!("wait_for.sql");
+
+/// The tables that untorn maintains on the server.
+const SETUP: &str = "CREATE TABLE IF NOT EXISTS untorn.progress (
+    one boolean PRIMARY KEY DEFAULT true CHECK (one),
+    format integer NOT NULL,
+    log_id text NOT NULL,
+    tablet bigint NOT NULL,
+    epoch bigint NOT NULL,
+    started boolean NOT NULL,
+    position bigint NOT NULL,
+    backend integer,
+    backend_start timestamptz,
+    streams jsonb NOT NULL DEFAULT '{}'
+);
+CREATE TABLE IF NOT EXISTS untorn.writers (
+    table_id bigint NOT NULL,
+    stream bigint NOT NULL,
+    PRIMARY KEY (table_id, stream)
+);
+CREATE TABLE IF NOT EXISTS untorn.sharded (
+    table_id bigint PRIMARY KEY,
+    name text NOT NULL,
+    rule text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS untorn.relations (
+    table_id bigint PRIMARY KEY,
+    name text NOT NULL,
+    relation oid NOT NULL,
+    made text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS untorn.layouts (
+    name text PRIMARY KEY,
+    layout text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
+    table_id bigint PRIMARY KEY,
+    name text NOT NULL,
+    key text NOT NULL
+);
+CREATE UNLOGGED TABLE IF NOT EXISTS untorn.unlogged (
+    table_id bigint PRIMARY KEY
+);
+CREATE TABLE IF NOT EXISTS untorn.skipped (
+    position bigint NOT NULL,
+    transaction text NOT NULL,
+    cause text NOT NULL,
+    at timestamptz NOT NULL DEFAULT now()
+);";
+
+/// The format version of `untorn.progress`.
+pub const FORMAT: i32 = 1;
+
+/// How long to wait for a lock before the lock holder is reported and the transaction is retried.
+pub(crate) const LOCK_TIMEOUT: &str = "5s";
+/// The `application_name` of early sessions, by which a new owner finds and terminates them.
+pub(crate) const EARLY_APPLICATION_NAME: &str = "untorn early";
+/// How long to wait for a previous owner's backend to exit.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The identity of the process that writes to the server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Owner {
+    /// The log that the server is bound to.
+    pub log_id: String,
+    /// The tablet's ID in that log.
+    pub tablet: ReplicaTabletId,
+    pub epoch: Epoch,
+}
+
+/// The server's progress, as stored in `untorn.progress`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ProgressRow {
+    /// Whether the first cut has been committed.
+    pub started: bool,
+    /// The log position that the server has applied. It was durable when this row was read.
+    pub position: LogPosition,
+}
+
+/// With several servers: how to resolve the transactions that a previous owner left prepared.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Leftovers {
+    /// The last decided joint commit, which is committed. All others are rolled back.
+    pub last: Option<JointCommitId>,
+}
+
+/// Takes the server over from its previous owner, and returns its progress.
+///
+/// # Errors
+/// A server error, or the reason why this owner cannot have the server.
+/// [`ReplicaError::ProgressMoved`] if another owner took it over first.
+pub(crate) async fn take_over(
+    sql: &mut Sql,
+    owner: &Owner,
+    label: &Server,
+    leftovers: Option<(Leftovers, &str)>,
+) -> Result<ProgressRow, ReplicaError> {
+    sql.text(&settings(LOCK_TIMEOUT, true)).await?;
+    create_tables(sql).await?;
+    let Some(row) = progress_row(sql, owner).await? else {
+        let empty = format!("{label}: untorn.progress is empty although a row was just put there");
+        return Err(TabletError::Refused(empty.into()).into());
+    };
+    check_owner(sql, owner, label, &row).await?;
+    if let (Some(backend), Some(started)) = (row.get::<_, Option<i32>>(4), row.get(5))
+        && !terminate_backend(sql, backend, started).await?
+    {
+        let text = format!(
+            "{label}: the session of the owner before this one, process {backend}, does not end"
+        );
+        return Err(TabletError::Indeterminate(text.into()).into());
+    }
+    sql.query(TERMINATE_EARLY, &[&EARLY_APPLICATION_NAME]).await?;
+    if let Some((leftovers, gid_prefix)) = leftovers {
+        resolve_prepared(sql, leftovers, gid_prefix, owner.epoch).await?;
+        if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
+            return Err(TabletError::Refused(no_prepared_transactions(label)).into());
+        }
+    }
+    let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(), backend_start =
+             (SELECT backend_start FROM pg_catalog.pg_stat_activity WHERE pid = pg_catalog.pg_backend_pid())
+         WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
+    let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
+    let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
+    match create_wait_for(sql).await {
+        // Replication works without the function.
+        Err(Failure { code, message, .. }) if !code.is_empty() => {
+            tracing::warn!(
+                server = %label,
+                cause = message,
+                "untorn.wait_for cannot be created; fix the cause, and restart untorn"
+            );
+        }
+        created => created?,
+    }
+    Ok(ProgressRow { started: row.get(0), position: LogPosition(from_bigint(row.get(1))) })
+}
+
+async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
+    // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
+    let no_schema = "SELECT pg_catalog.to_regnamespace('untorn') IS NULL";
+    if sql.text(no_schema).await?.as_deref() == Some("t") {
+        sql.text("CREATE SCHEMA untorn").await?;
+    }
+    let no_tables = "SELECT pg_catalog.to_regclass('untorn.progress') IS NULL
+                         OR pg_catalog.to_regclass('untorn.writers') IS NULL
+                         OR pg_catalog.to_regclass('untorn.sharded') IS NULL
+                         OR pg_catalog.to_regclass('untorn.relations') IS NULL
+                         OR pg_catalog.to_regclass('untorn.layouts') IS NULL
+                         OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
+                         OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
+                         OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
+    if sql.text(no_tables).await?.as_deref() == Some("t") {
+        sql.text(SETUP).await?;
+    }
+    Ok(())
+}
+
+/// Reads the progress row, inserting it first if there is none.
+async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failure> {
+    let select =
+        "SELECT log_id, tablet, epoch, format, backend, backend_start FROM untorn.progress";
+    if let Some(row) = sql.query(select, &[]).await?.into_iter().next() {
+        // Write nothing yet, so that a temporarily read-only server can still finish what was
+        // decided earlier.
+        return Ok(Some(row));
+    }
+    let (log_id, tablet, epoch) =
+        (&owner.log_id, i64::from(owner.tablet.0), to_bigint(owner.epoch.0));
+    sql.query(
+        // Another owner may insert it concurrently. If its row exists, ON CONFLICT alone would wait
+        // for any transaction that is updating it.
+        "INSERT INTO untorn.progress (format, log_id, tablet, epoch, started, position)
+         SELECT $1::int, $2::text, $3::bigint, $4::bigint, false, 0 WHERE NOT EXISTS (SELECT FROM untorn.progress) ON CONFLICT DO NOTHING",
+        &[&FORMAT, log_id, &tablet, &epoch],
+    )
+    .await?;
+    Ok(sql.query(select, &[]).await?.into_iter().next())
+}
+
+/// Refuses a server that belongs to another log or to a newer owner.
+async fn check_owner(
+    sql: &mut Sql,
+    owner: &Owner,
+    label: &Server,
+    row: &Row,
+) -> Result<(), ReplicaError> {
+    let (log_id, tablet, epoch, format): (String, i64, i64, i32) =
+        (row.get(0), row.get(1), row.get(2), row.get(3));
+    if format > FORMAT {
+        let newer = format!(
+            "{label}: untorn.progress has format {format}, this untorn reads {FORMAT}; run the \
+             newer one"
+        );
+        return Err(TabletError::Refused(newer.into()).into());
+    }
+    if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
+        let rollback_sql = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
+        let message = format!(
+            "the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, \
+             this one's log is {} and its tablet {}",
+            owner.log_id, owner.tablet
+        );
+        let other = (label.problem(Kind::ReplicaForeign, message))
+            .with_remedy(
+                "start that one with its data folder; or stop it, and begin again with a new \
+                 copy, which empties the replicated tables",
+            )
+            .with_sql(format!("{rollback_sql}{RESET}"));
+        return Err(TabletError::Refused(other).into());
+    }
+    if from_bigint(epoch) > owner.epoch.0 {
+        return Err(TabletError::Fenced { epoch: Epoch(from_bigint(epoch)) }.into());
+    }
+    Ok(())
+}
+
+/// Returns the problem for a server that cannot prepare transactions.
+pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
+    (server.problem(
+        Kind::Other,
+        "the replica has several servers, and max_prepared_transactions is 0 at this one",
+    ))
+    .with_remedy("change it, and restart the server")
+    .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
+}
+
+/// Empties the replicated tables and unbinds the database from its log. The schema remains, with
+/// its owner and privileges. It uses `DELETE`, because `TRUNCATE` is refused if another table has a
+/// foreign key to one of them.
+pub(crate) const RESET: &str = "BEGIN;
+SET LOCAL session_replication_role = replica;
+DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
+WHERE oid IN (SELECT to_regclass(name) FROM untorn.relations) LOOP EXECUTE 'DELETE FROM ' || t; END LOOP; END $$;
+DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.layouts;
+DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
+COMMIT;";
+
+/// A query for the SQL that rolls back the transactions that any untorn left prepared in this
+/// database. Until then they keep their locks, and the tables cannot be emptied.
+const LEFT_PREPARED: &str =
+    "SELECT pg_catalog.string_agg(pg_catalog.format(E'ROLLBACK PREPARED %L;\n', gid), '')
+     FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() AND gid LIKE 'untorn %'";
+
+/// Resolves the transactions that previous owners left prepared, as the log decided. Such a
+/// transaction locks the progress row, so this runs before the row is taken over. If a newer owner
+/// has prepared one, nothing is changed.
+async fn resolve_prepared(
+    sql: &mut Sql,
+    leftovers: Leftovers,
+    gid_prefix: &str,
+    owner: Epoch,
+) -> Result<(), ReplicaError> {
+    let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER \
+         BY prepared";
+    let mut statements = Vec::new();
+    for row in sql.query(prepared, &[]).await? {
+        let gid: String = row.get(0);
+        let Some(found) = joint_commit::parse_gid(gid_prefix, &gid) else { continue };
+        statements.push(match joint_commit::outcome(found, leftovers.last, owner) {
+            PreparedOutcome::Newer => return Err(TabletError::Fenced { epoch: found.epoch }.into()),
+            PreparedOutcome::Committed => format!("COMMIT PREPARED {}", literal(&gid)),
+            PreparedOutcome::RolledBack => format!("ROLLBACK PREPARED {}", literal(&gid)),
+        });
+    }
+    for statement in statements {
+        sql.text(&statement).await?;
+    }
+    Ok(())
+}
+
+/// Terminates leftover early sessions. Their writes are applied again from the staged data.
+const TERMINATE_EARLY: &str =
+    "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+     WHERE application_name = $1 AND datname = current_database() AND usename = current_user
+       AND pid <> pg_catalog.pg_backend_pid()";
+
+/// Terminates a previous owner's backend, so that none of its work is still in flight. Returns
+/// whether it has exited.
+async fn terminate_backend(
+    sql: &mut Sql,
+    backend: i32,
+    started: SystemTime,
+) -> Result<bool, Failure> {
+    let terminate = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+                 WHERE pid = $1 AND backend_start = $2 AND pid <> pg_catalog.pg_backend_pid()";
+    let deadline = tokio::time::Instant::now() + TERMINATE_TIMEOUT;
+    while !sql.query(terminate, &[&backend, &started]).await?.is_empty() {
+        if tokio::time::Instant::now() > deadline {
+            return Ok(false);
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(true)
+}
+
+/// The settings of every writing session. With `row_security` off, the server refuses a statement
+/// from which a policy would silently hide rows. Plans are cached, possibly while a table is small,
+/// and must still use an index, so sequential scans are disabled. That inflates the cost estimates
+/// and would trigger JIT compilation for every statement, so `jit` is off.
+pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
+    let synchronous = if durable { "on" } else { "off" };
+    format!(
+        "SET session_replication_role = replica; SET row_security = off; SET lock_timeout = \
+         '{lock_timeout}'; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
+         SET jit = off; SET synchronous_commit = {synchronous}"
+    )
+}
+
+/// Converts to `bigint`. PostgreSQL has no unsigned integers, but untorn's values stay far below
+/// its maximum.
+pub(crate) fn to_bigint(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+pub(crate) fn from_bigint(number: i64) -> u64 {
+    u64::try_from(number).unwrap_or_default()
+}
+
+/// Creates `untorn.wait_for`, unless this version's definition already exists.
+async fn create_wait_for(sql: &mut Sql) -> Result<(), Failure> {
+    let is_current =
+        "SELECT FROM pg_catalog.pg_proc WHERE proname = 'wait_for' AND pronamespace = 'untorn'::pg_catalog.regnamespace
+         AND pg_catalog.strpos($1, prosrc) > 0 AND pg_catalog.to_regclass('untorn.positions') IS NOT NULL";
+    if sql.query(is_current, &[&WAIT_FOR]).await?.is_empty() {
+        sql.text(WAIT_FOR).await?;
+    }
+    Ok(())
+}

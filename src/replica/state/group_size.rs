@@ -1,0 +1,95 @@
+//! Chooses how many decisions become one server transaction.
+
+use crate::limits::{REPLICA_GROUP_DECISIONS, REPLICA_GROUP_ROWS};
+use untorn_core::coordinator::Decided;
+
+/// Returns the end of a group of about `limit` decisions that starts at `from`. Decisions with the
+/// same position stay together, because they form one cut.
+pub(crate) fn group_end(work: &[Decided], from: usize, limit: usize) -> usize {
+    match work.get(from + limit) {
+        None => work.len(),
+        Some(first_excluded) => {
+            let boundary =
+                work.partition_point(|decided| decided.position < first_excluded.position);
+            if boundary > from {
+                boundary
+            } else {
+                work.partition_point(|decided| decided.position <= first_excluded.position)
+            }
+        }
+    }
+}
+
+/// Estimates from past groups how many rows a decision changes. In a large group many decisions
+/// share one commit, and a row that several of them write is written once. But the server cannot
+/// prune dead rows until the transaction ends: if it changes much of a table, pages fill up, rows
+/// move to other pages, and every index must be updated too.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GroupSize {
+    rows_per_decision: f64,
+}
+
+/// The number of decisions in a group that fully replaces the previous estimate.
+const FULL_WEIGHT_DECISIONS: f64 = 256.0;
+
+impl Default for GroupSize {
+    fn default() -> Self {
+        // Without an estimate, keep the first group small.
+        Self { rows_per_decision: REPLICA_GROUP_ROWS as f64 / FULL_WEIGHT_DECISIONS }
+    }
+}
+
+impl GroupSize {
+    /// Updates the estimate with a group's number of decisions and changed rows.
+    pub(crate) fn learn(&mut self, decisions: usize, rows: u64) {
+        if decisions > 0 {
+            let average = rows as f64 / decisions as f64;
+            // A few large decisions weigh as much as many small ones.
+            let weight = (decisions as f64 / FULL_WEIGHT_DECISIONS)
+                .max(rows as f64 / REPLICA_GROUP_ROWS as f64)
+                .min(1.0);
+            self.rows_per_decision += weight * (average - self.rows_per_decision);
+        }
+    }
+
+    /// Returns the end of the group that starts at `from`.
+    pub(crate) fn end(self, work: &[Decided], from: usize) -> usize {
+        let limit = REPLICA_GROUP_ROWS as f64 / self.rows_per_decision.max(1e-3);
+        let limit = (limit as usize).clamp(1, REPLICA_GROUP_DECISIONS);
+        // A small remainder does not get a transaction of its own.
+        let remaining = work.len().saturating_sub(from);
+        if remaining <= limit + limit / 2 { work.len() } else { group_end(work, from, limit) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use untorn_core::coordinator::Work;
+    use untorn_core::record::LogPosition;
+
+    #[test]
+    fn a_group_has_as_many_decisions_as_change_a_bounded_number_of_rows() {
+        let decided = |at| Decided {
+            position: LogPosition(at),
+            work: Work::Discard { branches: Vec::new() },
+        };
+        let work: Vec<Decided> = (0..100_000).map(decided).collect();
+        let end = |size: GroupSize, from| size.end(&work, from);
+        let mut size = GroupSize::default();
+        assert_eq!(end(size, 0), 256);
+        size.learn(4, 200_000);
+        assert_eq!(end(size, 0), 1, "a few large ones");
+        size.learn(8, 8_000);
+        assert!((2..=8).contains(&end(size, 0)));
+        for _ in 0..9 {
+            size.learn(300, 600);
+        }
+        assert!((4_000..=4_096).contains(&end(size, 0)));
+        size.learn(1, 1);
+        assert!((4_000..5_000).contains(&end(size, 0)), "one small one says little");
+        assert_eq!(end(size, 95_000), 100_000, "a few that are left go along");
+        size.learn(256, 0);
+        assert_eq!(end(size, 0), REPLICA_GROUP_DECISIONS, "all of it was overwritten");
+    }
+}

@@ -1,0 +1,130 @@
+//! Tracks the tables whose contents on the servers are incomplete compared with the source. A copy
+//! repairs each of them.
+
+use super::table_parts::{PartSwitch, TableParts, visible_tables};
+use crate::sessions::all_servers::Sessions;
+use crate::tables::unlogged::EmptiedTables;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::watch;
+use untorn_api::tablet::TabletError;
+use untorn_api::tablet::schema::TableProblems;
+use untorn_core::record::{TableId, TableSchema};
+use untorn_pg_client::Failure;
+use untorn_store::engine::Engine;
+use untorn_store::store::Store;
+
+#[derive(Default)]
+pub(crate) struct IncompleteTables {
+    /// The table parts that are hidden, so that writes to them are not applied.
+    hidden: Mutex<Arc<TableParts>>,
+    /// Tables that lost their rows in a server crash and are waiting for a copy.
+    emptied: watch::Sender<EmptiedTables>,
+    /// Tables that lack rows which the source changed, until their copy is visible.
+    lacking_rows: Mutex<BTreeSet<TableId>>,
+    /// Tables in which two source servers had the same key, as of the last group.
+    overlaps: Mutex<Arc<TableProblems>>,
+}
+
+impl IncompleteTables {
+    /// Returns the hidden parts, as of the last group.
+    pub(crate) fn hidden(&self) -> Arc<TableParts> {
+        Arc::clone(&self.hidden.lock())
+    }
+
+    /// Sets the hidden parts. If they changed, `on_change` runs before the new value can be read.
+    pub(crate) fn set_hidden(&self, hidden: TableParts, on_change: impl FnOnce()) {
+        let mut known = self.hidden.lock();
+        if **known != hidden {
+            *known = Arc::new(hidden);
+            on_change();
+        }
+    }
+
+    /// Whether the table lacks rows that a pending copy will supply.
+    pub(crate) fn awaits_rows(&self, table: TableId) -> bool {
+        let is_emptied = self.emptied.borrow().contains_key(&table);
+        is_emptied || self.lacking_rows.lock().contains(&table)
+    }
+
+    /// Adds tables that lack rows. If any is new, `on_change` runs before the new value can be
+    /// read.
+    pub(crate) fn add_lacking_rows(
+        &self,
+        tables: impl Iterator<Item = TableId>,
+        on_change: impl FnOnce(),
+    ) {
+        let mut lacking_rows = self.lacking_rows.lock();
+        let known = lacking_rows.len();
+        lacking_rows.extend(tables);
+        if lacking_rows.len() > known {
+            on_change();
+        }
+    }
+
+    /// Records that these copies are now visible. Returns whether any of their tables was waiting
+    /// for rows.
+    pub(crate) fn note_visible_copies(&self, switches: &[PartSwitch]) -> bool {
+        let mut lacking_rows = self.lacking_rows.lock();
+        let known = lacking_rows.len();
+        lacking_rows.retain(|table| !switches.iter().any(|part| part.is_copy_of(*table)));
+        lacking_rows.len() < known
+    }
+
+    pub(crate) fn overlaps(&self) -> Arc<TableProblems> {
+        Arc::clone(&self.overlaps.lock())
+    }
+
+    /// Reloads the key overlaps. Must run before a group counts as applied, so that the status
+    /// never reports a group without its overlaps.
+    pub(crate) async fn refresh_overlaps(&self, session: &mut Sessions) -> Result<(), Failure> {
+        if let Some(overlaps) = session.changed_overlaps().await? {
+            *self.overlaps.lock() = Arc::new(overlaps);
+        }
+        Ok(())
+    }
+
+    /// Returns the tables that a crash has emptied and that are waiting for a copy.
+    pub(crate) fn emptied(&self) -> EmptiedTables {
+        self.emptied.borrow().clone()
+    }
+
+    /// Queries which tables a crash has emptied. The inner error is the server's.
+    pub(crate) async fn refresh_emptied<S: Store>(
+        &self,
+        staging: &Engine<S>,
+        session: &mut Sessions,
+    ) -> Result<Result<(), Failure>, TabletError> {
+        let (visible, mut newest) = (visible_tables(staging), BTreeMap::new());
+        for schema in staging
+            .known_schemas()
+            .await?
+            .into_iter()
+            .filter(|schema| visible.contains(&schema.table))
+        {
+            newest.insert(schema.table, schema);
+        }
+        let tables: Vec<TableSchema> = newest.into_values().collect();
+        let mut emptied = EmptiedTables::new();
+        for server in 0..session.count() {
+            match session.at(server).emptied_tables(&tables).await {
+                Ok(on_server) => emptied.extend(on_server),
+                Err(failure) => return Ok(Err(failure)),
+            }
+        }
+        self.emptied.send_if_modified(|known| {
+            let has_changed = *known != emptied;
+            *known = emptied;
+            has_changed
+        });
+        Ok(Ok(()))
+    }
+
+    /// Waits until the emptied tables differ from `known`, and returns them.
+    pub(crate) async fn wait_for_emptied_change(&self, known: &[String]) -> Vec<String> {
+        let mut emptied = self.emptied.subscribe();
+        let changed = emptied.wait_for(|emptied| !emptied.values().eq(known)).await;
+        changed.map(|emptied| emptied.values().cloned().collect()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,270 @@
+//! Tracks the large transactions that are in progress, and how much of each has been written early.
+
+use crate::error::ReplicaError;
+use crate::limits::REPLICA_GROUP_ROWS;
+use crate::sessions::all_servers::Sessions;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+use tokio::sync::Notify;
+use tracing::debug;
+use untorn_api::tablet::{DropChunks, ProvisionalBatch};
+use untorn_core::coordinator::Decided;
+use untorn_core::record::{BranchId, OpId, SourceTabletId, TableId};
+use untorn_pg_client::Failure;
+use untorn_store::engine::{StreamedTransaction, WrittenChunks};
+
+/// The large transactions, from their first chunk until they are applied or early writing is
+/// abandoned.
+#[derive(Default)]
+pub(crate) struct LargeTransactions {
+    pub(crate) pending: Mutex<BTreeMap<StreamedTransaction, LargeTransaction>>,
+    /// Notified when there may be more to write.
+    pub(crate) wake: Notify,
+    /// The early session. The task that writes to it holds the lock.
+    pub(crate) open: tokio::sync::Mutex<Option<EarlySession>>,
+}
+
+/// What has been received of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LargeTransaction {
+    /// The number of its newest chunk.
+    pub(crate) newest: u64,
+    /// The total number of writes in its chunks.
+    pub(crate) writes: usize,
+    /// The stream position that must be applied before its newest chunk is written.
+    pub(crate) follows: OpId,
+    /// The branch that has adopted the chunks.
+    pub(crate) branch: Option<BranchId>,
+    /// Whether any of it has been written.
+    pub(crate) has_started: bool,
+    /// Whether it is decided and about to be applied. The task that applies it takes the session.
+    pub(crate) is_due: bool,
+}
+
+impl LargeTransaction {
+    /// Whether it writes more than an ordinary group. Writing a smaller one takes less time than
+    /// opening a session.
+    pub(crate) fn is_large(&self) -> bool {
+        self.writes > REPLICA_GROUP_ROWS
+    }
+}
+
+/// A session whose open transaction contains the early writes of one source transaction.
+pub(crate) struct EarlySession {
+    pub(crate) streamed: StreamedTransaction,
+    pub(crate) session: Sessions,
+    pub(crate) written: WrittenChunks,
+    /// The tables that it wrote to.
+    pub(crate) tables: BTreeSet<TableId>,
+    /// When the session last wrote.
+    pub(crate) last_write: Instant,
+}
+
+/// A session that has written the beginning of a decided transaction.
+pub(crate) struct EarlyWrites {
+    pub(crate) session: Sessions,
+    pub(crate) written: WrittenPrefix,
+}
+
+/// The beginning of a decided transaction, which was written early.
+pub(crate) struct WrittenPrefix {
+    pub(crate) branch: BranchId,
+    /// The number of the last chunk that was written.
+    pub(crate) last_chunk: u64,
+    pub(crate) tables: BTreeSet<TableId>,
+    /// Whether transactions of other streams precede it in its group.
+    pub(crate) follows_other_streams: bool,
+}
+
+impl WrittenPrefix {
+    /// Fails if other streams write to these tables too. Their earlier transactions were written
+    /// after this one, so they must not touch the same rows.
+    pub(crate) async fn refuse_shared(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
+        for table in &self.tables {
+            if session.first().all_writers_of(*table).await?.len() > 1 {
+                return Err(Failure::connection(
+                    "other streams write to a table that was written early",
+                )
+                .into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A human-readable reason why a transaction is not written early.
+pub(crate) struct AbandonReason(String);
+
+impl AbandonReason {
+    pub(crate) fn because(why: &str) -> Self {
+        Self(why.to_owned())
+    }
+}
+
+impl<E: Into<ReplicaError>> From<E> for AbandonReason {
+    fn from(error: E) -> Self {
+        Self(format!("{:?}", error.into()))
+    }
+}
+
+impl LargeTransactions {
+    pub(crate) fn pending(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<StreamedTransaction, LargeTransaction>> {
+        self.pending.lock()
+    }
+
+    /// Records a staged chunk. A later chunk is tracked only if the transaction's earlier chunks
+    /// were.
+    pub(crate) fn on_chunk_staged(
+        &self,
+        streamed: StreamedTransaction,
+        number: u64,
+        writes: usize,
+        follows: Option<OpId>,
+    ) {
+        let Some(follows) = follows else { return };
+        let mut pending = self.pending();
+        if number == 1 {
+            // Chunks from the stream's other connections that no branch adopted have been
+            // discarded.
+            pending.retain(|other, large| {
+                other.0 != streamed.0 || other.1 == streamed.1 || large.branch.is_some()
+            });
+            pending.insert(
+                streamed,
+                LargeTransaction {
+                    newest: 1,
+                    writes,
+                    follows,
+                    branch: None,
+                    has_started: false,
+                    is_due: false,
+                },
+            );
+        } else if let Some(known) = pending.get_mut(&streamed) {
+            (known.newest, known.follows) = (number, follows);
+            known.writes += writes;
+        }
+        if pending.get(&streamed).is_some_and(LargeTransaction::is_large) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Records that chunks were discarded.
+    pub(crate) fn on_chunks_dropped(&self, DropChunks { stream, dropped, .. }: &DropChunks) {
+        let streamed = (*stream, dropped.connection, dropped.xid);
+        let mut pending = self.pending();
+        if dropped.sub_xid.is_none()
+            || pending.get(&streamed).is_some_and(|large| large.has_started)
+        {
+            pending.remove(&streamed);
+        }
+    }
+
+    /// Records that stored branches have adopted earlier chunks.
+    pub(crate) fn on_adopted(&self, adopted: Vec<(StreamedTransaction, BranchId)>) {
+        for (streamed, branch) in adopted {
+            if let Some(large) = self.pending().get_mut(&streamed) {
+                large.branch = Some(branch);
+            }
+        }
+    }
+
+    /// Records that a stream's puller has restarted, which discards its unadopted chunks.
+    pub(crate) fn puller_restarted(&self, stream: SourceTabletId) {
+        self.pending().retain(|streamed, large| streamed.0 != stream || large.branch.is_some());
+    }
+
+    /// Abandons all early writes, because their basis has changed: the owner has a new session, or
+    /// other table parts are visible.
+    pub(crate) fn clear(&self) {
+        self.pending().clear();
+    }
+
+    pub(crate) fn abandon(&self, streamed: StreamedTransaction, why: &AbandonReason) {
+        let (stream, _, xid) = streamed;
+        if self.pending().remove(&streamed).is_some() {
+            debug!(%stream, xid, why = why.0, "a large transaction is written once it is decided, not before");
+        }
+    }
+
+    /// Returns the transaction to start or continue writing.
+    pub(crate) fn next(
+        &self,
+        after: Option<(StreamedTransaction, WrittenChunks)>,
+    ) -> Option<(StreamedTransaction, LargeTransaction)> {
+        let pending = self.pending();
+        if let Some((streamed, written)) = after
+            && let Some(state) = pending.get(&streamed)
+        {
+            // Only one at a time: the early session already contains this one's writes.
+            return (!state.is_due && state.newest > written.through).then_some((streamed, *state));
+        }
+        let is_candidate = |(_, state): &(&StreamedTransaction, &LargeTransaction)| {
+            !state.is_due && state.is_large()
+        };
+        pending.iter().find(is_candidate).map(|(streamed, state)| (*streamed, *state))
+    }
+
+    /// Whether a transaction is tracked and not yet due.
+    pub(crate) fn is_pending(&self, streamed: StreamedTransaction) -> bool {
+        self.pending().get(&streamed).is_some_and(|large| !large.is_due)
+    }
+
+    /// Marks a transaction as partly written, and returns whether to continue writing it.
+    pub(crate) fn start_writing(&self, streamed: StreamedTransaction) -> bool {
+        let mut pending = self.pending();
+        let large = pending.get_mut(&streamed).filter(|is| !is.is_due);
+        large.map(|is| is.has_started = true).is_some()
+    }
+
+    /// Finds the transaction that is being written early among these decisions. Returns its index,
+    /// its ID and its branch.
+    pub(crate) fn find_early(
+        &self,
+        work: &[Decided],
+    ) -> Option<(usize, StreamedTransaction, BranchId)> {
+        let pending = self.pending();
+        let started = pending
+            .iter()
+            .filter(|(_, large)| large.has_started)
+            .find_map(|(streamed, is)| Some((*streamed, is.branch?)));
+        let (streamed, branch) = started?;
+        let index = work.iter().position(|decided| decided.work.branches().contains(&branch))?;
+        Some((index, streamed, branch))
+    }
+
+    /// Adjusts the end of a group so that a transaction that is written early starts a group of its
+    /// own: earlier writes of other streams must be committed first.
+    pub(crate) fn group_end(&self, work: &[Decided], from: usize, end: usize) -> usize {
+        let Some((index, ..)) = self.find_early(work.get(from..end).unwrap_or_default()) else {
+            return end;
+        };
+        let position = work[from + index].position;
+        let start = work.partition_point(|decided| decided.position < position);
+        if start > from {
+            start
+        } else {
+            work.partition_point(|decided| decided.position <= position).min(end)
+        }
+    }
+
+    /// Stops tracking the transactions that these decisions have applied.
+    pub(crate) fn on_applied(&self, work: &[Decided]) {
+        let mut pending = self.pending();
+        if pending.values().any(|large| large.branch.is_some()) {
+            let applied: BTreeSet<BranchId> =
+                work.iter().flat_map(|decided| decided.work.branches()).copied().collect();
+            pending.retain(|_, large| large.branch.is_none_or(|branch| !applied.contains(&branch)));
+        }
+    }
+}
+
+/// Returns the streamed transactions whose chunks a batch's branches adopt.
+pub(crate) fn adoptions(batch: &ProvisionalBatch) -> Vec<(StreamedTransaction, BranchId)> {
+    let adopted =
+        batch.branches.iter().filter_map(|writes| Some((writes.adopt.as_ref()?, writes.branch)));
+    adopted.map(|(adopt, branch)| ((batch.stream, adopt.connection, adopt.xid), branch)).collect()
+}

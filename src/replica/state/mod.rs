@@ -1,0 +1,279 @@
+//! The in-memory state about the servers and the data that is staged for them.
+
+pub mod applied;
+pub mod group_size;
+mod incomplete;
+pub mod large_transactions;
+pub mod table_cache;
+pub mod table_parts;
+
+use crate::error::tablet_error;
+use crate::servers::Servers;
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::take_over::{Owner, ProgressRow};
+use crate::tables::catalog_watch::CatalogWatch;
+use crate::tables::find::MissingPolicy;
+use crate::tables::info::TableCache;
+use applied::{AppliedDecisions, DurableProgress};
+use futures::future::BoxFuture;
+use group_size::GroupSize;
+use incomplete::IncompleteTables;
+use large_transactions::LargeTransactions;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::watch;
+use untorn_api::limits::APPLY_BATCH_DECISIONS;
+use untorn_api::tablet::{Applied, JointCommitLog, TabletError};
+use untorn_core::coordinator::Decided;
+use untorn_core::problem::Kind;
+use untorn_core::record::{Epoch, LogPosition, SourceTabletId, TransactionId};
+use untorn_store::engine::Engine;
+use untorn_store::store::Store;
+
+/// The number of decisions whose staged records are deleted during one call. It is more than one
+/// call delivers, so that a backlog shrinks.
+pub(crate) const CLEANUP_BATCH_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
+
+/// A pending deletion of staged records that are durable on the server.
+type Cleanup = BoxFuture<'static, Result<Applied, TabletError>>;
+
+/// Options for writing to a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReplicaOptions {
+    /// Whether a commit waits until the server has flushed it.
+    pub synchronous_commit: bool,
+    /// How to handle tables and columns that the server lacks.
+    pub missing: MissingPolicy,
+}
+
+impl Default for ReplicaOptions {
+    fn default() -> Self {
+        Self { synchronous_commit: true, missing: MissingPolicy::default() }
+    }
+}
+
+/// The names of the streams. Empty if transactions do not become visible in stream order.
+pub(crate) type StreamNames = BTreeMap<SourceTabletId, String>;
+
+/// A PostgreSQL database as a replica tablet.
+pub struct PostgresReplica<S: Store> {
+    pub(super) staging: Engine<S>,
+    pub(super) servers: Servers,
+    commit_log: Mutex<Option<Arc<dyn JointCommitLog>>>,
+    pub(super) stream_names: Mutex<StreamNames>,
+    pub(super) options: ReplicaOptions,
+    table_cache: Mutex<TableCache>,
+    pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
+    /// The statements that create the sources' types, keyed by their names in the transaction log.
+    pub(super) create_types: Mutex<BTreeMap<String, String>>,
+    pub(super) incomplete: IncompleteTables,
+    pub(super) server: tokio::sync::Mutex<ServerState>,
+    pub(super) large_transactions: LargeTransactions,
+    /// The position up to which copies are recorded as durable on the server, so that their staged
+    /// rows can be deleted.
+    pub(super) durable_copies: watch::Sender<LogPosition>,
+    /// A lower bound of the position that readers of the server see. Updated after every call that
+    /// advances it.
+    pub(super) visible: watch::Sender<LogPosition>,
+}
+
+/// The known state of the server. Only one call at a time has access to it.
+#[derive(Default)]
+pub struct ServerState {
+    pub(crate) owner: Option<Owner>,
+    /// `None` until the first session is opened, and after a session is lost.
+    pub(crate) session: Option<Sessions>,
+    pub(crate) progress: ProgressRow,
+    pub(crate) group_size: GroupSize,
+    /// The log position up to which decisions have been received and applied: on the server or,
+    /// before the first cut, in the staging store.
+    pub(crate) received: LogPosition,
+    /// The decisions that the server has applied. They stay staged until they are durable there.
+    pub(crate) awaiting_cleanup: AppliedDecisions,
+    /// The position up to which the staging store has reported its cleanup as durable.
+    pub(crate) cleaned_up: LogPosition,
+    /// The cleanup in progress. It does not delay the visibility of the next decisions.
+    pub(crate) cleanup: Option<Cleanup>,
+    /// Whether an asynchronous commit has happened since the last sync. This may be a first cut
+    /// with copied rows and no decisions.
+    pub(crate) needs_sync: bool,
+    /// Whether a copy is in progress.
+    pub(crate) is_copying: bool,
+    /// The position at which the server received, perhaps not durably, copies whose rows may still
+    /// be staged.
+    pub(crate) copies_applied_at: Option<LogPosition>,
+    /// The transaction that the server refuses.
+    pub(crate) refused: Option<RefusedTransaction>,
+    /// The refused transactions that an operator chose to skip. One position may have several.
+    pub(crate) to_skip: BTreeSet<TransactionId>,
+    /// The skips that are not yet recorded on the server: position, transaction and cause.
+    pub(crate) skipped: Vec<(LogPosition, TransactionId, String)>,
+}
+
+/// The refused transaction, as an index into the decisions that it was delivered with.
+pub(crate) struct RefusedTransaction {
+    pub(crate) index: usize,
+    pub(crate) work: Arc<[Decided]>,
+}
+
+impl ServerState {
+    pub(crate) fn owner(&self) -> Result<Owner, TabletError> {
+        let unknown =
+            || TabletError::Indeterminate("its owner has not announced itself yet".into());
+        self.owner.clone().ok_or_else(unknown)
+    }
+
+    /// Records that everything applied so far is durable on the server.
+    pub(crate) fn note_durable(&mut self) {
+        self.awaiting_cleanup.note_durable(DurableProgress {
+            through: self.received,
+            progress: self.progress.position,
+        });
+    }
+
+    /// Removes the skips up to `recorded`, which are now recorded on the server.
+    pub(crate) fn remove_recorded_skips(&mut self, recorded: LogPosition) {
+        for (_, transaction, _) in
+            self.skipped.extract_if(.., |(position, ..)| *position <= recorded)
+        {
+            self.to_skip.remove(&transaction);
+        }
+    }
+
+    pub(crate) fn check_epoch(&self, owner: Epoch) -> Result<(), TabletError> {
+        let epoch = self.owner()?.epoch;
+        match owner {
+            owner if owner < epoch => Err(TabletError::Fenced { epoch }),
+            owner if owner > epoch => {
+                Err(TabletError::Indeterminate("its owner has not announced itself yet".into()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The position up to which readers of the server see everything.
+    pub(crate) fn visible_position(&self) -> LogPosition {
+        if self.progress.started { self.received } else { LogPosition::default() }
+    }
+}
+
+impl<S: Store> PostgresReplica<S> {
+    /// Creates a tablet that stages in `staging` and applies to `servers`.
+    #[must_use]
+    pub fn new(staging: Engine<S>, servers: Servers, options: ReplicaOptions) -> Self {
+        // A joint commit uses prepared transactions, which are always durable.
+        let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
+        Self {
+            staging,
+            catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
+            create_types: Mutex::default(),
+            servers,
+            commit_log: Mutex::default(),
+            stream_names: Mutex::default(),
+            options: ReplicaOptions { synchronous_commit, ..options },
+            table_cache: Mutex::default(),
+            incomplete: IncompleteTables::default(),
+            server: tokio::sync::Mutex::default(),
+            large_transactions: LargeTransactions::default(),
+            durable_copies: watch::Sender::default(),
+            visible: watch::Sender::default(),
+        }
+    }
+
+    pub(super) fn set_commit_log(&self, commit_log: Arc<dyn JointCommitLog>) {
+        *self.commit_log.lock() = Some(commit_log);
+    }
+
+    /// Returns the log that decides joint commits, or `None` if there is only one server.
+    pub(crate) fn commit_log(&self) -> Result<Option<Arc<dyn JointCommitLog>>, TabletError> {
+        if self.servers.targets().count() == 1 {
+            return Ok(None);
+        }
+        let commit_log = self.commit_log.lock().clone();
+        let not_set = || {
+            TabletError::Indeterminate("its owner has not said where releases are decided".into())
+        };
+        commit_log.map(Some).ok_or_else(not_set)
+    }
+
+    /// Takes the sessions out of `server`, opening them if necessary. That way a canceled caller
+    /// cannot leave a busy session behind.
+    pub(crate) async fn take_sessions(
+        &self,
+        server: &mut ServerState,
+    ) -> Result<Sessions, TabletError> {
+        if let Some(session) = server.session.take() {
+            return Ok(session);
+        }
+        let (mut session, progress) = Sessions::open(
+            &self.servers,
+            &server.owner()?,
+            self.options.synchronous_commit,
+            self.commit_log()?,
+        )
+        .await?;
+        // Opening the sessions has terminated any early session.
+        self.large_transactions.clear();
+        // The server may have lost commits that created tables.
+        self.clear_table_cache();
+        if progress.position < server.progress.position {
+            let lost = format!(
+                "it has applied the log up to {} only, but had up to {}: it lost what it had \
+                 committed",
+                progress.position, server.progress.position
+            );
+            if self.options.synchronous_commit {
+                return Err(TabletError::Refused(session.label().problem(Kind::ReplicaLost, lost)));
+            }
+            // Until the next announcement nothing counts as received, so that all of it is resent.
+            *server = ServerState::default();
+            return Err(TabletError::Indeterminate(
+                session.label().problem(Kind::ReplicaUnavailable, lost),
+            ));
+        }
+        server.progress = progress;
+        if progress.started {
+            let result = self.incomplete.refresh_emptied(&self.staging, &mut session).await?;
+            result.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+        }
+        let result = self.incomplete.refresh_overlaps(&mut session).await;
+        result.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+        Ok(session)
+    }
+
+    /// Returns a future that deletes some staged records of decisions that are durable on the
+    /// server.
+    pub(crate) fn start_cleanup(&self, server: &mut ServerState) -> Result<Cleanup, TabletError> {
+        let (work, DurableProgress { through, progress }) =
+            server.awaiting_cleanup.next_to_clean_up(CLEANUP_BATCH_DECISIONS);
+        let durable_copies = server
+            .copies_applied_at
+            .take_if(|since| *since <= progress)
+            .map(|_| self.durable_copies.clone());
+        let (staging, owner) = (self.staging.clone(), server.owner()?.epoch);
+        Ok(Box::pin(async move {
+            let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;
+            // Only after the server's position is recorded: from then on, a server that loses these
+            // rows is refused.
+            if let Some(durable_copies) = durable_copies {
+                durable_copies.send_replace(progress);
+            }
+            Ok(cleaned_up)
+        }))
+    }
+
+    /// Records that the server has applied these decisions, perhaps not durably.
+    pub(crate) fn note_applied(&self, server: &mut ServerState, work: &[Decided]) {
+        server.awaiting_cleanup.push(work);
+        self.large_transactions.on_applied(work);
+    }
+
+    /// Waits for the cleanup in progress, if any.
+    pub(crate) async fn wait_for_cleanup(server: &mut ServerState) -> Result<(), TabletError> {
+        if let Some(cleanup) = server.cleanup.take() {
+            server.cleaned_up = cleanup.await?.applied;
+        }
+        Ok(())
+    }
+}

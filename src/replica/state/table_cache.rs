@@ -1,0 +1,91 @@
+//! The cache of information about the servers' tables.
+
+use super::PostgresReplica;
+use super::table_parts::visible_tables;
+use crate::error::ReplicaError;
+use crate::sessions::all_servers::Sessions;
+use crate::tables::find::{Lineage, MissingPolicy};
+use crate::tables::info::{TableCache, TableInfo, newest};
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::record::{TableId, TableSchema};
+use untorn_store::store::Store;
+
+impl<S: Store> PostgresReplica<S> {
+    pub(crate) fn table_cache(&self) -> TableCache {
+        Arc::clone(&self.table_cache.lock())
+    }
+
+    pub(crate) fn cache_table(&self, info: TableInfo) {
+        let mut cache = self.table_cache.lock();
+        let id = (info.schema.table, info.schema.version);
+        Arc::make_mut(&mut cache).insert(id, Arc::new(info));
+    }
+
+    /// Clears the cache, because the servers' tables may have changed.
+    pub(crate) fn clear_table_cache(&self) {
+        *self.table_cache.lock() = TableCache::default();
+    }
+
+    /// Looks up tables on the servers and caches them. Version 0 stands for the newest known
+    /// version, or just its key, which is enough for deletes.
+    pub(crate) async fn look_up_tables(
+        &self,
+        session: &mut Sessions,
+        tables: &[(TableId, u32)],
+        missing: MissingPolicy,
+    ) -> Result<(), ReplicaError> {
+        let schemas = self.staging.known_schemas().await?;
+        let create_types = self.create_types.lock().clone();
+        for &(table, version) in tables {
+            let is_requested = |schema: &&TableSchema| {
+                schema.table == table && (version == 0 || schema.version == version)
+            };
+            let Some(schema) =
+                schemas.iter().filter(is_requested).max_by_key(|schema| schema.version)
+            else {
+                let message = format!(
+                    "a staged row is of table {table} version {version}, whose shape is not known"
+                );
+                return Err(TabletError::Poisoned(message).into());
+            };
+            let versions = schemas.iter().filter(|other| other.table == table);
+            let mut found = session
+                .look_up_table(
+                    schema,
+                    version,
+                    missing,
+                    &Lineage::new(schema, &schemas, &create_types),
+                )
+                .await?;
+            let visible = visible_tables(&self.staging);
+            let others = schemas.iter().filter(|other| visible.contains(&other.table));
+            found
+                .check_not_partition_of(others)
+                .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
+            found.compare_with(versions);
+            found.awaits_copy = self.incomplete.awaits_rows(table);
+            self.cache_table(found);
+        }
+        Ok(())
+    }
+
+    /// Returns the information about a table version, looking it up if it is not cached.
+    pub(crate) async fn table_info(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        version: u32,
+        missing: MissingPolicy,
+    ) -> Result<Arc<TableInfo>, ReplicaError> {
+        if !self.table_cache().contains_key(&(table, version)) {
+            self.look_up_tables(session, &[(table, version)], missing).await?;
+        }
+        let cache = self.table_cache();
+        let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));
+        let not_found = || {
+            TabletError::Poisoned(format!("the shape of table {table} version {version} is gone"))
+        };
+        Ok(Arc::clone(found.ok_or_else(not_found)?))
+    }
+}

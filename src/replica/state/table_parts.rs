@@ -1,0 +1,53 @@
+//! Streams' parts of tables, and the log positions at which their visibility changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::coordinator::{Decided, TableSwitch, Work};
+use untorn_core::record::{LogPosition, SourceTabletId, TableId};
+use untorn_store::engine::Engine;
+use untorn_store::store::Store;
+
+/// Streams' parts of tables.
+pub(crate) type TableParts = BTreeSet<(TableId, SourceTabletId)>;
+
+/// A change in the visibility of a table part at a log position.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartSwitch {
+    pub(crate) position: LogPosition,
+    pub(crate) table: TableId,
+    pub(crate) stream: SourceTabletId,
+    /// Whether a copy becomes visible. Otherwise the part becomes hidden.
+    pub(crate) is_visible: bool,
+}
+
+impl PartSwitch {
+    /// Whether this switch makes a copy of `table` visible.
+    pub(crate) fn is_copy_of(&self, table: TableId) -> bool {
+        self.is_visible && self.table == table
+    }
+}
+
+/// Returns the part switches among these decisions, in order.
+pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
+    let switches = work.iter().filter_map(|Decided { position, work }| match work {
+        Work::TableSwitch { stream, table, switch } => {
+            let is_visible = match switch {
+                TableSwitch::Started { .. } => return None,
+                TableSwitch::Visible { .. } => true,
+                TableSwitch::Hidden { .. } => false,
+            };
+            Some(PartSwitch { position: *position, table: *table, stream: *stream, is_visible })
+        }
+        Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => None,
+    });
+    switches.collect()
+}
+
+/// Returns the tables that are or will be visible, but not those that only used to be.
+pub(crate) fn visible_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
+    let last: BTreeMap<_, _> = staging
+        .switches()
+        .into_iter()
+        .map(|(table, stream, switch)| ((table, stream), switch.base))
+        .collect();
+    last.into_iter().filter(|(_, base)| base.is_some()).map(|((table, _), _)| table).collect()
+}

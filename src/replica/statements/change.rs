@@ -1,0 +1,334 @@
+//! Applies a run to the servers.
+
+use super::sql::{delete, insert, parameters, select, update};
+use crate::error::{NO_ROW, SHARED_TRUNCATE, StatementError};
+use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
+use crate::rows::narrow_columns::check_lengths;
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::tables::info::TableInfo;
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use tokio_postgres::types::ToSql;
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::Failure;
+use untorn_pg_client::raw::{RawText, as_parameters};
+
+/// How complete rows are written to a table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PutMode {
+    /// With COPY, UPDATE or an upsert, whichever is suitable.
+    Merge,
+    /// Deletes every key of the run first, then inserts all rows. This is needed if the values of
+    /// another unique index move between rows, because it never lets two rows have the same value.
+    Replace,
+}
+
+impl Sessions {
+    /// Applies a run to all servers concurrently, in their open transactions.
+    pub(crate) async fn apply_changes(
+        &mut self,
+        mut changes: Changes,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        self.complete_moved_rows(&mut changes.tables).await?;
+        let tables = self.by_server(changes.tables);
+        let work = self
+            .iter_mut()
+            .zip(tables)
+            .map(|(session, tables)| session.change_tables(tables, put_mode));
+        let results = join_all(work).await;
+        self.first_error(results)?;
+        self.change_in_order(changes.row_by_row, put_mode).await
+    }
+
+    /// Reads the unchanged cells of moved rows from their old location, which may be on another
+    /// server. Must run before anything is deleted there.
+    pub(crate) async fn complete_moved_rows(
+        &mut self,
+        tables: &mut [TableChanges],
+    ) -> Result<(), StatementError> {
+        for table in tables.iter_mut().filter(|table| !table.moved.is_empty()) {
+            for mut row in std::mem::take(&mut table.moved) {
+                let sharding = &row.info.sharding;
+                let from = sharding.servers()
+                    [sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
+                if self.at(from).complete_moved_row(&mut row).await? {
+                    table.moved.push(row);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Splits the changes by server.
+    pub(crate) fn by_server(&self, changes: Vec<TableChanges>) -> Vec<Vec<TableChanges>> {
+        let mut tables: Vec<Vec<TableChanges>> = (0..self.count()).map(|_| Vec::new()).collect();
+        changes.into_iter().for_each(|table| tables[table.server].push(table));
+        tables
+    }
+}
+
+impl ReplicaSession {
+    /// Applies the changes to these tables, in the open transaction.
+    pub(crate) async fn change_tables(
+        &mut self,
+        mut tables: Vec<TableChanges>,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        tables.sort_by_key(|table| table.info.has_check_functions);
+        for table in tables {
+            self.change_table(table, put_mode).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies the changes to one table. Its moved rows must already be complete.
+    async fn change_table(
+        &mut self,
+        table: TableChanges,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        let TableChanges {
+            info: shape,
+            streams,
+            truncated,
+            overlap,
+            moved,
+            deletes,
+            removes,
+            puts: mut rows,
+            mut patches,
+            ..
+        } = table;
+        let table = shape.schema.table;
+        // Without another unique constraint nothing can conflict, and merging preserves the values
+        // of replica-only columns.
+        let put_mode = if shape.has_other_unique { put_mode } else { PutMode::Merge };
+        let is_shared = if self.is_early {
+            // Writers are recorded only at the end, because another session may need to insert the
+            // same row.
+            let loaded = self.has_writers(table).await;
+            loaded.map_err(|failure| StatementError {
+                failure,
+                statement: "untorn.writers".to_owned(),
+            })?;
+            self.writer_count(table) > 1
+        } else {
+            self.note_writers(&shape, &streams, truncated).await?;
+            false
+        };
+        // Process one schema version at a time, because versions have different columns.
+        for moved in moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version)
+        {
+            rows.extend(
+                moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)),
+            );
+        }
+        let checked = rows.iter().chain(&patches).try_for_each(check_lengths);
+        checked.map_err(|failure| StatementError { failure, statement: "INSERT".into() })?;
+        if truncated {
+            // TRUNCATE would also empty the table for readers with an older snapshot, and the
+            // server refuses it for a table that a foreign key references.
+            self.run(&format!("DELETE FROM {}", shape.relation_expr), &[]).await?;
+        }
+        if let Some(key) = &overlap {
+            self.note_overlap(&shape, key).await?;
+        }
+        if put_mode == PutMode::Replace {
+            let mut completed = Vec::with_capacity(patches.len());
+            for patch in patches.drain(..) {
+                completed.push(self.merge_patch(patch).await?);
+            }
+            rows.extend(completed);
+            for rows in rows.iter().filter(|rows| !rows.info.key.is_empty()) {
+                self.check_inserted_keys(rows).await?;
+                self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
+            }
+        }
+        if let Some(deletes) = &deletes {
+            self.check_inserted_keys(deletes).await?;
+            let statement = delete(deletes);
+            let found =
+                self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
+            if is_shared && found < deletes.count {
+                return Err(not_locked(statement));
+            }
+        }
+        for rows in &removes {
+            self.remove(rows).await?;
+        }
+        for rows in &rows {
+            let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
+            // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
+            // their own shards with COPY.
+            if put_mode == PutMode::Merge && !shape.has_citus {
+                // A successful COPY proves that none of the keys existed.
+                if self.try_copy(rows).await? {
+                    continue;
+                }
+                self.check_inserted_keys(rows).await?;
+                if self.try_update(rows).await? {
+                    continue;
+                }
+            }
+            let statement = insert(rows, merge);
+            let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
+            if is_shared && found < rows.count {
+                return Err(not_locked(statement));
+            }
+        }
+        for patch in &patches {
+            let statement = update(patch);
+            let found = self.run(&statement, &parameters(patch, patch.column_indexes())).await?;
+            if found != patch.count && !patch.info.may_lack_rows() {
+                return Err(self.missing_row_error(patch, statement).await);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records which streams write to a table, and refuses a TRUNCATE if there are several: it
+    /// applies only to its own source server's rows, and the replica's rows do not record their
+    /// origin.
+    pub(crate) async fn note_writers(
+        &mut self,
+        info: &TableInfo,
+        streams: &BTreeSet<SourceTabletId>,
+        truncated: bool,
+    ) -> Result<(), StatementError> {
+        let table = info.schema.table;
+        let refused = |failure| StatementError { failure, statement: "untorn.writers".to_owned() };
+        self.note_relation(info).await.map_err(refused)?;
+        for &stream in streams {
+            if self.is_writer(table, stream).await.map_err(refused)? {
+                continue;
+            }
+            if let Some(rule) = info.sharding.rule() {
+                self.store_shard_rule(&info.schema, rule).await.map_err(refused)?;
+            }
+            self.add_writer(table, stream).await.map_err(refused)?;
+            if info.unlogged {
+                self.note_unlogged(table).await.map_err(refused)?;
+            }
+        }
+        if truncated && self.writer_count(table) > 1 {
+            let message = format!(
+                "several source servers write to table {}, and one of them emptied it. The \
+                 replica cannot tell which rows came from that server",
+                info.quoted
+            );
+            let mut failure = Failure::new(SHARED_TRUNCATE, message);
+            failure.origin.table.clone_from(&info.schema.name);
+            return Err(StatementError { failure, statement: String::new() });
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn run(
+        &mut self,
+        statement: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<u64, StatementError> {
+        let result = self.execute(statement, parameters).await;
+        result.map_err(|failure| StatementError { failure, statement: statement.to_owned() })
+    }
+
+    /// Fills a moved row's unchanged cells from its current row on the server. Returns `false` if
+    /// that row is missing and is allowed to be.
+    pub(crate) async fn complete_moved_row(
+        &mut self,
+        row: &mut MovedRow,
+    ) -> Result<bool, StatementError> {
+        let statement = select(&row.info);
+        let texts: Vec<RawText> = row.from.iter().cloned().map(RawText).collect();
+        let found = self.query(&statement, &as_parameters(&texts)).await;
+        let found =
+            found.map_err(|failure| StatementError { failure, statement: statement.clone() })?;
+        let Some(found) = found.first() else {
+            if row.info.may_lack_rows() {
+                return Ok(false);
+            }
+            return Err(StatementError {
+                failure: no_row(&row.info, &format_key(&texts)),
+                statement,
+            });
+        };
+        for (index, cell) in row.cells.iter_mut().enumerate() {
+            if cell.is_none() {
+                let text: Option<RawText> = found.get(index);
+                *cell = Some(text.map(|RawText(text)| text));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Turns the rows of a patch into complete rows, using the values on the server.
+    async fn merge_patch(&mut self, patch: ColumnarRows) -> Result<ColumnarRows, StatementError> {
+        let mut rows = Vec::with_capacity(patch.count as usize);
+        for (row_index, key) in patch.keys().enumerate() {
+            let from = key.columns().unwrap_or_default();
+            let known_cells = patch.included.iter().scan(0, |next, given| {
+                let column = given.then(|| patch.texts[*next].get(row_index).map(<[u8]>::to_vec));
+                *next += usize::from(*given);
+                Some(column)
+            });
+            let mut row = MovedRow { info: patch.info.clone(), cells: known_cells.collect(), from };
+            if self.complete_moved_row(&mut row).await? {
+                rows.push(row);
+            }
+        }
+        ColumnarRows::from_moved(&patch.info, &rows).ok_or_else(|| StatementError {
+            failure: Failure::connection("a row is too long"),
+            statement: String::new(),
+        })
+    }
+
+    /// Finds the row of a patch that is missing on the server, and returns the error for it.
+    pub(crate) async fn missing_row_error(
+        &mut self,
+        patch: &ColumnarRows,
+        statement: String,
+    ) -> StatementError {
+        let select = select(&patch.info);
+        for key in patch.keys() {
+            let texts: Vec<RawText> =
+                key.columns().unwrap_or_default().into_iter().map(RawText).collect();
+            match self.query(&select, &as_parameters(&texts)).await {
+                Ok(found) if found.is_empty() => {
+                    return StatementError {
+                        failure: no_row(&patch.info, &format_key(&texts)),
+                        statement,
+                    };
+                }
+                Ok(_) => {}
+                Err(failure) => return StatementError { failure, statement },
+            }
+        }
+        StatementError { failure: no_row(&patch.info, "?"), statement }
+    }
+}
+
+/// The error for an early transaction that cannot lock a key. It must lock every key that it writes
+/// if other streams also write to the table.
+pub(super) fn not_locked(statement: String) -> StatementError {
+    let message = "a key that is written early cannot be locked";
+    StatementError { failure: Failure::new(NO_ROW, message), statement }
+}
+
+/// The error for an update with unchanged cells whose row does not exist. It has PostgreSQL's
+/// SQLSTATE for "no data".
+fn no_row(info: &TableInfo, key: &str) -> Failure {
+    Failure::new(
+        NO_ROW,
+        format!(
+            "the row ({key}) of {} is not there, and its unchanged cells were not sent",
+            info.quoted
+        ),
+    )
+}
+
+/// Formats a key's columns for a message.
+fn format_key(texts: &[RawText]) -> String {
+    texts.iter().map(|RawText(text)| String::from_utf8_lossy(text)).collect::<Vec<_>>().join(",")
+}

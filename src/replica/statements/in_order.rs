@@ -1,0 +1,287 @@
+//! Writes to tables whose triggers or rules fire on the replica: each source update is executed as
+//! an update and each insert as an insert, once and in order. Which rows exist is queried in
+//! advance, for as many changes as do not affect the result. Those changes are then pipelined to
+//! the server.
+
+use super::change::PutMode;
+use super::sql::{delete, existing_keys, insert, parameters, same_key, update};
+use crate::error::StatementError;
+use crate::rows::changes::{ColumnarRows, TableChanges};
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use futures::future::join_all;
+use rustc_hash::FxHashSet;
+use std::collections::{BTreeSet, VecDeque};
+use tokio_postgres::Statement;
+use tokio_postgres::types::ToSql;
+use untorn_core::record::{Key, TableId};
+use untorn_pg_client::Failure;
+use untorn_pg_client::raw::{RawText, as_parameters};
+
+/// The maximum number of changes in one pipeline.
+const PIPELINE_MAX: usize = 1_024;
+
+/// The operation on a row.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum RowAction {
+    Insert,
+    Update,
+    Delete,
+}
+
+/// A statement for one row.
+struct RowStatement<'a> {
+    action: RowAction,
+    rows: &'a ColumnarRows,
+    /// Whether the row must exist, because some of its cells were not sent.
+    is_patch: bool,
+}
+
+impl<'a> RowStatement<'a> {
+    fn sql(&self) -> String {
+        match self.action {
+            RowAction::Insert => insert(self.rows, false),
+            RowAction::Update => update(self.rows),
+            RowAction::Delete => delete(self.rows),
+        }
+    }
+
+    fn parameters(&self) -> Vec<&'a (dyn ToSql + Sync)> {
+        match self.action {
+            RowAction::Delete => parameters(self.rows, self.rows.info.key.iter().copied()),
+            RowAction::Insert | RowAction::Update => {
+                parameters(self.rows, self.rows.column_indexes())
+            }
+        }
+    }
+
+    /// Whether both have the same SQL text.
+    fn has_same_sql(&self, other: &Self) -> bool {
+        self.action == other.action && self.rows.has_same_layout(other.rows)
+    }
+}
+
+impl Sessions {
+    /// Executes changes one by one.
+    pub(crate) async fn change_in_order(
+        &mut self,
+        changes: Vec<TableChanges>,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        if put_mode == PutMode::Replace && !changes.is_empty() {
+            // Values that move between rows conflict temporarily, so constraints are checked just
+            // before the commit.
+            let statement = "SET CONSTRAINTS ALL DEFERRED";
+            let deferred = self.run_on_all(statement).await;
+            deferred
+                .map_err(|failure| StatementError { failure, statement: statement.to_owned() })?;
+        }
+        let mut rest = VecDeque::from(changes);
+        while !rest.is_empty() {
+            let count =
+                if put_mode == PutMode::Replace { 1 } else { independent_prefix_len(rest.iter()) };
+            let mut batch: Vec<TableChanges> = rest.drain(..count).collect();
+            self.complete_moved_rows(&mut batch).await?;
+            let batch = self.by_server(batch);
+            let results = join_all(
+                self.iter_mut().zip(batch).map(|(session, now)| session.change_each(now, put_mode)),
+            )
+            .await;
+            self.first_error(results)?;
+        }
+        Ok(())
+    }
+}
+
+impl ReplicaSession {
+    async fn change_each(
+        &mut self,
+        mut changes: Vec<TableChanges>,
+        put_mode: PutMode,
+    ) -> Result<(), StatementError> {
+        for change in &mut changes {
+            if change.truncated {
+                self.note_writers(&change.info, &BTreeSet::new(), true).await?;
+                self.run(&format!("DELETE FROM {}", change.info.relation_expr), &[]).await?;
+            }
+            for rows in &change.removes {
+                self.remove(rows).await?;
+            }
+            let moved = std::mem::take(&mut change.moved);
+            change.puts.extend(
+                moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, &moved)),
+            );
+            self.skip_delete_of_equal_key(change).await?;
+        }
+        let keyed =
+            changes.iter().flat_map(|change| &change.puts).filter(|rows| !rows.info.key.is_empty());
+        let keyed: Vec<_> = keyed.collect();
+        let exists = self.rows_exist(&keyed).await?;
+        for (rows, _) in keyed
+            .iter()
+            .zip(&exists)
+            .filter(|(rows, is_there)| **is_there && rows.inserted == [true])
+        {
+            self.check_inserted_keys(rows).await?;
+        }
+        let mut exists = exists.into_iter();
+        let mut all = Vec::with_capacity(changes.len());
+        for TableChanges { deletes, puts: rows, patches, .. } in &changes {
+            let statement_for = |action, rows| RowStatement { action, rows, is_patch: false };
+            let deleted = deletes.iter().map(|rows| statement_for(RowAction::Delete, rows));
+            let put = rows.iter().map(|rows| {
+                let is_update = !rows.info.key.is_empty() && exists.next().unwrap_or_default();
+                statement_for(if is_update { RowAction::Update } else { RowAction::Insert }, rows)
+            });
+            let patched = patches.iter().map(|rows| RowStatement {
+                is_patch: true,
+                ..statement_for(RowAction::Update, rows)
+            });
+            // A row with a new key may conflict with its old row on a unique value, so the retry
+            // deletes the old row first.
+            if put_mode == PutMode::Replace {
+                all.extend(deleted.chain(put).chain(patched));
+            } else {
+                all.extend(put.chain(patched).chain(deleted));
+            }
+        }
+        let found = self.run_pipelined(&all).await?;
+        let is_missing = |statement: &RowStatement<'_>, found: u64| {
+            statement.is_patch && found == 0 && !statement.rows.info.may_lack_rows()
+        };
+        let missing =
+            all.iter().zip(found).find(|(statement, found)| is_missing(statement, *found));
+        match missing {
+            Some((statement, _)) => {
+                Err(self.missing_row_error(statement.rows, statement.sql()).await)
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Drops the delete of the old key if the new key is equal to it despite a different text,
+    /// because both are the same row.
+    async fn skip_delete_of_equal_key(
+        &mut self,
+        change: &mut TableChanges,
+    ) -> Result<(), StatementError> {
+        let (Some(old), Some(new)) = (&change.deletes, change.puts.first()) else { return Ok(()) };
+        if change.info.ambiguous_keys.is_empty() {
+            return Ok(());
+        }
+        let keys =
+            [old, new].into_iter().filter_map(|rows| rows.keys().next()?.columns()).flatten();
+        let texts: Vec<RawText> = keys.map(RawText).collect();
+        let statement = same_key(&change.info);
+        let found = self.query(&statement, &as_parameters(&texts)).await;
+        if !found.map_err(|failure| StatementError { failure, statement })?.is_empty() {
+            change.deletes = None;
+        }
+        Ok(())
+    }
+
+    /// Returns for each row whether it exists, with one query per sequence of rows that have the
+    /// same layout.
+    async fn rows_exist(&mut self, all: &[&ColumnarRows]) -> Result<Vec<bool>, StatementError> {
+        let mut exists = Vec::with_capacity(all.len());
+        for same_layout in all.chunk_by(|one, next| one.has_same_layout(next)) {
+            let mut found = vec![false; same_layout.len()];
+            let keys = ColumnarRows::keys_of(same_layout).ok_or_else(|| StatementError {
+                failure: Failure::connection("a key is too long"),
+                statement: String::new(),
+            })?;
+            let statement = existing_keys(&keys);
+            let rows = self.query(&statement, &parameters(&keys, keys.column_indexes())).await;
+            for row in rows.map_err(|failure| StatementError { failure, statement })? {
+                let number: i64 = row.get(0);
+                if let Some(found) =
+                    usize::try_from(number - 1).ok().and_then(|number| found.get_mut(number))
+                {
+                    *found = true;
+                }
+            }
+            exists.extend(found);
+        }
+        Ok(exists)
+    }
+
+    /// Runs statements in a pipeline, and returns the number of rows that each affected.
+    async fn run_pipelined(
+        &mut self,
+        all: &[RowStatement<'_>],
+    ) -> Result<Vec<u64>, StatementError> {
+        let refused = |failure: Failure, row: &RowStatement<'_>| StatementError {
+            failure,
+            statement: row.sql(),
+        };
+        let mut prepared: Vec<(Statement, _)> = Vec::with_capacity(all.len());
+        for (index, row) in all.iter().enumerate() {
+            let before = index.checked_sub(1).filter(|&before| all[before].has_same_sql(row));
+            let statement = match before {
+                // Building the SQL text takes longer than executing it.
+                Some(before) => prepared[before].0.clone(),
+                None => self.prepared(&row.sql()).await.map_err(|failure| refused(failure, row))?,
+            };
+            prepared.push((statement, row.parameters()));
+        }
+        let results = self.sql.execute_pipelined(&prepared).await;
+        let results =
+            results.map_err(|failure| StatementError { failure, statement: String::new() })?;
+        results
+            .into_iter()
+            .zip(all)
+            .map(|(result, row)| result.map_err(|failure| refused(failure, row)))
+            .collect()
+    }
+}
+
+/// Returns how many leading changes can be batched: none of them may depend on a row that an
+/// earlier one touches.
+fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -> usize {
+    let mut touched: FxHashSet<(TableId, Key)> = FxHashSet::default();
+    // Tables with a delete whose key has several equal text forms: it is not known here which keys
+    // the delete affects.
+    let mut ambiguous_deletes: FxHashSet<TableId> = FxHashSet::default();
+    let mut count = 0;
+    for TableChanges { info, truncated, moved, deletes, removes, puts, patches, .. } in
+        changes.take(PIPELINE_MAX)
+    {
+        if *truncated || !removes.is_empty() {
+            return count.max(1);
+        }
+        if info.key.is_empty() {
+            count += 1;
+            continue;
+        }
+        if ambiguous_deletes.contains(&info.schema.table) && !(puts.is_empty() && moved.is_empty())
+        {
+            return count;
+        }
+        if deletes.is_some() && !info.ambiguous_keys.is_empty() {
+            ambiguous_deletes.insert(info.schema.table);
+        }
+        let with_table = |key: Key| (info.schema.table, key);
+        let from = moved.iter().map(|row| Key::from_columns(row.from.iter().map(Vec::as_slice)));
+        let to = moved.iter().map(|row| {
+            let cells =
+                row.info.key.iter().map(|&index| row.cells.get(index).cloned().flatten().flatten());
+            Key::from_columns(
+                cells.map(Option::unwrap_or_default).collect::<Vec<_>>().iter().map(Vec::as_slice),
+            )
+        });
+        let looked_up: Vec<_> = puts
+            .iter()
+            .flat_map(ColumnarRows::keys)
+            .chain(from)
+            .chain(to)
+            .map(with_table)
+            .collect();
+        if looked_up.iter().any(|key| touched.contains(key)) {
+            return count;
+        }
+        touched.extend(looked_up);
+        touched.extend(deletes.iter().chain(patches).flat_map(ColumnarRows::keys).map(with_table));
+        count += 1;
+    }
+    count
+}

@@ -1,0 +1,167 @@
+//! Deletes rows from tables without a key: one row for each row deleted on the source, matched by
+//! all its values.
+//!
+//! Not every type has an `=` operator, but every type has a text form, and a whole row's text
+//! distinguishes NULL from an empty value. Columns that support `=` are compared with it too, so
+//! that few rows must be converted to text and an index can be used.
+//!
+//! A row that predates an ALTER of its table may have other values in the altered columns. Until
+//! the table is recopied, such a row is matched by the other columns, and its added columns must be
+//! NULL or equal.
+
+use super::sql::{Unnested, parameters, unnested};
+use crate::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW, StatementError};
+use crate::rows::array::Array;
+use crate::rows::changes::ColumnarRows;
+use crate::sessions::citus;
+use crate::sessions::session::ReplicaSession;
+use untorn_pg_client::Failure;
+
+/// Types whose values are compared with `=`, which can use an index.
+const COMPARABLE_TYPES: [&str; 8] = [
+    "pg_catalog.int2",
+    "pg_catalog.int4",
+    "pg_catalog.int8",
+    "pg_catalog.text",
+    "pg_catalog.\"varchar\"",
+    "pg_catalog.uuid",
+    "pg_catalog.date",
+    "pg_catalog.timestamptz",
+];
+
+impl ReplicaSession {
+    /// Deletes one matching row for each of `rows`.
+    pub(crate) async fn remove(&mut self, rows: &ColumnarRows) -> Result<(), StatementError> {
+        self.refuse_distributed(rows)
+            .await
+            .map_err(|failure| StatementError { failure, statement: String::new() })?;
+        let all_columns: Vec<usize> = (0..rows.info.columns.len()).collect();
+        let (missing, statement) = self.remove_by(rows, &all_columns).await?;
+        if !missing.contains(&true) || rows.info.awaits_copy {
+            return Ok(());
+        }
+        let info = &rows.info;
+        let is_altered = |index: &usize| info.added.contains(index) || info.retyped.contains(index);
+        let unaltered: Vec<usize> =
+            all_columns.iter().filter(|index| !is_altered(index)).copied().collect();
+        // An early transaction may have waited for the transaction that deleted the row, so it
+        // fails here and is applied again.
+        if unaltered.len() < all_columns.len() && !self.is_early {
+            if !unaltered.is_empty() {
+                self.remove_by(&rows.subset(&missing), &unaltered).await?;
+            }
+            // Rows that still do not match are removed by the next copy.
+            return Ok(());
+        }
+        let trigger = if info.may_suppress_rows {
+            " (a trigger or rule here may have changed it, or left it out)"
+        } else {
+            ""
+        };
+        let message = format!(
+            "a row of {}, which has no primary key, was updated or deleted at its source, and no \
+             row here has its old values{trigger}",
+            rows.info.quoted
+        );
+        Err(StatementError { failure: Failure::new(NO_ROW, message), statement })
+    }
+
+    /// Refuses a distributed table: rows are deleted by `ctid`, which identifies a different row on
+    /// another Citus node.
+    async fn refuse_distributed(&mut self, rows: &ColumnarRows) -> Result<(), Failure> {
+        let table = &rows.info.quoted;
+        if !rows.info.has_citus || !citus::is_distributed(&mut self.sql, table).await? {
+            return Ok(());
+        }
+        let message = format!(
+            "Citus cannot update or delete one of the equal rows of {table}, which has no \
+             primary key"
+        );
+        Err(Failure::new(DISTRIBUTED_WITHOUT_KEY, message))
+    }
+
+    /// Deletes rows that match on these columns. Returns for each row whether no match was found,
+    /// and the statement.
+    async fn remove_by(
+        &mut self,
+        rows: &ColumnarRows,
+        columns: &[usize],
+    ) -> Result<(Vec<bool>, String), StatementError> {
+        let statement = statement(rows, columns);
+        // Allow sequential scans: an unselective index would be scanned once per given row, and the
+        // planner assumes that there are few of those.
+        let refused = |failure| StatementError { failure, statement: statement.clone() };
+        self.sql.text("SET LOCAL enable_seqscan = on").await.map_err(refused)?;
+        let found = self
+            .query(&statement, &parameters(rows, rows.column_indexes()))
+            .await
+            .map_err(refused)?;
+        self.sql.text("SET LOCAL enable_seqscan = off").await.map_err(refused)?;
+        let mut missing = vec![true; rows.count as usize];
+        for row in found {
+            let number: i64 = row.get(0);
+            if let Some(missing) =
+                usize::try_from(number - 1).ok().and_then(|number| missing.get_mut(number))
+            {
+                *missing = false;
+            }
+        }
+        Ok((missing, statement))
+    }
+}
+
+/// Formats each of these columns, separated by commas.
+fn column_list(columns: &[usize], format_column: impl Fn(usize) -> String) -> String {
+    columns.iter().map(|&index| format_column(index)).collect::<Vec<_>>().join(", ")
+}
+
+/// Builds the DELETE. Identical rows are numbered on both sides, and rows with the same number are
+/// paired. The planner assumes that the arrays are short, so the query must not allow a nested-loop
+/// join of all rows.
+fn statement(rows: &ColumnarRows, columns: &[usize]) -> String {
+    let info = &rows.info;
+    let Unnested { arrays, names, .. } = unnested(rows, rows.column_indexes());
+    let arrays = arrays.join(", ");
+    let all_columns: Vec<usize> = (0..info.columns.len()).collect();
+    // Cast to the exact types of the server's columns, with their precision and length.
+    let given = column_list(&all_columns, |index| {
+        format!("u.c{index}::{} AS c{index}", info.exact_types[index])
+    });
+    let (stored_column, given_column) =
+        (|index: usize| format!("h.{}", info.columns[index].0), |place| format!("c{place}"));
+    let (stored_list, given_list) =
+        (column_list(columns, stored_column), column_list(columns, given_column));
+    let is_compared = |index: &usize| {
+        let has_null = rows.texts.get(*index).is_none_or(Array::has_null);
+        COMPARABLE_TYPES.contains(&info.columns[*index].1.as_str()) && !has_null
+    };
+    let compared: Vec<usize> = columns.iter().copied().filter(is_compared).collect();
+    let candidates = if compared.is_empty() {
+        format!("ROW({stored_list})::text IN (SELECT content FROM gone)")
+    } else {
+        format!(
+            "({}) IN (SELECT {} FROM gone)",
+            column_list(&compared, stored_column),
+            column_list(&compared, given_column)
+        )
+    };
+    let added = info.added.iter().filter(|index| !columns.contains(index));
+    let added_condition = |&index: &usize| {
+        let name = &info.columns[index].0;
+        format!(" AND (h.{name} IS NULL OR h.{name}::text IN (SELECT c{index}::text FROM gone))")
+    };
+    let added_conditions: String = added.map(added_condition).collect();
+    let table = &info.relation_expr;
+    format!(
+        "WITH given AS (SELECT u.number, {given} FROM unnest({arrays}) WITH ORDINALITY AS u({names}, number)),
+         gone AS (SELECT *, ROW({given_list})::text AS content, row_number() OVER (PARTITION BY ROW({given_list})::text) AS nth FROM given),
+         found AS (SELECT h.tableoid AS part, h.ctid AS at, ROW({stored_list})::text AS content,
+                          row_number() OVER (PARTITION BY ROW({stored_list})::text ORDER BY length(ROW(h.*)::text)) AS nth
+                   FROM {table} AS h WHERE {candidates}{added_conditions}),
+         pair AS (SELECT max(number) AS number, max(part) AS part, max(at) AS at
+                  FROM (SELECT content, nth, number, NULL::oid AS part, NULL::tid AS at FROM gone
+                        UNION ALL SELECT content, nth, NULL, part, at FROM found) AS side
+                  GROUP BY content, nth HAVING count(*) = 2)
+         DELETE FROM {table} AS t USING pair WHERE t.tableoid = pair.part AND t.ctid = pair.at RETURNING pair.number"
+    )
+}

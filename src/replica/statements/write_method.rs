@@ -1,0 +1,158 @@
+//! Faster alternatives to an upsert. If all rows are new, COPY costs the server a third as much. If
+//! all rows exist, an UPDATE looks each one up once instead of twice. The staged records do not say
+//! which rows are new, so each method is tried, with exponential backoff for a table on which it
+//! failed.
+
+use super::sql::{parameters, update};
+use crate::error::{StatementError, is_refusal};
+use crate::rows::array::Array;
+use crate::rows::changes::ColumnarRows;
+use crate::rows::{binary, copy_format};
+use crate::sessions::method_trial::{Trial, WriteMethod};
+use crate::sessions::session::ReplicaSession;
+use crate::tables::info::TableInfo;
+use bytes::Bytes;
+use tokio_postgres::types::Type;
+use untorn_pg_client::literal;
+
+/// Fewer rows are not worth the savepoint.
+const ROWS_MIN: u64 = 64;
+/// The number of rows per COPY message.
+const ROWS_PER_MESSAGE: u64 = 256;
+/// The maximum number of savepoints in an early transaction; the server caches only 64
+/// subtransactions. Beyond this limit, a failed COPY aborts the transaction.
+const SAVEPOINTS_MAX: u32 = 48;
+impl ReplicaSession {
+    fn trial(&mut self, rows: &ColumnarRows, method: WriteMethod) -> &mut Trial {
+        self.trials.entry((rows.info.schema.table, method)).or_default()
+    }
+
+    /// Tries to write the rows with an UPDATE, and returns whether all of them existed. If not, the
+    /// existing ones have been updated anyway.
+    pub(crate) async fn try_update(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
+        let TableInfo { key, columns, .. } = &*rows.info;
+        // A row that consists only of its key has nothing to update, and a row without a key cannot
+        // be looked up.
+        if key.is_empty()
+            || key.len() == columns.len()
+            || rows.count < ROWS_MIN
+            || !self.trial(rows, WriteMethod::Update).is_due()
+        {
+            return Ok(false);
+        }
+        let found = self.run(&update(rows), &parameters(rows, rows.column_indexes())).await?;
+        self.trial(rows, WriteMethod::Update).record(found == rows.count);
+        Ok(found == rows.count)
+    }
+
+    /// Tries to write the rows with COPY, and returns whether that succeeded. If not, nothing has
+    /// changed.
+    pub(crate) async fn try_copy(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
+        let trial = self.trial(rows, WriteMethod::Copy);
+        if rows.count < ROWS_MIN || !trial.is_due() {
+            return Ok(false);
+        }
+        let has_succeeded = trial.succeeded;
+        let names: Vec<&str> = rows.info.columns.iter().map(|(name, _)| name.as_str()).collect();
+        let text_copy = format!("COPY {} ({}) FROM STDIN", rows.info.quoted, names.join(", "));
+        let refused = |failure| StatementError { failure, statement: text_copy.clone() };
+        // An early transaction stays open for a long time, and many savepoints in it slow down
+        // every reader on the server.
+        let no_savepoint = self.is_early && self.savepoints >= SAVEPOINTS_MAX;
+        if no_savepoint && !has_succeeded {
+            return Ok(false);
+        }
+        let values = binary_columns(rows);
+        let mut preamble = String::new();
+        if !no_savepoint {
+            self.savepoints += u32::from(self.is_early);
+            preamble += "SAVEPOINT copied;";
+        }
+        if values.is_some() {
+            preamble += &type_check_sql(&rows.info);
+        }
+        let types_match = self.sql.text(&preamble).await.map_err(refused)?;
+        let values = values.filter(|_| types_match.as_deref() == Some("t"));
+        let done = async {
+            let is_binary = values.is_some();
+            let statement =
+                if is_binary { format!("{text_copy} (FORMAT binary)") } else { text_copy.clone() };
+            let mut copy = self.sql.copy_in(&statement).await?;
+            let columns = values.unwrap_or_else(|| rows.texts.iter().collect());
+            let mut columns: Vec<_> = columns.into_iter().map(Array::cells).collect();
+            if is_binary {
+                self.sql
+                    .send_copy_data(&mut copy, Bytes::from_static(copy_format::BINARY_HEADER))
+                    .await?;
+            }
+            for _ in 0..rows.count.div_ceil(ROWS_PER_MESSAGE) {
+                // The server parses one message while the next is being encoded.
+                self.sql.send_copy_data(&mut copy, next_message(&mut columns, is_binary)).await?;
+            }
+            if is_binary {
+                self.sql
+                    .send_copy_data(&mut copy, Bytes::from_static(copy_format::BINARY_TRAILER))
+                    .await?;
+            }
+            self.sql.finish_copy(&mut copy).await
+        };
+        let done = done.await;
+        if no_savepoint && done.is_ok() {
+            return Ok(true);
+        }
+        if let Err(failure) = &done
+            && (no_savepoint || !is_refusal(failure))
+        {
+            return Err(refused(failure.clone()));
+        }
+        let end = if done.is_ok() { "RELEASE copied" } else { "ROLLBACK TO copied" };
+        self.sql.text(end).await.map_err(refused)?;
+        self.trial(rows, WriteMethod::Copy).record(done.is_ok());
+        Ok(done.is_ok())
+    }
+}
+
+/// Returns all columns in binary format, or `None` if any is available only as text.
+fn binary_columns(rows: &ColumnarRows) -> Option<Vec<&Array>> {
+    let value = |(index, (_, type_name)): (usize, &(String, String))| {
+        let column = rows.parameter(index)?;
+        (*column.element_type() != Type::TEXT || binary::is_text(type_name)).then_some(column)
+    };
+    rows.info.columns.iter().enumerate().map(value).collect()
+}
+
+/// Builds the SQL that checks that the columns still have their types, and locks the table so that
+/// they keep them until the transaction ends. In binary format, an eight-byte integer is
+/// indistinguishable from a timestamp. It takes the lock mode of a write: with a weaker lock first,
+/// an ALTER queued behind a CREATE INDEX could deadlock with this session.
+fn type_check_sql(info: &TableInfo) -> String {
+    let has_type = |(name, type_name): &(String, String)| {
+        format!("pg_typeof(h.{name}) = {}::regtype", literal(type_name))
+    };
+    let conditions: Vec<String> = info.columns.iter().map(has_type).collect();
+    let (table, conditions) = (&info.quoted, conditions.join(" AND "));
+    format!(
+        "LOCK TABLE ONLY {table} IN ROW EXCLUSIVE MODE;
+         SELECT {conditions} FROM (SELECT) AS one LEFT JOIN ONLY {table} AS h ON false"
+    )
+}
+
+/// Encodes the next rows of these columns as one COPY message.
+fn next_message<'a>(
+    columns: &mut [impl Iterator<Item = Option<&'a [u8]>>],
+    is_binary: bool,
+) -> Bytes {
+    let (count, mut out) = (columns.len() as i16, Vec::new());
+    for _ in 0..ROWS_PER_MESSAGE {
+        let mut cells = columns.iter_mut().map_while(Iterator::next).peekable();
+        if cells.peek().is_none() {
+            break;
+        }
+        if is_binary {
+            copy_format::tuple(count, cells, &mut out)
+        } else {
+            copy_format::line(cells, &mut out)
+        }
+    }
+    out.into()
+}

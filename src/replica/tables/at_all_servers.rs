@@ -1,0 +1,131 @@
+//! Looks up a table on all servers that store rows of it.
+
+use super::find::{Lineage, MissingPolicy, TableLookupError, find};
+use super::info::TableInfo;
+use crate::error::ReplicaError;
+use crate::servers::sharding::Sharding;
+use crate::sessions::all_servers::Sessions;
+use crate::tables::names::alter_type;
+use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Kind, Server};
+use untorn_core::record::TableSchema;
+
+impl Sessions {
+    /// Looks up a table, which must have the same column types on all its servers, and creates what
+    /// is missing if `missing` allows it. Version 0 accepts any version that provides the name and
+    /// key.
+    pub(crate) async fn look_up_table(
+        &mut self,
+        schema: &TableSchema,
+        version: u32,
+        missing: MissingPolicy,
+        lineage: &Lineage<'_>,
+    ) -> Result<TableInfo, ReplicaError> {
+        let (sharding, mut missing) = (self.sharding(schema)?, missing);
+        for server in 0..self.count() {
+            let replica = self.at(server);
+            if !replica.has_writers(schema.table).await? {
+                continue;
+            }
+            let rule = replica.shard_rule(schema.table).await?;
+            if sharding.servers().contains(&server) && rule.as_deref() == sharding.rule() {
+                (missing.has_rows, missing.replaces_rows) =
+                    (!missing.is_full_copy, missing.is_full_copy);
+                continue;
+            }
+            let remedy = match rule {
+                None => "place it there again".to_owned(),
+                Some(rule) => format!("it is sharded {rule}: write that in replica.sharded again"),
+            };
+            let message = format!(
+                "table {} is kept there already, and the configuration places it elsewhere now",
+                schema.name
+            );
+            let problem =
+                replica.label().problem(Kind::TableDefinition, message).with_remedy(remedy);
+            return Err(TabletError::Refused(problem.with_table(&schema.name)).into());
+        }
+        // A copy needs the columns of the newest version, but a delete needs only the key columns.
+        let add_columns = missing.add_columns && (version > 0 || missing.is_full_copy);
+        let mut found = self
+            .look_up_on_servers(
+                &sharding,
+                schema,
+                MissingPolicy { add_columns, ..missing },
+                lineage,
+            )
+            .await;
+        if version == 0 && matches!(found, Err(TableLookupError::Mismatch(_))) {
+            // The source may since have dropped the columns that the server lacks.
+            let columns = schema.columns.iter().filter(|column| column.key).cloned().collect();
+            let key = TableSchema { version: 0, columns, ..schema.clone() };
+            let create_tables = false;
+            let missing = MissingPolicy { create_tables, add_columns: false, ..missing };
+            found = self.look_up_on_servers(&sharding, &key, missing, lineage).await.or(found);
+        }
+        let info = found.map_err(|error| match error {
+            TableLookupError::Server(failure) => ReplicaError::from(failure),
+            TableLookupError::Mismatch(mismatch) => {
+                ReplicaError::Tablet(TabletError::Refused(mismatch.with_table(&schema.name)))
+            }
+        })?;
+        Ok(TableInfo { sharding, ..info })
+    }
+
+    /// Looks up the table on each of these servers, checks that the column types match, and merges
+    /// the results.
+    async fn look_up_on_servers(
+        &mut self,
+        sharding: &Sharding,
+        schema: &TableSchema,
+        missing: MissingPolicy,
+        lineage: &Lineage<'_>,
+    ) -> Result<TableInfo, TableLookupError> {
+        let mut first: Option<(TableInfo, Server)> = None;
+        for &server in sharding.servers() {
+            let replica = self.at(server);
+            let label = replica.label().clone();
+            let found = find(&mut replica.sql, schema, missing, lineage).await.map_err(
+                |error| match error {
+                    TableLookupError::Mismatch(problem) => {
+                        TableLookupError::Mismatch(problem.at(&label))
+                    }
+                    server => server,
+                },
+            )?;
+            let Some((info, other)) = &mut first else {
+                first = Some((found, label));
+                continue;
+            };
+            let differs =
+                info.columns.iter().zip(&found.columns).find(|(there, here)| there != here);
+            if let Some(((name, there), (_, here))) = differs {
+                let table = &info.quoted;
+                let message = format!(
+                    "column {name} of table {table} is of type {here}, and of type {there} at \
+                     {other}: a sharded table has the same types at each server"
+                );
+                let sql = alter_type(table, (name, here), there);
+                return Err(TableLookupError::Mismatch(
+                    label.problem(Kind::ColumnType, message).with_sql(sql),
+                ));
+            }
+            info.has_other_unique |= found.has_other_unique;
+            info.is_order_sensitive |= found.is_order_sensitive;
+            info.has_check_functions |= found.has_check_functions;
+            info.partitioned |= found.partitioned;
+            info.may_suppress_rows |= found.may_suppress_rows;
+            info.unlogged |= found.unlogged;
+            if info.relation_expr != found.relation_expr {
+                // The table is partitioned on only some of the servers.
+                info.relation_expr.clone_from(&info.quoted);
+            }
+        }
+        let not_placed = || {
+            TableLookupError::Mismatch(
+                format!("table {} is placed on no server", schema.name).into(),
+            )
+        };
+        first.map(|(info, _)| info).ok_or_else(not_placed)
+    }
+}

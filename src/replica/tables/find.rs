@@ -1,0 +1,355 @@
+//! Looks up a table on a server, and creates what is missing if that is enabled.
+
+use super::catalog::{CatalogColumn, CatalogTable, read_table};
+use super::create;
+use super::info::TableInfo;
+use super::names::{alter_type, quoted, relation_expr, type_in_sql};
+use super::partitions;
+use super::renamed::current_name;
+use crate::servers::sharding::Sharding;
+use std::collections::{BTreeMap, BTreeSet};
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{Column, TableSchema};
+use untorn_pg_client::{Failure, Sql, quote};
+
+/// Types whose equal values always have the same text. Omitting such a type only costs an extra
+/// query.
+const CANONICAL_TEXT_TYPES: [&str; 16] = [
+    "int2",
+    "int4",
+    "int8",
+    "oid",
+    "bool",
+    "text",
+    "varchar",
+    "bpchar",
+    "name",
+    "char",
+    "bytea",
+    "uuid",
+    "date",
+    "time",
+    "timestamp",
+    "timestamptz",
+];
+
+/// Integer types. Their keys are sorted numerically, like the server's index.
+const INTEGERS: [&str; 3] = ["int2", "int4", "int8"];
+
+/// How to handle tables and columns that the server lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MissingPolicy {
+    pub create_tables: bool,
+    pub add_columns: bool,
+    /// Whether the table has replicated rows that will not be sent again. If it was dropped, they
+    /// are lost, so it is not recreated automatically.
+    pub has_rows: bool,
+    /// Whether all of the table's rows are about to be written.
+    pub is_full_copy: bool,
+    /// Whether the table's existing rows were replicated, and the incoming rows replace them.
+    pub replaces_rows: bool,
+}
+
+/// Why a table lookup failed.
+#[derive(Debug)]
+pub enum TableLookupError {
+    /// A server error or a connection failure.
+    Server(Failure),
+    /// The table is missing or unsuitable.
+    Mismatch(Problem),
+}
+
+impl From<Failure> for TableLookupError {
+    fn from(failure: Failure) -> Self {
+        Self::Server(failure)
+    }
+}
+
+pub(super) fn mismatch(kind: Kind, message: String, sql: impl Into<String>) -> TableLookupError {
+    TableLookupError::Mismatch(Problem::new(kind, message).with_sql(sql))
+}
+
+/// What the other schema versions of a source table imply for one version.
+#[derive(Default)]
+pub struct Lineage<'a> {
+    /// The columns that every version has. If the server lacks one, it was dropped there.
+    pub(super) in_all_versions: Vec<&'a str>,
+    /// Columns that only other versions have.
+    pub(super) retired: Vec<&'a str>,
+    /// The statements that create the source's types, by name.
+    pub(super) create_types: Option<&'a BTreeMap<String, String>>,
+}
+
+impl<'a> Lineage<'a> {
+    #[must_use]
+    pub fn new(
+        schema: &'a TableSchema,
+        schemas: &'a [TableSchema],
+        create_types: &'a BTreeMap<String, String>,
+    ) -> Self {
+        let versions = schemas.iter().filter(|other| other.table == schema.table);
+        let names = |version: &'a TableSchema| version.columns.iter().map(|column| &*column.name);
+        let has = |version: &'a TableSchema, name: &str| names(version).any(|known| known == name);
+        Self {
+            in_all_versions: names(schema)
+                .filter(|name| versions.clone().all(|version| has(version, name)))
+                .collect(),
+            retired: versions.flat_map(names).filter(|name| !has(schema, name)).collect(),
+            create_types: Some(create_types),
+        }
+    }
+}
+
+/// Looks up a table on the server, and creates what is missing if `missing` allows it.
+pub async fn find(
+    sql: &mut Sql,
+    schema: &TableSchema,
+    missing: MissingPolicy,
+    lineage: &Lineage<'_>,
+) -> Result<TableInfo, TableLookupError> {
+    let mut quoted = quoted(&schema.name);
+    if schema.columns.is_empty() && schema.version > 0 {
+        let problem = Problem::new(
+            Kind::TableDefinition,
+            format!("table {quoted} has no columns at the source, so there is nothing to write"),
+        );
+        return Err(TableLookupError::Mismatch(
+            problem.with_remedy(format!("leave it out: exclude = [\"{}\"]", schema.name)),
+        ));
+    }
+    let mut found = read_table(sql, &quoted).await?;
+    if found.is_none()
+        && missing.has_rows
+        && let Some(name) = current_name(sql, schema.table).await?
+    {
+        found = read_table(sql, &name).await?;
+        quoted = name;
+    }
+    if found.is_none() {
+        create::table(sql, schema, missing, lineage).await?;
+        found = read_table(sql, &quoted).await?;
+    }
+    let Some(mut table) = found else {
+        return Err(mismatch(Kind::TableMissing, format!("table {quoted} does not exist"), ""));
+    };
+    if let Some(other) = table.non_table_kind {
+        let problem = Problem::new(
+            Kind::TableDefinition,
+            format!("{quoted} is {other} here, and rows are written to tables only"),
+        );
+        return Err(TableLookupError::Mismatch(
+            problem.with_remedy("give it another name, and create the table"),
+        ));
+    }
+    if create::alter(sql, schema, &quoted, &table, missing, lineage).await? {
+        table = read_table(sql, &quoted).await?.unwrap_or(table);
+    }
+    table_info(schema, quoted, &table)
+}
+
+/// Returns the non-key columns whose type on the server may alter or refuse the source's values:
+/// the quoted name, the replica's type and the source's type.
+pub(crate) fn mismatched_types(
+    schema: &TableSchema,
+    table: &CatalogTable,
+) -> Vec<(String, String, String)> {
+    let mismatched = |column: &Column| {
+        let replica_type = &table.columns.get(&column.name)?.base_type;
+        let differs = !column.key && !stays_distinct(&column.type_name, replica_type);
+        differs.then(|| (quote(&column.name), replica_type.clone(), column.type_name.clone()))
+    };
+    schema.columns.iter().filter_map(mismatched).collect()
+}
+
+fn table_info(
+    schema: &TableSchema,
+    quoted: String,
+    table: &CatalogTable,
+) -> Result<TableInfo, TableLookupError> {
+    let written = written_columns(schema, &quoted, table)?;
+    let typed = |(column, stored): (&Column, &&CatalogColumn)| {
+        (quote(&column.name), stored.type_name.clone())
+    };
+    let columns = schema.columns.iter().zip(&written).map(typed).collect();
+    let exact_types = written.iter().map(|held| held.exact_type.clone()).collect();
+    if let Some(fix) = &table.foreign_key_fix {
+        let message = format!(
+            "foreign keys of table {quoted} act on what is replicated, too, and could delete \
+             what the source keeps; it has checked them"
+        );
+        return Err(mismatch(Kind::TableDefinition, message, fix));
+    }
+    let key: Vec<usize> =
+        (0..schema.columns.len()).filter(|&index| schema.columns[index].key).collect();
+    let numbers: BTreeSet<i16> = key
+        .iter()
+        .filter_map(|&index| table.columns.get(&schema.columns[index].name))
+        .map(|found| found.number)
+        .collect();
+    key.iter().try_for_each(|&index| check_key_column(&schema.columns[index], &quoted, table))?;
+    let arbiter = arbiter(schema, &quoted, table, (&key, &numbers))?;
+    let equal = |index: &usize| {
+        let found = table.columns.get(&schema.columns[*index].name);
+        let operator = found
+            .and_then(|found| arbiter?.get(&found.number).cloned())
+            .unwrap_or_else(|| "=".into());
+        (found.map_or_else(String::new, |found| found.comparison_cast.clone()), operator)
+    };
+    let key_operators = key.iter().map(equal).collect();
+    let is_ambiguous = |index: &usize| {
+        let found = table.columns.get(&schema.columns[*index].name);
+        found.is_none_or(|found| !CANONICAL_TEXT_TYPES.contains(&&*found.base_type))
+    };
+    let ambiguous_keys = key.iter().copied().filter(is_ambiguous).collect();
+    let integer_key = key
+        .first()
+        .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
+    let has_other_unique =
+        table.partitioned || table.uniques.iter().any(|unique| *unique != numbers);
+    let (added, retyped, sharding) = (Vec::new(), Vec::new(), Sharding::default());
+    let (schema, ancestors, relation) =
+        (schema.clone(), table.ancestors.clone(), relation_expr(&quoted, table.partitioned));
+    let (is_order_sensitive, may_suppress_rows, unlogged) =
+        (table.is_order_sensitive, table.may_suppress_rows, table.unlogged);
+    Ok(TableInfo {
+        schema,
+        quoted,
+        relation_expr: relation,
+        key,
+        key_operators,
+        columns,
+        exact_types,
+        added,
+        retyped,
+        ambiguous_keys,
+        integer_key,
+        has_other_unique,
+        partitioned: table.partitioned,
+        is_order_sensitive,
+        may_suppress_rows,
+        has_check_functions: table.has_check_functions,
+        awaits_copy: false,
+        unlogged,
+        ancestors,
+        has_citus: table.has_citus,
+        sharding,
+    })
+}
+
+/// Returns the server's column for each of the schema's columns, and checks that it is writable.
+fn written_columns<'a>(
+    schema: &TableSchema,
+    quoted: &str,
+    table: &'a CatalogTable,
+) -> Result<Vec<&'a CatalogColumn>, TableLookupError> {
+    let has_key = schema.columns.iter().any(|column| column.key);
+    let written = |column: &Column| {
+        let name = quote(&column.name);
+        let found = table.columns.get(&column.name);
+        let found = found.ok_or_else(|| {
+            mismatch(Kind::ColumnMissing, format!("table {quoted} lacks column {name}"), "")
+        })?;
+        let is_updated = !column.key && has_key;
+        match found.make_writable.as_ref().filter(|_| is_updated || !found.is_identity) {
+            None => Ok(found),
+            Some(fix) => Err(mismatch(
+                Kind::TableDefinition,
+                format!(
+                    "table {quoted} takes no values of the source for column {name}, because it \
+                     is GENERATED ALWAYS"
+                ),
+                format!("ALTER TABLE {quoted} {fix};"),
+            )),
+        }
+    };
+    schema.columns.iter().map(written).collect()
+}
+
+/// Refuses a key column that may treat different source values as equal.
+fn check_key_column(
+    column: &Column,
+    quoted: &str,
+    table: &CatalogTable,
+) -> Result<(), TableLookupError> {
+    let replica_type = table.columns.get(&column.name).map_or("", |found| found.base_type.as_str());
+    if table.columns.get(&column.name).is_some_and(|found| found.is_nondeterministic) {
+        let name = quote(&column.name);
+        let message = format!(
+            "table {quoted} has a collation at its key column {name} that takes different texts \
+             for equal, so rows of the source could become one"
+        );
+        let sql = format!(
+            "ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {} COLLATE \"C\";",
+            type_in_sql(replica_type)
+        );
+        return Err(mismatch(Kind::TableDefinition, message, sql));
+    }
+    if !stays_distinct(&column.type_name, replica_type) {
+        let (name, source_type) = (quote(&column.name), type_in_sql(&column.type_name));
+        let message = format!(
+            "table {quoted} has {replica_type} in its key column {name} and the source has {}, \
+             whose values it may not keep apart",
+            column.type_name
+        );
+        let sql = alter_type(quoted, (&name, replica_type), &source_type);
+        return Err(mismatch(Kind::ColumnType, message, sql));
+    }
+    Ok(())
+}
+
+/// Returns the unique index on the key, from [`CatalogTable::arbiters`], or `None` if the table has
+/// no key.
+fn arbiter<'a>(
+    schema: &TableSchema,
+    quoted: &str,
+    table: &'a CatalogTable,
+    (key, numbers): (&[usize], &BTreeSet<i16>),
+) -> Result<Option<&'a BTreeMap<i16, String>>, TableLookupError> {
+    let arbiter = table.arbiters.iter().find(|arbiter| arbiter.keys().eq(numbers));
+    let is_key = |name: &String| key.iter().any(|&index| schema.columns[index].name == *name);
+    if let Some(column) = table.partition_key.iter().find(|name| !key.is_empty() && !is_key(name)) {
+        return Err(TableLookupError::Mismatch(partitions::partition_key_problem(
+            schema, quoted, column,
+        )));
+    }
+    if !key.is_empty() && arbiter.is_none() {
+        let names: Vec<String> =
+            key.iter().map(|&index| quote(&schema.columns[index].name)).collect();
+        let sql = format!("CREATE UNIQUE INDEX ON {quoted} ({});", names.join(", "));
+        return Err(mismatch(
+            Kind::KeyMissing,
+            format!("table {quoted} has no unique index over its key"),
+            sql,
+        ));
+    }
+    Ok(arbiter)
+}
+
+/// Whether distinct values of the source's type stay distinct in a column of the replica's type.
+fn stays_distinct(source: &str, replica: &str) -> bool {
+    match replica {
+        "text" | "varchar" => true,
+        "numeric" | "int8" if matches!(source, "int2" | "int4" | "int8") => true,
+        "int4" if source == "int2" => true,
+        replica => replica == source,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_types_keep_source_values_distinct() {
+        assert!(
+            stays_distinct("int4", "int8")
+                && stays_distinct("uuid", "uuid")
+                && stays_distinct("bpchar", "text")
+        );
+        assert!(
+            !stays_distinct("int8", "int4")
+                && !stays_distinct("text", "int4")
+                && !stays_distinct("text", "citext")
+        );
+    }
+}

@@ -1,0 +1,113 @@
+//! What statements need to know about the server's tables: their columns, column types and keys.
+
+use super::names::quoted;
+use crate::servers::sharding::Sharding;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::{TableId, TableSchema};
+
+/// A replica table, as seen through one schema version of the source's table.
+#[derive(Debug)]
+pub struct TableInfo {
+    pub schema: TableSchema,
+    /// The quoted, schema-qualified name.
+    pub quoted: String,
+    /// The name for DML statements, which excludes tables that inherit from this one.
+    pub relation_expr: String,
+    /// The indexes of the key columns, in key order. Empty for a table without a key.
+    pub key: Vec<usize>,
+    /// How to compare each key column for equality: a cast for both sides, if any, and the
+    /// schema-qualified operator of the key's index.
+    pub key_operators: Vec<(String, String)>,
+    /// Each column's quoted name, and the type that its text is cast to.
+    pub columns: Vec<(String, String)>,
+    /// Each column's type on the server, with its precision or length.
+    pub exact_types: Vec<String>,
+    /// The columns that some version of the source's table lacks. They are NULL in rows that
+    /// predate them.
+    pub added: Vec<usize>,
+    /// The columns that have a different type in some version.
+    pub retyped: Vec<usize>,
+    /// The key columns whose type has equal values with different texts, such as `1.0` and `1.00`.
+    pub ambiguous_keys: Vec<usize>,
+    /// Whether the first key column is an integer.
+    pub integer_key: bool,
+    /// Whether the table has another unique constraint, or a partition may have one.
+    pub has_other_unique: bool,
+    pub partitioned: bool,
+    /// Whether the server's triggers, rules or CHECK functions depend on the order of changes, so
+    /// that each source change is executed individually.
+    pub is_order_sensitive: bool,
+    /// Whether triggers or rules may suppress rows.
+    pub may_suppress_rows: bool,
+    /// Whether a CHECK constraint calls a function. The function may read other tables, so this
+    /// table is written after them.
+    pub has_check_functions: bool,
+    /// Whether a pending copy will supply missing rows.
+    pub awaits_copy: bool,
+    /// Whether a server crash empties the table.
+    pub unlogged: bool,
+    /// The tables that this one is a partition of on the server, by their names in the transaction
+    /// log.
+    pub ancestors: Vec<String>,
+    /// Whether the server has Citus, which may distribute the table at any time.
+    pub has_citus: bool,
+    /// The distribution of its rows over the servers.
+    pub sharding: Sharding,
+}
+
+impl TableInfo {
+    /// Refuses a partition of a table that is itself replicated, because a copy of that table would
+    /// empty the partition.
+    ///
+    /// # Errors
+    /// The problem names the parent table and has the SQL that detaches the partition.
+    pub fn check_not_partition_of<'a>(
+        &self,
+        mut replicated: impl Iterator<Item = &'a TableSchema>,
+    ) -> Result<(), Problem> {
+        let Some(parent) = replicated.find(|table| self.ancestors.contains(&table.name)) else {
+            return Ok(());
+        };
+        let (partition, parent) = (&self.quoted, quoted(&parent.name));
+        let message = format!(
+            "table {partition} is a partition of {parent} here, and a table of its own at the \
+             source"
+        );
+        Err(Problem::new(Kind::TableDefinition, message)
+            .with_sql(format!("ALTER TABLE {parent} DETACH PARTITION {partition};")))
+    }
+
+    /// Whether a missing row is acceptable.
+    #[must_use]
+    pub fn may_lack_rows(&self) -> bool {
+        self.may_suppress_rows || self.awaits_copy
+    }
+
+    /// Finds the columns that other versions of the source's table lack or have with a different
+    /// type.
+    pub fn compare_with<'a>(&mut self, versions: impl Iterator<Item = &'a TableSchema> + Clone) {
+        for (index, column) in self.schema.columns.iter().enumerate() {
+            let found = |version: &'a TableSchema| {
+                version.columns.iter().find(|known| known.name == column.name)
+            };
+            if versions.clone().any(|version| found(version).is_none()) {
+                self.added.push(index);
+            } else if versions
+                .clone()
+                .any(|version| found(version).is_some_and(|f| f.type_name != column.type_name))
+            {
+                self.retyped.push(index);
+            }
+        }
+    }
+}
+
+/// The tables that have been looked up so far, by table and schema version.
+pub type TableCache = Arc<BTreeMap<(TableId, u32), Arc<TableInfo>>>;
+
+/// Returns the newest cached version of a table.
+pub fn newest(cache: &TableCache, table: TableId) -> Option<&Arc<TableInfo>> {
+    cache.range((table, 0)..=(table, u32::MAX)).next_back().map(|(_, info)| info)
+}

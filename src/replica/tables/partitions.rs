@@ -1,0 +1,53 @@
+//! Tables that are partitioned differently on the replica than on the source.
+
+use super::names::parts;
+use untorn_core::problem::{Kind, Problem};
+use untorn_core::record::TableSchema;
+use untorn_pg_client::{Failure, Sql, quote};
+
+/// Finds a partitioned table on the server with the same columns as a missing table. The stream
+/// does not identify partitions, and if one is created as a standalone table, its parent lacks its
+/// rows until a user attaches it.
+pub(crate) async fn find_possible_parent(
+    sql: &mut Sql,
+    schema: &TableSchema,
+) -> Result<Option<String>, Failure> {
+    let query = "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
+                 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                 WHERE c.relkind = 'p' AND (SELECT pg_catalog.array_agg(a.attname::text ORDER BY a.attname::text COLLATE \"C\")
+                                            FROM pg_catalog.pg_attribute a
+                                            WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped) = $1
+                 ORDER BY n.nspname <> $2, c.oid LIMIT 1";
+    let mut names: Vec<&str> = schema.columns.iter().map(|column| &*column.name).collect();
+    names.sort_unstable();
+    Ok(sql.query(query, &[&names, &&*parts(&schema.name).0]).await?.first().map(|row| row.get(0)))
+}
+
+/// Returns the hint for a missing table that may be a partition of `parent`.
+pub(crate) fn partition_hint(quoted: &str, parent: &str) -> String {
+    format!(
+        "{parent}, which is partitioned here, has the same columns: where the table is a \
+         partition at the source, create it as one (CREATE TABLE {quoted} PARTITION OF {parent} \
+         FOR VALUES …), with the bounds that it has there"
+    )
+}
+
+/// Returns the problem for a table that is partitioned by a column outside the source's key, so
+/// that no unique index on the key is possible.
+pub(crate) fn partition_key_problem(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
+    let (by, key) = (quote(by), schema.columns.iter().filter(|column| column.key));
+    let key: Vec<String> = key.map(|column| quote(&column.name)).chain([by.clone()]).collect();
+    let (index, key) = (quote(&format!("{}_parted", parts(&schema.name).1)), key.join(", "));
+    let message = format!(
+        "table {quoted} is partitioned by {by} here, which is not of the source's key, so \
+         nothing can tell its rows apart"
+    );
+    // The steps involve two servers and change the source's table, so they are not offered as
+    // ready-to-run SQL.
+    Problem::new(Kind::TableDefinition, message).with_remedy(format!(
+        "partition it by its key, or give both tables a key with {by}; run here: CREATE UNIQUE \
+         INDEX ON {quoted} ({key}); and at the source: ALTER TABLE {quoted} ALTER COLUMN {by} \
+         SET NOT NULL; CREATE UNIQUE INDEX {index} ON {quoted} ({key}); ALTER TABLE {quoted} \
+         REPLICA IDENTITY USING INDEX {index};"
+    ))
+}

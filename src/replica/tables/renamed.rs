@@ -1,0 +1,53 @@
+//! Tables that are renamed on the replica to match the source. They are recognized by their OID.
+//!
+//! The source does not replicate a rename: the table is removed under its old name and added under
+//! the new one, with a copy of all its rows. Until then, writes may still arrive under the old
+//! name. Each table that is written to is therefore recorded in `untorn.relations`, and a copy may
+//! replace the rows of a table that has since been renamed, because only untorn wrote them.
+
+use super::info::TableInfo;
+use crate::sessions::session::ReplicaSession;
+use untorn_core::record::TableId;
+use untorn_pg_client::{Failure, Sql};
+
+/// Joins the attribute whose `xmin` is the transaction that created a table. That distinguishes it
+/// from a later table with the same OID.
+const JOIN_CREATION: &str =
+    "JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'tableoid'";
+
+impl ReplicaSession {
+    /// Records which server relation this table is, in the open transaction.
+    pub(crate) async fn note_relation(&mut self, info: &TableInfo) -> Result<(), Failure> {
+        if self.relations.contains(&info.schema.table) {
+            return Ok(());
+        }
+        let upsert = format!(
+            "INSERT INTO untorn.relations (table_id, name, relation, made)
+             SELECT $1, $2, c.oid, a.xmin::text FROM pg_catalog.pg_class c {JOIN_CREATION} WHERE c.oid = pg_catalog.to_regclass($2)
+             ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, relation = excluded.relation, made = excluded.made"
+        );
+        self.execute(&upsert, &[&i64::from(info.schema.table.0), &info.quoted]).await?;
+        self.relations.insert(info.schema.table);
+        Ok(())
+    }
+
+    /// Whether the table's rows were replicated under a name that no longer exists.
+    pub(crate) async fn was_renamed(&mut self, info: &TableInfo) -> Result<bool, Failure> {
+        let renamed = format!(
+            "SELECT FROM untorn.relations r JOIN pg_catalog.pg_class c ON c.oid = r.relation {JOIN_CREATION}
+             WHERE c.oid = pg_catalog.to_regclass($1) AND a.xmin::text = r.made AND pg_catalog.to_regclass(r.name) IS NULL"
+        );
+        Ok(!self.query(&renamed, &[&info.quoted]).await?.is_empty())
+    }
+}
+
+/// Returns the current name of a table that was written to under another name.
+pub(crate) async fn current_name(sql: &mut Sql, table: TableId) -> Result<Option<String>, Failure> {
+    let name = format!(
+        "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
+         FROM untorn.relations r JOIN pg_catalog.pg_class c ON c.oid = r.relation {JOIN_CREATION}
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+         WHERE r.table_id = $1 AND a.xmin::text = r.made"
+    );
+    Ok(sql.query(&name, &[&i64::from(table.0)]).await?.first().map(|row| row.get(0)))
+}

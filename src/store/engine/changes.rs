@@ -1,0 +1,206 @@
+//! Tablet WALs as a [`ChangeLog`], which the CDC service of a tablet server serves.
+
+use super::handle::Engine;
+use super::parts::shared::Shared;
+use super::parts::wal::{TERM, schema_record, stored_record, tablet_name};
+use super::worker::ReplyWhen;
+use crate::keys;
+use crate::store::{Read, Space, Store};
+use async_trait::async_trait;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+use untorn_api::proto::cdc::{CdcRecord, GetRowsRequest, GetRowsResponse, SubscribeResponse};
+use untorn_api::tablet::TabletError;
+use untorn_api::tablet::change_log::{
+    ChangeLog, ChangeLogError, ChangePage, NotRunning, ReadChanges,
+};
+use untorn_core::record::{OpId, SourceTransactionId};
+
+/// The WALs of a set of tablets, each named after its ID in the transaction log (`r3`). Without
+/// [`super::TabletOptions::wal`], a reader must subscribe first, and the code that forwards the
+/// response raises `since` to the newest commit.
+pub struct TabletWals<S: Store> {
+    tablets: Vec<Engine<S>>,
+}
+
+impl<S: Store> TabletWals<S> {
+    #[must_use]
+    pub fn new(tablets: Vec<Engine<S>>) -> Self {
+        Self { tablets }
+    }
+
+    fn tablet(&self, name: &str) -> Result<&Engine<S>, ChangeLogError> {
+        let named =
+            |tablet: &&Engine<S>| tablet.shared.id.get().is_some_and(|id| tablet_name(*id) == name);
+        self.tablets.iter().find(named).ok_or_else(|| ChangeLogError::NotFound(name.to_owned()))
+    }
+}
+
+fn to_change_log_error(error: TabletError) -> ChangeLogError {
+    match error {
+        TabletError::TooOld { .. } => ChangeLogError::TooOld(error.to_string()),
+        TabletError::Indeterminate(reason) => ChangeLogError::Unavailable(reason.to_string()),
+        _ => ChangeLogError::Unavailable(error.to_string()),
+    }
+}
+
+/// Why a page could not be read.
+enum PageError {
+    Trimmed { oldest: u64 },
+    Failed(TabletError),
+}
+
+#[async_trait]
+impl<S: Store> ChangeLog for TabletWals<S> {
+    async fn tablets(&self) -> Result<Vec<String>, ChangeLogError> {
+        Ok(self
+            .tablets
+            .iter()
+            .filter_map(|tablet| tablet.shared.id.get().copied())
+            .map(tablet_name)
+            .collect())
+    }
+
+    async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
+        let tablet = self.tablet(&request.tablet)?;
+        if request.after == OpId::ZERO && !request.has_subscribed && tablet.shared.has_copies() {
+            return Err(ChangeLogError::NeedsCopy(request.tablet));
+        }
+        let deadline = Instant::now() + request.wait;
+        let after = request.after.index;
+        let acknowledged = request.acknowledged.map_or(0, |upto| upto.index).min(after);
+        let (reader, need_schemas) = (request.reader, request.need_schemas);
+        let register_reader = move |state: &mut super::state::TabletState<S>| {
+            if !request.peek {
+                // No WAL has been written for this reader.
+                if !state.options.wal && !state.wal.readers.has(&reader) {
+                    return Ok(Err(state.wal.last()));
+                }
+                state.wal.readers.acknowledge(&state.store, &reader, acknowledged)?;
+            }
+            let schemas = if need_schemas {
+                state.schemas.all().map(schema_record).collect()
+            } else {
+                Vec::new()
+            };
+            Ok(Ok(schemas))
+        };
+        let schemas =
+            tablet.call(ReplyWhen::Now, register_reader).await.map_err(to_change_log_error)?;
+        let schemas = schemas.map_err(|end| ChangeLogError::Trimmed {
+            after: request.after,
+            oldest: OpId::new(TERM, end),
+        })?;
+        let mut ends = tablet.shared.wal.subscribe();
+        loop {
+            let current = *ends.borrow_and_update();
+            if current.durable > after || current.written < after {
+                break;
+            }
+            if current.written > after {
+                // Request a sync, because no other caller may be requesting one.
+                tablet.call(ReplyWhen::Durable, |_| Ok(())).await.map_err(to_change_log_error)?;
+                continue;
+            }
+            if timeout_at(deadline, ends.changed()).await.is_err() {
+                return Ok(ChangePage { records: Vec::new(), upto: request.after, schemas });
+            }
+        }
+        let current = *ends.borrow();
+        if current.written < after {
+            return Err(ChangeLogError::Trimmed {
+                after: request.after,
+                oldest: OpId::new(TERM, current.durable),
+            });
+        }
+        let (shared, max_bytes) = (Arc::clone(&tablet.shared), request.max_bytes);
+        let page = tablet.queue.read(move || match page(&shared, after, max_bytes) {
+            Err(PageError::Failed(error)) => Err(error),
+            Err(PageError::Trimmed { oldest }) => Ok(Err(oldest)),
+            Ok(records) => Ok(Ok(records)),
+        });
+        let page = page.await.map_err(to_change_log_error)?;
+        match page {
+            Ok(records) => {
+                let last = records.last().and_then(|record| record.at);
+                let upto = last.map_or(request.after, |at| OpId::new(at.term, at.index));
+                Ok(ChangePage { records, upto, schemas })
+            }
+            Err(oldest) => Err(ChangeLogError::Trimmed {
+                after: request.after,
+                oldest: OpId::new(TERM, oldest),
+            }),
+        }
+    }
+
+    fn history(
+        &self,
+        tablet: &str,
+        earlier: &str,
+    ) -> Result<(String, Option<OpId>), ChangeLogError> {
+        let histories = &self.tablet(tablet)?.shared.histories;
+        Ok((histories.current(), histories.end_of(earlier).map(|index| OpId::new(TERM, index))))
+    }
+
+    async fn subscribe(
+        &self,
+        tablet: &str,
+        reader: Option<String>,
+    ) -> Result<SubscribeResponse, ChangeLogError> {
+        let subscribed = self
+            .tablet(tablet)?
+            .call(ReplyWhen::Durable, move |state| state.subscribe(reader.as_deref()));
+        subscribed.await.map_err(to_change_log_error)
+    }
+
+    async fn rows(&self, request: GetRowsRequest) -> Result<GetRowsResponse, ChangeLogError> {
+        let tablet = self.tablet(&request.tablet)?;
+        let served = tablet
+            .call(ReplyWhen::Now, move |state| state.plan_rows(request))
+            .await
+            .map_err(to_change_log_error)?;
+        let shared = Arc::clone(&tablet.shared);
+        tablet.queue.read(move || served.read(&shared)).await.map_err(to_change_log_error)
+    }
+
+    /// A tablet's WAL contains only complete, committed transactions. A reader that has read one of
+    /// a transaction's records will also read its Commit record, so there is never anything to
+    /// report.
+    async fn check_transactions(
+        &self,
+        tablet: &str,
+        _transactions: Vec<SourceTransactionId>,
+    ) -> Result<NotRunning, ChangeLogError> {
+        let as_of = self.tablet(tablet)?.shared.wal.borrow().durable;
+        Ok(NotRunning { transactions: Vec::new(), as_of: OpId::new(TERM, as_of) })
+    }
+}
+
+fn page<S: Store>(
+    shared: &Shared<S>,
+    after: u64,
+    max_bytes: usize,
+) -> Result<Vec<CdcRecord>, PageError> {
+    let view = shared.store.view();
+    let durable = shared.wal.borrow().durable;
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    let trimmed = |oldest: u64| PageError::Trimmed { oldest };
+    let entries = view.scan(Space::Wal, &keys::wal(after + 1), &keys::wal(durable + 1));
+    for (next, entry) in (after + 1..).zip(entries) {
+        let (_, value) = entry.map_err(|failed| PageError::Failed(failed.into()))?;
+        let (record, size) = stored_record(value.as_ref()).map_err(PageError::Failed)?;
+        let index = record.at.map_or(0, |at| at.index);
+        if index != next {
+            return Err(trimmed(index.saturating_sub(1)));
+        }
+        bytes += size;
+        records.push(record);
+        if bytes >= max_bytes {
+            break;
+        }
+    }
+    // No records in a durable range: they were trimmed, or the reader is ahead of anything this WAL
+    // ever contained.
+    if records.is_empty() { Err(trimmed(durable)) } else { Ok(records) }
+}

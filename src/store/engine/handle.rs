@@ -1,0 +1,74 @@
+//! The handle through which other code calls a tablet.
+
+use super::parts::shared::Shared;
+use super::state::TabletState;
+use super::worker::{Queue, ReplyWhen};
+use crate::limits::READ_WAIT_MS;
+use crate::store::Store;
+use std::sync::Arc;
+use std::time::Duration;
+use untorn_api::tablet::{Result, TabletError};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::LogPosition;
+
+/// A handle to a tablet in this process. Clones refer to the same tablet.
+pub struct Engine<S: Store> {
+    pub(super) tablet: usize,
+    pub(super) queue: Queue<S>,
+    pub(super) shared: Arc<Shared<S>>,
+}
+
+impl<S: Store> Clone for Engine<S> {
+    fn clone(&self) -> Self {
+        Self { tablet: self.tablet, queue: self.queue.clone(), shared: Arc::clone(&self.shared) }
+    }
+}
+
+impl<S: Store> Engine<S> {
+    /// Waits until the tablet's storage fails, and returns the cause. The process must then exit
+    /// (rule "failed barrier").
+    pub async fn failed(&self) -> String {
+        self.queue.failed().await
+    }
+
+    /// Waits until the tablet has received the transaction log up to `position`.
+    pub(super) async fn wait_until_received(&self, position: LogPosition) -> Result {
+        if *self.shared.received.borrow() >= position || planted(Bug::ReadDoesNotWait) {
+            return Ok(());
+        }
+        let mut received = self.shared.received.subscribe();
+        let wait = tokio::time::timeout(
+            Duration::from_millis(READ_WAIT_MS),
+            received.wait_for(|heard| *heard >= position),
+        );
+        wait.await.map(drop).map_err(|_| {
+            let received = *self.shared.received.borrow();
+            TabletError::Indeterminate(
+                format!(
+                    "it has heard the log up to {received} and waited {READ_WAIT_MS} ms for \
+                     {position}"
+                )
+                .into(),
+            )
+        })
+    }
+
+    /// Runs a read on a reader thread, concurrently with the write worker.
+    pub(super) async fn read_on_reader<T: Send + 'static>(
+        &self,
+        is_scan: bool,
+        read: impl FnOnce(&Shared<S>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let shared = Arc::clone(&self.shared);
+        let read = move || read(&shared);
+        if is_scan { self.queue.scan(self.tablet, read).await } else { self.queue.read(read).await }
+    }
+
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        reply_when: ReplyWhen,
+        call: impl FnOnce(&mut TabletState<S>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.queue.call(self.tablet, reply_when, call).await
+    }
+}

@@ -1,0 +1,195 @@
+//! Copies, whose rows become versions immediately and become visible later.
+//!
+//! While a copy is in progress, the stream's changes to the table are applied at times after the
+//! copy's base. The cells that they leave unchanged may have to wait for the copied rows
+//! (`unfilled`).
+
+use crate::engine::parts::copies::TablePart;
+use crate::engine::parts::load::EncodedRows;
+use crate::engine::parts::step::Step;
+use crate::engine::state::TabletState;
+use crate::format::{ActiveCopy, StoredSwitch, encode};
+use crate::keys;
+use crate::store::{Space, Store, StoreBatch};
+use std::sync::Arc;
+use untorn_api::tablet::{CopyBatch, Result};
+use untorn_core::coordinator::TableSwitch;
+use untorn_core::mvcc::SwitchAt;
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{BranchId, HybridTime, LogPosition, TableId};
+
+impl<S: Store> TabletState<S> {
+    pub(crate) fn copy_rows(&mut self, copy: &CopyBatch, rows: EncodedRows) -> Result {
+        self.fencing.admit_owner(&self.store, copy.owner)?;
+        let part = (copy.schema.table, copy.stream);
+        self.fencing.check_not_removed(copy.stream)?;
+        let row_count = rows.len();
+        self.loader.add(copy, rows)?;
+        self.schemas.register(&self.store, std::slice::from_ref(&copy.schema))?;
+        let mut batch = StoreBatch::default();
+        self.record_snapshot(&mut batch, copy)?;
+        self.writers.register(&mut batch, part.0, part.1);
+        if !batch.changes.is_empty() {
+            self.store.write(batch)?;
+        }
+        self.loader.write(&self.store, copy.last || copy.follows.is_none())?;
+        self.abandoned.sweep(&self.shared, &self.copies, part, row_count)?;
+        if copy.last { self.complete(part, copy.base) } else { Ok(()) }
+    }
+
+    /// Records which transactions a copy's snapshot includes, when its first rows arrive.
+    fn record_snapshot(&self, batch: &mut StoreBatch, copy: &CopyBatch) -> Result {
+        let (table, stream, base) = (copy.schema.table, copy.stream, copy.base);
+        if self.shared.truncations().snapshot(table, stream, base).is_some() {
+            return Ok(());
+        }
+        self.discard_snapshots(
+            batch,
+            (table, stream),
+            self.copies.base((table, stream)).unwrap_or(HybridTime::MIN),
+        );
+        batch.put(Space::Undecided, keys::copy_snapshot(table, stream, base), encode(&copy.seen)?);
+        let snapshot = Arc::new(copy.seen.clone());
+        self.shared.change_truncations(|truncations| {
+            truncations.insert_snapshot(table, stream, base, snapshot)
+        });
+        Ok(())
+    }
+
+    /// Deletes the snapshots of copies with a base before `below` that never became visible.
+    pub(crate) fn discard_snapshots(
+        &self,
+        batch: &mut StoreBatch,
+        (table, stream): TablePart,
+        below: HybridTime,
+    ) {
+        for base in self.shared.change_truncations(|truncations| {
+            truncations.remove_unused_snapshots(table, stream, below)
+        }) {
+            batch.delete(Space::Undecided, keys::copy_snapshot(table, stream, base));
+        }
+    }
+
+    /// Whether versions written during a copy that starts now record their XID. They do unless
+    /// readers see an earlier copy meanwhile.
+    fn should_track_xids(&self, (table, stream): TablePart) -> bool {
+        self.copies.is_staging() || !self.shared.truncations().is_visible(table, stream)
+    }
+
+    /// See `ApplyContext::xid`.
+    pub(crate) fn xid_during_copy(&self, table: TableId, branch: BranchId) -> u32 {
+        let copying = self.copies.get((table, branch.stream)).filter(|copying| copying.tracks_xids);
+        copying.and_then(|_| self.branches.get(branch)).map_or(0, |branch| branch.xid)
+    }
+
+    /// Completes a copy whose rows have all arrived.
+    fn complete(&mut self, part: TablePart, base: HybridTime) -> Result {
+        let active_base = self.copies.base(part);
+        // A newer attempt has started, or the batch is late and the table part has been switched
+        // since this copy started.
+        if active_base.is_some_and(|heard| heard > base)
+            || self.shared.truncations().is_past(part.0, part.1, base)
+        {
+            return Ok(());
+        }
+        let mut step = Step::default();
+        if active_base == Some(base) {
+            self.resolve_pending(&mut step, part, base)?;
+        } else {
+            // The copy's start has not been received yet. Decisions until then belong to the
+            // previous copy.
+            self.copies.record_early(&mut step.batch, part, base)?;
+        }
+        self.write_step(&mut step)
+    }
+
+    /// Resolves everything that was waiting for a copy whose rows have all arrived.
+    fn resolve_pending(&mut self, step: &mut Step, part: TablePart, base: HybridTime) -> Result {
+        // This precedes marking the copy complete, so that after a crash it resumes with the copy.
+        self.resolve_removals(step, part)?;
+        let active = self.copies.get(part).filter(|copying| copying.base == base);
+        let tracks_xids =
+            active.map_or_else(|| self.should_track_xids(part), |copying| copying.tracks_xids);
+        self.copies.save(
+            &mut step.batch,
+            part,
+            ActiveCopy { base, complete: true, tracks_xids },
+        )?;
+        self.resolve_pending_fills(step, part)?;
+        self.resolve_reinserts(step, part)
+    }
+
+    /// Applies a table switch at this position: a copy starts, a copy becomes visible, or the table
+    /// part is hidden.
+    pub(crate) fn switch(
+        &mut self,
+        step: &mut Step,
+        position: LogPosition,
+        part: TablePart,
+        switch: TableSwitch,
+    ) -> Result {
+        match switch {
+            TableSwitch::Started { base } => self.begin_copy(step, part, base),
+            TableSwitch::Visible { base, time } => {
+                self.switch_to(step, part, SwitchAt { position, time, base: Some(base) })
+            }
+            TableSwitch::Hidden { .. } if planted(Bug::LeftStreamStays) => Ok(()),
+            TableSwitch::Hidden { time } => {
+                self.switch_to(step, part, SwitchAt { position, time, base: None })
+            }
+        }
+    }
+
+    fn begin_copy(&mut self, step: &mut Step, part: TablePart, base: HybridTime) -> Result {
+        let known = self.copies.base(part).is_some_and(|known| known >= base);
+        self.loader.discard(part, base);
+        // A start that is resent after a crash may belong to a copy that is already over.
+        if known || self.shared.truncations().is_past(part.0, part.1, base) {
+            return Ok(());
+        }
+        if self.copies.get(part).is_some() {
+            self.abandoned.start_sweep(part);
+        }
+        self.removals.discard_part(&self.store, &mut step.batch, part)?;
+        self.discard_reinserts(step, part)?;
+        if self.copies.take_early(&mut step.batch, part, base) == Some(base) {
+            return self.resolve_pending(step, part, base);
+        }
+        let tracks_xids = self.should_track_xids(part);
+        self.copies.save(&mut step.batch, part, ActiveCopy { base, complete: false, tracks_xids })
+    }
+
+    fn switch_to(&mut self, step: &mut Step, part: TablePart, switched: SwitchAt) -> Result {
+        let (SwitchAt { position, time, base }, (table, stream)) = (switched, part);
+        if self.shared.truncations().has_switched(table, stream, (position, time)) {
+            // The switch was resent. It was applied in one step, except for deleting the pending
+            // fills. Any other pending entries were recorded after it.
+            let unfinished = base.is_some() && self.copies.get(part).is_none();
+            return if unfinished { self.discard_pending_fills(step, part) } else { Ok(()) };
+        }
+        match base {
+            Some(base) if self.copies.base(part) == Some(base) => {
+                self.refill_from_copy(step, part, base, (time, position))?;
+            }
+            Some(_) => {}
+            None => {
+                self.removals.discard_part(&self.store, &mut step.batch, part)?;
+                self.discard_reinserts(step, part)?;
+            }
+        }
+        self.loader.discard(part, switched.cutoff());
+        step.batch.put(
+            Space::Undecided,
+            keys::switch(table, stream, position),
+            encode(&StoredSwitch { time, base })?,
+        );
+        self.discard_snapshots(&mut step.batch, part, switched.cutoff());
+        // A copy that completed before this switch was received stays active, because its base is
+        // later.
+        self.copies.end(&mut step.batch, part, switched.cutoff());
+        self.writers.clear_part(&mut step.batch, part);
+        self.gc.record_switch(time);
+        step.switches.push((table, stream, switched));
+        if base.is_some() { self.discard_pending_fills(step, part) } else { Ok(()) }
+    }
+}

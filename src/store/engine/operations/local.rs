@@ -1,0 +1,268 @@
+//! Local tables: storing their provisional records, and applying their transaction log entries.
+
+use crate::engine::parts::keyspace::put_one;
+use crate::engine::parts::row_cache::RowVersion;
+use crate::engine::parts::runs::missing_record;
+use crate::engine::parts::step::{Step, WalPosition};
+use crate::engine::parts::wal::WalTransaction;
+use crate::engine::state::TabletState;
+use crate::format::{ProvisionalRecord, Raw, StoredOp, StoredVersion, StoredWrite, encode};
+use crate::keys;
+use crate::store::{Space, Store, StoreBatch};
+use untorn_api::tablet::{ApplyBatch, Result, TabletError};
+use untorn_core::coordinator::{Decided, LocalItem, Work};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{
+    HybridTime, LocalBatch, LocalHorizon, LocalTransactionId, LocalWrite, LogPosition, OpId,
+    ReplicaTabletId, SourceTabletId, TableId,
+};
+
+/// The progress of a large transaction that is applied one record per call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartlyApplied {
+    records: u32,
+    /// The end of the WAL before the transaction.
+    pub(crate) wal_before: WalPosition,
+}
+
+/// The part of a local transaction's commit decision that concerns this tablet.
+#[derive(Clone, Copy)]
+struct LocalCommit {
+    transaction: LocalTransactionId,
+    position: LogPosition,
+    time: HybridTime,
+    records: u32,
+}
+
+impl<S: Store> TabletState<S> {
+    pub(crate) fn store_local(
+        &mut self,
+        LocalBatch { transaction, follows, last, writes }: LocalBatch,
+    ) -> Result {
+        self.fencing.admit_decisions(&self.store, transaction.node)?;
+        if transaction < self.local_gc.horizon.ended_below {
+            return Err(TabletError::Refused("the transaction has ended".into()));
+        }
+        let id = transaction.branch();
+        let record_count = self.branches.get(id).map_or(0, |branch| branch.records);
+        if record_count > follows {
+            return Ok(());
+        }
+        if record_count < follows && !planted(Bug::LostRecordsUnnoticed) {
+            return Err(TabletError::ChunksLost(format!(
+                "it has {record_count} of the transaction's {follows} earlier records"
+            )));
+        }
+        let stored: Vec<_> = writes.iter().map(stored_write).collect();
+        let (writes, record) = (stored.len() as u64, ProvisionalRecord::Writes(stored));
+        let may_share = last && follows == 0 && self.shared.runs().can_start_at(id);
+        let bytes = match if may_share { self.local_run.try_add(id.opened, &record)? } else { None }
+        {
+            Some(bytes) => bytes,
+            None => {
+                let value = encode(&record)?;
+                let bytes = value.len() as u64;
+                put_one(&self.store, keys::provisional(id, record_count), value).map(|()| bytes)?
+            }
+        };
+        self.branches.change(id, |branch| {
+            (branch.records, branch.writes, branch.bytes) =
+                (record_count + 1, branch.writes + writes, branch.bytes + bytes);
+            Ok(())
+        })
+    }
+
+    /// Writes the buffered small records. They all wait for the same sync, so they can share a key.
+    pub(crate) fn write_local_run(&mut self) -> Result {
+        if self.local_run.is_empty() {
+            return Ok(());
+        }
+        let mut changes = StoreBatch::default();
+        let new_runs =
+            std::mem::take(&mut self.local_run).write(SourceTabletId::LOCAL, &mut changes)?;
+        self.write_with_runs(changes, new_runs)
+    }
+
+    fn local_commit(&self, Decided { position, work }: &Decided) -> Option<LocalCommit> {
+        let Work::Local(LocalItem::Committed { transaction, time, records }) = work else {
+            return None;
+        };
+        let (_, records) =
+            records.iter().find(|(tablet, _)| Some(*tablet) == self.fencing.tablet())?;
+        Some(LocalCommit {
+            transaction: *transaction,
+            position: *position,
+            time: *time,
+            records: *records,
+        })
+    }
+
+    /// Keeps an apply call short: truncates the batch before a large transaction, or applies one
+    /// record of a large transaction at its start. Returns whether the call is finished.
+    pub(crate) fn apply_large_local(&mut self, batch: &mut ApplyBatch) -> Result<bool> {
+        let is_large =
+            |commit: &LocalCommit| commit.records > 1 && commit.time > self.local_applied;
+        let commits = batch
+            .work
+            .iter()
+            .enumerate()
+            .filter_map(|(index, work)| Some((index, self.local_commit(work)?)));
+        let mut large = commits.filter(|(_, commit)| is_large(commit));
+        let first = large.next();
+        let later = first.filter(|(index, _)| *index > 0).or_else(|| large.next());
+        if let Some((index, commit)) =
+            later.filter(|(place, commit)| batch.work[place - 1].position < commit.position)
+        {
+            batch.work.truncate(index);
+            (batch.through, batch.safe) = (LogPosition(commit.position.0 - 1), None);
+        }
+        let Some((0, commit)) = first else { return Ok(false) };
+        let progress =
+            self.partly_applied.unwrap_or(PartlyApplied { records: 0, wal_before: self.wal.at() });
+        if progress.records + 1 >= commit.records || !self.has_all_records(commit) {
+            return Ok(false);
+        }
+        let mut step = Step::default();
+        self.apply_local_record(&mut step, commit, progress.records)?;
+        self.write_step(&mut step)?;
+        self.partly_applied = Some(PartlyApplied { records: progress.records + 1, ..progress });
+        Ok(true)
+    }
+
+    fn has_all_records(&self, commit: LocalCommit) -> bool {
+        self.branches
+            .get(commit.transaction.branch())
+            .is_some_and(|branch| branch.records == commit.records)
+    }
+
+    pub(crate) fn apply_local(
+        &mut self,
+        step: &mut Step,
+        decided: &Decided,
+        item: &LocalItem,
+    ) -> Result {
+        match item {
+            LocalItem::Created(table) => self.schemas.register(&self.store, &[table.schema()]),
+            LocalItem::Horizon(horizon) => self.apply_horizon(step, *horizon),
+            // Already applied: a crash occurred between its step and the one that advances the
+            // received position.
+            LocalItem::Dropped { time, .. } | LocalItem::Committed { time, .. }
+                if *time <= self.local_applied =>
+            {
+                Ok(())
+            }
+            LocalItem::Dropped { table, time, tablets } => {
+                self.apply_drop(step, *table, *time, tablets)
+            }
+            LocalItem::Committed { records, .. } => match self.local_commit(decided) {
+                Some(commit) => self.apply_commit(step, commit, records),
+                None => Ok(()),
+            },
+        }
+    }
+
+    fn apply_commit(
+        &mut self,
+        step: &mut Step,
+        commit: LocalCommit,
+        all: &[(ReplicaTabletId, u32)],
+    ) -> Result {
+        if !self.has_all_records(commit) {
+            return Err(TabletError::Refused(format!(
+                "it lacks provisional records of the local transaction that committed at {}: it \
+                 lost acknowledged writes; bring its newest folder back",
+                commit.time
+            ).into()));
+        }
+        let done = self.partly_applied.take().map_or(0, |progress| progress.records);
+        (done..commit.records)
+            .try_for_each(|number| self.apply_local_record(step, commit, number))?;
+        self.delete_branch(step, commit.transaction.branch(), commit.records)?;
+        self.end_local(step, commit.time, all.iter().map(|(tablet, _)| *tablet))
+    }
+
+    fn apply_local_record(&mut self, step: &mut Step, commit: LocalCommit, number: u32) -> Result {
+        let LocalCommit { transaction, position, time, .. } = commit;
+        let record =
+            self.shared.record(transaction.branch(), number)?.ok_or_else(missing_record)?;
+        let ProvisionalRecord::Writes(writes) = record.read()? else {
+            return Err(missing_record());
+        };
+        for write in &writes {
+            let (StoredOp::Put(row) | StoredOp::Remove(row)) = write.op else {
+                return Err(missing_record());
+            };
+            let version =
+                StoredVersion { position, row: (!write.op.is_delete()).then_some(row), xid: 0 };
+            let key = keys::version(write.table, write.key.0, time, SourceTabletId::LOCAL);
+            step.batch.put(Space::Versions, key, encode(&version)?);
+            let cached = RowVersion { time, row: version.row.map_or(&[][..], |row| row.0).into() };
+            step.local_rows.push(((write.table, write.key.0.into()), cached));
+            self.local_gc.count_version();
+            if self.keeps_wal() {
+                self.wal.write(
+                    step,
+                    &self.schemas,
+                    WalTransaction::Local(time),
+                    write,
+                    Some(row),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_drop(
+        &mut self,
+        step: &mut Step,
+        table: TableId,
+        time: HybridTime,
+        tablets: &[ReplicaTabletId],
+    ) -> Result {
+        self.local_gc.apply_drop(&mut step.batch, table, time)?;
+        if self.keeps_wal() {
+            let truncate = StoredWrite { table, key: Raw(&[]), op: StoredOp::Truncate };
+            self.wal.write(step, &self.schemas, WalTransaction::Local(time), &truncate, None)?;
+        }
+        self.end_local(step, time, tablets.iter().copied())
+    }
+
+    /// Marks the commit or drop at this time as complete once the step is written.
+    fn end_local(
+        &mut self,
+        step: &mut Step,
+        time: HybridTime,
+        tablets: impl Iterator<Item = ReplicaTabletId>,
+    ) -> Result {
+        step.local_applied = Some(time);
+        if !self.keeps_wal() {
+            return Ok(());
+        }
+        self.wal.commit(step, WalTransaction::Local(time), time, &tablets.collect::<Vec<_>>())?;
+        self.wal.advance_end(step)
+    }
+
+    fn apply_horizon(&mut self, step: &mut Step, horizon: LocalHorizon) -> Result {
+        // Write the step first, so that the branches committed before the horizon are removed.
+        self.write_step(step)?;
+        let below = horizon.ended_below.branch().opened;
+        let ended = self
+            .branches
+            .up_to(SourceTabletId::LOCAL, OpId::MAX)
+            .take_while(|id| id.opened < below);
+        for id in ended.filter(|_| !planted(Bug::EndedRecordsStay)).collect::<Vec<_>>() {
+            let records = self.branches.get(id).map_or(0, |branch| branch.records);
+            self.delete_branch(step, id, records)?;
+        }
+        self.local_gc.apply_horizon(&self.shared, &mut step.batch, horizon)
+    }
+}
+
+fn stored_write(write: &LocalWrite) -> StoredWrite<'_> {
+    let op = if write.is_delete {
+        StoredOp::Remove(Raw(&write.row))
+    } else {
+        StoredOp::Put(Raw(&write.row))
+    };
+    StoredWrite { table: write.table, key: Raw(&write.key), op }
+}

@@ -1,0 +1,186 @@
+//! Filling a row whose key changed, before it is stored. Its unchanged cells come from the newest
+//! earlier write of its old key, decided or not (see [`FillRequest`]).
+
+use crate::engine::parts::chunks::{StreamedTransaction, each_in_chunk};
+use crate::engine::parts::fill::missing_row;
+use crate::engine::parts::keyspace::check_key;
+use crate::engine::parts::lookup::LookupView;
+use crate::engine::parts::schemas::MissingColumn;
+use crate::engine::state::TabletState;
+use crate::format::{StoredOp, StoredWrite, decode_row};
+use crate::store::Store;
+use untorn_api::tablet::{FillRequest, Result, TabletError};
+use untorn_core::record::{Cell, HybridTime, Row, TableId};
+
+/// The net effect of a sequence of writes on one key.
+enum KeyEffect {
+    /// The key was not written.
+    Untouched,
+    /// The newest row, which may itself have unchanged cells.
+    Row(Row),
+    /// The key was deleted.
+    Deleted,
+}
+
+impl<S: Store> TabletState<S> {
+    pub(crate) fn fill_moved_row(&mut self, request: FillRequest) -> Result<Row> {
+        self.fencing.admit(&self.store, request.owner, (request.stream, request.puller))?;
+        check_key(&request.from)?;
+        self.schemas.register(&self.store, &request.schemas)?;
+        let FillRequest {
+            stream, connection, xid, rolled_back, upto, table, from, mut row, ..
+        } = request;
+        let missing = || missing_row(stream, table, &from.0);
+        let part = (table, stream);
+        let view = self.lookup().view(part);
+        let tracks_xids = self.copies.get(part).is_some_and(|copying| copying.tracks_xids);
+        let is_copied = |state: &Self, branch_xid| {
+            tracks_xids && state.lookup().is_in_copy(part, (HybridTime::MAX, branch_xid))
+        };
+        if is_copied(self, xid) {
+            // The copy contains the row under its new key, and will supply it.
+            return Ok(row);
+        }
+        if self.shared.truncations().has_newer_copy(table, stream)
+            && self.copies.get(part).is_none()
+        {
+            return Err(TabletError::Indeterminate(
+                format!(
+                    "rows of a copy of table {table} are here, and the log up to its beginning \
+                     is not heard yet"
+                )
+                .into(),
+            ));
+        }
+        let effect = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
+        if self.fill_from(table, &mut row, effect)?.ok_or_else(missing)? {
+            return Ok(row);
+        }
+        for branch in self.conflicts.writers_before(
+            &self.shared,
+            &self.branches,
+            (stream, upto),
+            table,
+            &from.0,
+        )? {
+            let Some(stored) = self.branches.get(branch).filter(|held| !held.rolled_back) else {
+                continue;
+            };
+            let records = stored.records;
+            if is_copied(self, stored.xid) {
+                continue;
+            }
+            let mut effect = KeyEffect::Untouched;
+            self.shared.each_write(branch, records, &mut |write| {
+                self.accumulate(&mut effect, table, &from.0, write)
+            })?;
+            if self.fill_from(table, &mut row, effect)?.ok_or_else(missing)? {
+                return Ok(row);
+            }
+        }
+        if view == LookupView::Visible
+            && let Some(visible) =
+                self.lookup().newest_write(view, HybridTime::MAX, None, part, &from.0)?
+        {
+            let mut filled = row.clone();
+            let is_filled = self
+                .schemas
+                .fill_cells(table, &mut filled, &decode_row(&visible.row)?, MissingColumn::Reject)
+                .is_ok();
+            if is_filled && !filled.cells.contains(&Cell::Unchanged) {
+                return Ok(filled);
+            }
+        }
+        let earlier =
+            self.lookup().newest_write(LookupView::Copy, HybridTime::MAX, None, part, &from.0)?;
+        let is_final = match &earlier {
+            Some(earlier) => self.lookup().is_final(part, &from.0, earlier.time)?,
+            None => false,
+        };
+        if !is_final && self.copies.is_partial(part) {
+            // The copy makes progress independently, so the caller only has to retry.
+            return Err(TabletError::Indeterminate(format!(
+                "a row that stream {stream} moved leaves cells unchanged, and the row that they \
+                 are to be taken from comes with the copy of table {table}, which runs"
+            ).into()));
+        }
+        let Some(earlier) = earlier else {
+            // The table is not visible until a copy that has either not started or is complete.
+            // That copy contains the row under its new key, so the unchanged cells are left for it
+            // to supply.
+            return if self.lookup().expects_copy(part) { Ok(row) } else { Err(missing()) };
+        };
+        self.schemas.fill_cells(
+            table,
+            &mut row,
+            &decode_row(&earlier.row)?,
+            MissingColumn::Reject,
+        )?;
+        if row.cells.contains(&Cell::Unchanged) { Err(missing()) } else { Ok(row) }
+    }
+
+    /// Returns the net effect of an open transaction's chunks on a key.
+    fn staged_row(
+        &mut self,
+        id: StreamedTransaction,
+        rolled_back: &[u32],
+        table: TableId,
+        key: &[u8],
+    ) -> Result<KeyEffect> {
+        let mut effect = KeyEffect::Untouched;
+        for number in self.chunks.chunks_writing(&self.store, id, rolled_back, table, key)? {
+            each_in_chunk(&self.store, id, number, &mut |write| {
+                self.accumulate(&mut effect, table, key, write)
+            })?;
+        }
+        Ok(effect)
+    }
+
+    /// Applies one more write to the net effect.
+    fn accumulate(
+        &self,
+        effect: &mut KeyEffect,
+        table: TableId,
+        key: &[u8],
+        write: &StoredWrite<'_>,
+    ) -> Result {
+        if write.table != table {
+            return Ok(());
+        }
+        *effect =
+            match write.op {
+                StoredOp::Truncate => KeyEffect::Deleted,
+                _ if write.key.0 != key => return Ok(()),
+                StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Deleted,
+                StoredOp::Put(row) | StoredOp::Insert(row) => KeyEffect::Row(decode_row(row.0)?),
+                StoredOp::Fill { row, from: None } => {
+                    let mut row = decode_row(row.0)?;
+                    if let KeyEffect::Row(base) = effect {
+                        self.schemas.fill_cells(table, &mut row, base, MissingColumn::Reject)?;
+                    }
+                    KeyEffect::Row(row)
+                }
+                StoredOp::Fill { from: Some(_), .. } => {
+                    return Err(TabletError::Refused(format!(
+                    "key {:?} of table {table} holds a row that is itself filled from another \
+                     key, and only when its transaction is applied",
+                    untorn_core::record::Key(key.to_vec().into())
+                ).into()));
+                }
+            };
+        Ok(())
+    }
+
+    /// Fills the cells that are still unchanged. Returns whether all are filled now, or `None` if
+    /// the row to fill from was deleted.
+    fn fill_from(&self, table: TableId, row: &mut Row, effect: KeyEffect) -> Result<Option<bool>> {
+        match effect {
+            KeyEffect::Untouched => return Ok(Some(false)),
+            KeyEffect::Row(base) => {
+                self.schemas.fill_cells(table, row, &base, MissingColumn::Reject)?
+            }
+            KeyEffect::Deleted => return Ok(None),
+        }
+        Ok(Some(!row.cells.contains(&Cell::Unchanged)))
+    }
+}

@@ -1,0 +1,186 @@
+//! Storing provisional records: exactly once, without gaps (rule "exactly once").
+
+use crate::engine::parts::keyspace::check_keys;
+use crate::engine::parts::runs::{Run, RunBuilder};
+use crate::engine::state::TabletState;
+use crate::format::{ProvisionalRecord, Watermark, encode, encoded_rows, stored_writes};
+use crate::keys;
+use crate::store::{Space, Store, StoreBatch};
+use untorn_api::tablet::{
+    BranchWrites, ChunkBatch, DropChunks, ProvisionalBatch, Result, Stored, TabletError,
+};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{BranchId, OpId, WriteOp};
+
+impl<S: Store> TabletState<S> {
+    pub(crate) fn write_provisional(&mut self, batch: ProvisionalBatch) -> Result<Stored> {
+        let current = self.fencing.admit(&self.store, batch.owner, (batch.stream, batch.puller))?;
+        let accepts_duplicate = planted(Bug::TabletTakesAgain) && batch.follows < current.stored;
+        if current.stored != batch.follows && !accepts_duplicate {
+            return Err(TabletError::OutOfOrder { stored: current.stored, follows: batch.follows });
+        }
+        self.writers.check(&self.schemas, batch.stream)?;
+        self.removals.check(&self.lookup(), batch.stream)?;
+        let mut changes = StoreBatch::default();
+        self.schemas.register(&self.store, &batch.schemas)?;
+        self.check(&batch)?;
+        let tracks_conflicts = batch.report_conflicts || self.conflicts.is_indexed();
+        let mut written: Vec<(BranchId, u32)> = Vec::new();
+        let mut run_builder = RunBuilder::default();
+        for part in batch.branches {
+            let id = part.branch;
+            let begins_here = id.opened > batch.follows && id.opened <= batch.upto;
+            let run_builder = Some(&mut run_builder).filter(|_| begins_here);
+            let (first_record, records) =
+                self.write_branch(part, batch.follows, run_builder, &mut changes)?;
+            if records > 1 {
+                self.shared.runs().mark_continued(id);
+            }
+            if tracks_conflicts && records > first_record {
+                written.push((id, first_record));
+            }
+        }
+        for opened in batch.rolled_back {
+            let id = BranchId { stream: batch.stream, opened };
+            if self.branches.roll_back(id) {
+                changes.put(Space::Undecided, keys::rolled_back(id), Vec::new());
+            }
+        }
+        let watermark = Watermark { stored: batch.upto, puller: current.puller };
+        if planted(Bug::MarkBeforeData) {
+            let mut first = StoreBatch::default();
+            first.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
+            self.store.write(first)?;
+        }
+        changes.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
+        let new_runs = run_builder.write(batch.stream, &mut changes)?;
+        self.write_with_runs(changes, new_runs)?;
+        self.fencing.set_watermark(batch.stream, watermark);
+        let conflicts = if tracks_conflicts {
+            self.conflicts.find(&self.shared, &self.branches, &written)?
+        } else {
+            Vec::new()
+        };
+        Ok(Stored { watermark: batch.upto, conflicts })
+    }
+
+    pub(crate) fn write_with_runs(
+        &self,
+        mut changes: StoreBatch,
+        new_runs: Vec<(BranchId, Run)>,
+    ) -> Result {
+        let dissolved = self.shared.runs().evict(self.store.run_bytes_in_memory(), &mut changes)?;
+        self.store.write(changes)?;
+        self.shared.runs().written(new_runs, dissolved);
+        Ok(())
+    }
+
+    /// Adds one branch's writes to `changes`. A small first record goes to the run builder, and
+    /// every other record gets its own key. Returns the branch's record count before and after.
+    fn write_branch(
+        &mut self,
+        BranchWrites { branch: id, xid: number, mut writes, adopt }: BranchWrites,
+        follows: OpId,
+        run_builder: Option<&mut RunBuilder>,
+        changes: &mut StoreBatch,
+    ) -> Result<(u32, u32)> {
+        writes.retain(|write| write.at > follows);
+        let chunks = &mut self.chunks;
+        self.branches.change(id, |branch| {
+            let first_record = branch.records;
+            branch.xid = adopt.as_ref().map_or(number, |adopt| adopt.xid);
+            if let Some(adopt) = &adopt
+                && let Some(record) = chunks.adopt(id.stream, adopt, branch, changes)
+            {
+                changes.put(
+                    Space::Undecided,
+                    keys::provisional(id, branch.records),
+                    encode(&record)?,
+                );
+                branch.records += 1;
+            }
+            if !writes.is_empty() {
+                let rows = encoded_rows(&mut writes)?;
+                let stored = stored_writes(&writes, &rows);
+                branch.count(&stored);
+                let record = match branch.xid {
+                    0 => ProvisionalRecord::Writes(stored),
+                    xid => ProvisionalRecord::WithXid(xid, stored),
+                };
+                let in_run = match run_builder {
+                    Some(run_builder) if branch.records == 0 => {
+                        run_builder.try_add(id.opened, &record)?
+                    }
+                    _ => None,
+                };
+                branch.bytes += match in_run {
+                    Some(bytes) => bytes,
+                    None => {
+                        let value = encode(&record)?;
+                        let bytes = value.len() as u64;
+                        changes.put(Space::Undecided, keys::provisional(id, branch.records), value);
+                        bytes
+                    }
+                };
+                branch.records += 1;
+            }
+            Ok((first_record, branch.records))
+        })
+    }
+
+    pub(crate) fn stage_chunk(&mut self, chunk: ChunkBatch) -> Result {
+        self.fencing.admit(&self.store, chunk.owner, (chunk.stream, chunk.puller))?;
+        check_keys(chunk.writes.iter().map(|write| (&write.key, &write.op)))?;
+        self.chunks.check_next(&chunk)?;
+        self.schemas.register(&self.store, &chunk.schemas)?;
+        self.chunks.stage(&self.store, chunk)
+    }
+
+    pub(crate) fn drop_chunks(&mut self, drop: DropChunks) -> Result {
+        self.fencing.admit(&self.store, drop.owner, (drop.stream, drop.puller))?;
+        let mut batch = StoreBatch::default();
+        self.chunks.drop(drop.stream, drop.dropped, &mut batch);
+        Ok(self.store.write(batch)?)
+    }
+
+    fn check(&self, batch: &ProvisionalBatch) -> Result {
+        let malformed =
+            |reason: String| Err(TabletError::Refused(format!("malformed batch: {reason}").into()));
+        if batch.upto < batch.follows {
+            return malformed(format!("it moves from {} back to {}", batch.follows, batch.upto));
+        }
+        for part in &batch.branches {
+            if part.branch.stream != batch.stream {
+                return malformed(format!(
+                    "branch {} is not of stream {}",
+                    part.branch, batch.stream
+                ));
+            }
+            if let Some(write) = part.writes.iter().find(|write| write.at > batch.upto) {
+                return malformed(format!(
+                    "a write at {} is above its end {}",
+                    write.at, batch.upto
+                ));
+            }
+            for write in &part.writes {
+                let version = match &write.op {
+                    WriteOp::Put { row, .. } | WriteOp::Remove(row) => Some(row.schema_version),
+                    WriteOp::Delete | WriteOp::Truncate => None,
+                };
+                // Without the schema, the tablet's WAL could not describe the rows.
+                if self.options.wal && self.schemas.get(write.table, version).is_none() {
+                    let table = write.table;
+                    return Err(TabletError::Refused(
+                        format!(
+                            "the shape of table {table} is not known here: send it with the batch"
+                        )
+                        .into(),
+                    ));
+                }
+            }
+            check_keys(part.writes.iter().map(|write| (&write.key, &write.op)))?;
+            part.adopt.as_ref().map_or(Ok(()), |adopt| self.chunks.check(batch.stream, adopt))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! Keeps a row that moved to another stream visible when its former stream deletes it.
+
+use super::unfilled::parse_pending_key;
+use crate::engine::parts::copies::TablePart;
+use crate::engine::parts::lookup::{EarlierRow, LookupView};
+use crate::engine::parts::step::{ApplyContext, Step};
+use crate::engine::parts::wal::WalTransaction;
+use crate::engine::state::TabletState;
+use crate::format::{Raw, StoredVersion, StoredWrite, decode, encode};
+use crate::keys;
+use crate::limits::APPLY_BYTES;
+use crate::store::{Read, Space, Store};
+use untorn_api::tablet::Result;
+use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId};
+
+impl<S: Store> TabletState<S> {
+    /// Reinserts another stream's row at the time of a delete that would hide it. The delete still
+    /// takes effect: the deleting stream's row may be in a copy that becomes visible later, or may
+    /// be the only one left once the other stream's table part is hidden.
+    pub(crate) fn reinsert_other_row(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        other: SourceTabletId,
+        write: &StoredWrite<'_>,
+    ) -> Result {
+        let at = (applying.time, applying.position);
+        let row = self.reinsert_row(applying.step, at, other, write.table, write.key.0)?;
+        let Some(row) = row.filter(|_| self.keeps_wal()) else { return Ok(()) };
+        let transaction = WalTransaction::Decided(applying.transaction);
+        self.wal.write(applying.step, &self.schemas, transaction, write, Some(Raw(&row)))
+    }
+
+    fn reinsert_row(
+        &mut self,
+        step: &mut Step,
+        (time, position): (HybridTime, LogPosition),
+        stream: SourceTabletId,
+        table: TableId,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>> {
+        self.write_step(step)?;
+        let (lookup, part) = (self.lookup(), (table, stream));
+        let view = lookup.view(part);
+        let Some(EarlierRow { row, xid: number, .. }) =
+            lookup.newest_write(view, time, None, part, key)?
+        else {
+            return Ok(None);
+        };
+        // Keep the XID, so that a copy in progress that includes this write supersedes the
+        // reinserted version too. If readers see an earlier copy meanwhile, the XID was recorded
+        // for that copy and does not apply.
+        let xid = if view == LookupView::Copy { number } else { 0 };
+        let version = StoredVersion { position, row: Some(Raw(&row)), xid };
+        step.batch.put(Space::Versions, keys::version(table, key, time, stream), encode(&version)?);
+        self.gc.count_version();
+        Ok(Some(row))
+    }
+
+    /// Protects rows in other streams' copies, which are not visible yet, from this delete: the row
+    /// may have moved to one of them before its copy was taken. An incomplete copy may still
+    /// deliver the row, so it gets a pending reinsert.
+    pub(crate) fn protect_copied_rows(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+    ) -> Result {
+        let others =
+            self.copies.of_table(write.table).filter(|other| *other != applying.branch.stream);
+        others
+            .collect::<Vec<_>>()
+            .into_iter()
+            .try_for_each(|other| self.reinsert_copied_row(applying, other, write))
+    }
+
+    /// Reinserts at the current time the row that a copy in progress may have under this key,
+    /// because another stream's write would hide the older copied row. This happens immediately if
+    /// the copy is complete, and otherwise when it completes.
+    pub(crate) fn reinsert_copied_row(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        stream: SourceTabletId,
+        write: &StoredWrite<'_>,
+    ) -> Result {
+        if self.copies.get((write.table, stream)).is_some_and(|copying| copying.complete) {
+            self.reinsert_row(
+                applying.step,
+                (applying.time, applying.position),
+                stream,
+                write.table,
+                write.key.0,
+            )?;
+            return Ok(());
+        }
+        let pending_key = keys::pending_reinsert(write.table, stream, applying.time, write.key.0);
+        applying.step.batch.put(Space::Undecided, pending_key, encode(&applying.position)?);
+        Ok(())
+    }
+
+    /// Performs the pending reinserts of a copy whose rows have all arrived.
+    pub(crate) fn resolve_reinserts(
+        &mut self,
+        step: &mut Step,
+        (table, stream): TablePart,
+    ) -> Result {
+        let (from, below) = keys::pending_reinsert_bounds(table, stream);
+        let store = self.store.clone();
+        for entry in store.scan(Space::Undecided, &from, &below) {
+            let (pending_key, position) = entry?;
+            let position: LogPosition = decode("a delete beside a copy", position.as_ref())?;
+            let (time, key) = parse_pending_key(pending_key.as_ref())?;
+            self.reinsert_row(step, (time, position), stream, table, key)?;
+            step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());
+            if step.batch.bytes >= APPLY_BYTES {
+                self.write_step(step)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the pending reinserts of a copy that will never become visible.
+    pub(crate) fn discard_reinserts(&self, step: &mut Step, (table, stream): TablePart) -> Result {
+        let (from, below) = keys::pending_reinsert_bounds(table, stream);
+        for entry in self.store.scan(Space::Undecided, &from, &below) {
+            step.batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! Serving the tablet's rows as a copy to a downstream replica, and choosing where that replica's
+//! stream starts.
+
+use crate::engine::parts::read;
+use crate::engine::parts::shared::Shared;
+use crate::engine::parts::step::Step;
+use crate::engine::parts::wal::{TERM, key_record, schema_record};
+use crate::engine::state::TabletState;
+use crate::store::Store;
+use untorn_api::proto::cdc::{
+    GetRowsRequest, GetRowsResponse, KeyedRow, Schema, SubscribeResponse,
+};
+use untorn_api::tablet::{ReadRequest, Result, TabletError};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::record::{HybridTime, Key, OpId, TableSchema};
+
+/// The plan for responding to a request for rows.
+pub(crate) enum RowsPlan {
+    Schemas(Vec<Schema>),
+    Page(TableSchema, ReadRequest),
+}
+
+impl<S: Store> TabletState<S> {
+    /// Whether a new reader needs a copy in addition to the WAL. For local tables the WAL would
+    /// suffice, but another tablet may force the reader to copy, at a time whose versions this
+    /// tablet has garbage-collected.
+    pub(crate) fn needs_copy(&self) -> bool {
+        !self.options.wal || self.shared.has_copies() || self.local_applied > HybridTime::MIN
+    }
+
+    /// Subscribes a reader. It starts at the end of the WAL, unless the WAL contains every row.
+    pub(crate) fn subscribe(&mut self, reader: Option<&str>) -> Result<SubscribeResponse> {
+        if self.partly_applied.is_some() {
+            return Err(TabletError::Indeterminate("it is applying a large transaction".into()));
+        }
+        let (mut start, mut since, safe) = (OpId::ZERO, HybridTime::MIN, self.received.safe_time);
+        if self.needs_copy() || self.wal.trimmed() > 0 {
+            start = OpId::new(TERM, self.wal.last());
+            since =
+                self.wal.newest().max(self.shared.last_switch()).max(safe).max(self.local_applied);
+            // Write a SafeTime record: while nothing commits there may be no other, and the reader
+            // makes nothing visible without one.
+            let mut step = Step::default();
+            self.wal.safe_time(&mut step, safe)?;
+            self.write_step(&mut step)?;
+            self.gc.pin(since, safe);
+            self.local_gc.pin(since);
+        }
+        if let Some(reader) = reader {
+            self.wal.readers.retain_after(&self.store, reader, start.index)?;
+        }
+        Ok(SubscribeResponse {
+            history: self.shared.histories.current(),
+            start: Some(start.into()),
+            since: since.to_u64(),
+        })
+    }
+
+    pub(crate) fn plan_rows(&mut self, request: GetRowsRequest) -> Result<RowsPlan> {
+        let (time, safe) = (HybridTime::from_u64(request.hybrid_time), self.received.safe_time);
+        self.local_gc.pin(time);
+        if time > safe {
+            return Err(TabletError::Indeterminate(
+                format!("its safe time is {safe}, and has not reached {time} yet").into(),
+            ));
+        }
+        // Before a copy became visible, rows may have been hidden that a reader must not miss.
+        let last_copy_time = self
+            .shared
+            .truncations()
+            .switches()
+            .filter_map(|(.., switch)| switch.base.map(|_| switch.time))
+            .max();
+        let oldest = self.shared.horizon().time.max(last_copy_time.unwrap_or_default());
+        if time < oldest {
+            return Err(TabletError::TooOld {
+                requested: time.to_string(),
+                oldest: oldest.to_string(),
+            });
+        }
+        let exists = |schema: &&TableSchema| {
+            self.local_gc.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time)
+        };
+        let Some(schema) =
+            self.schemas.all().filter(exists).find(|schema| schema.name == request.table)
+        else {
+            let all = self.schemas.all().filter(exists).filter(|_| request.table.is_empty());
+            return Ok(RowsPlan::Schemas(all.map(schema_record).collect()));
+        };
+        self.gc.pin(time, safe);
+        let read = ReadRequest {
+            table: schema.table,
+            at: ReadPoint { position: self.received.position, time },
+            key: None,
+            after: (!request.page.is_empty()).then_some(Key(request.page)),
+            history: false,
+            max_bytes: usize::try_from(request.max_bytes).unwrap_or(usize::MAX),
+        };
+        Ok(RowsPlan::Page(schema.clone(), read))
+    }
+}
+
+impl RowsPlan {
+    pub(crate) fn read<S: Store>(self, shared: &Shared<S>) -> Result<GetRowsResponse> {
+        let mut response =
+            GetRowsResponse { history: shared.histories.current(), ..Default::default() };
+        match self {
+            Self::Schemas(schemas) => response.schemas = schemas,
+            Self::Page(schema, request) => {
+                let page = read::page(shared, &request, None)?;
+                let keyed = page.rows.into_iter().map(|row| KeyedRow {
+                    key: key_record(&schema, &row.key, row.row.as_ref()),
+                    row: row.row.map(Into::into),
+                });
+                (response.rows, response.next_page) =
+                    (keyed.collect(), page.more_after.unwrap_or_default().0);
+            }
+        }
+        Ok(response)
+    }
+}

@@ -1,0 +1,82 @@
+//! Shared helpers for scanning, parsing and validating keys.
+
+use crate::keys::{KeyKind, KeyReader, VersionKey};
+use crate::store::{Scanned, Space, Store, StoreBatch};
+use rustc_hash::FxHasher;
+use std::hash::Hasher;
+use untorn_api::limits::KEY_BYTES_MAX;
+use untorn_api::tablet::{Result, TabletError};
+use untorn_core::record::{BranchId, Key, TableId, WriteOp};
+
+pub(crate) fn scan<S: Store>(store: &S, kind: KeyKind) -> impl Iterator<Item = Scanned<S>> {
+    let (from, below) = kind.bounds();
+    store.scan(kind.space(), &from, &below)
+}
+
+pub(crate) fn put_one<S: Store>(store: &S, key: Vec<u8>, value: Vec<u8>) -> Result {
+    let mut batch = StoreBatch::default();
+    batch.put(Space::Undecided, key, value);
+    Ok(store.write(batch)?)
+}
+
+pub(crate) fn damaged(what: &str) -> TabletError {
+    TabletError::Poisoned(format!("a {what} key is damaged"))
+}
+
+/// Parses the branch at the start of a key.
+pub(crate) fn branch_of(key: &[u8]) -> Option<BranchId> {
+    KeyReader(key.get(1..)?).branch()
+}
+
+#[inline]
+pub(crate) fn version_key(key: &[u8]) -> Result<VersionKey<'_>> {
+    VersionKey::parse(key).ok_or_else(|| damaged("version's"))
+}
+
+/// Returns the hash under which a row key is indexed in memory.
+pub(crate) fn key_hash(table: TableId, key: &[u8]) -> u64 {
+    let mut hasher = FxHasher::default();
+    hasher.write_u32(table.0);
+    hasher.write(key);
+    hasher.finish()
+}
+
+/// Rejects keys that the store could not distinguish or could not write.
+pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a WriteOp)>) -> Result {
+    for (key, op) in writes {
+        let keys = match op {
+            WriteOp::Truncate => continue,
+            WriteOp::Put { fill_from: Some(from), .. } => [Some(key), Some(from)],
+            WriteOp::Put { .. } | WriteOp::Delete | WriteOp::Remove(_) => [Some(key), None],
+        };
+        keys.into_iter().flatten().try_for_each(check_key)?;
+        if matches!(op, WriteOp::Put { .. }) && Key::is_content(&key.0) {
+            return Err(TabletError::Refused(
+                format!("a row is put under {key:?}, which names a content and no row").into(),
+            ));
+        }
+        if matches!(op, WriteOp::Remove(_)) && !Key::is_content(&key.0) {
+            return Err(TabletError::Refused(
+                format!("a row is removed by what it holds under {key:?}, which names a row")
+                    .into(),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Like [`check_keys`], for one key.
+pub(crate) fn check_key(key: &Key) -> Result {
+    if key.0.len() > KEY_BYTES_MAX {
+        let bytes = key.0.len();
+        return Err(TabletError::Refused(
+            format!("a key of {bytes} bytes is above the limit of {KEY_BYTES_MAX}").into(),
+        ));
+    }
+    if !Key::is_well_formed(&key.0) {
+        return Err(TabletError::Refused(
+            format!("malformed batch: {key:?} is no encoded key").into(),
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,354 @@
+//! Garbage collection for local tables, according to [`untorn_core::mvcc::LocalRetention`]. The sweep
+//! runs in short steps, when there may be enough garbage and for `untorn trim`.
+
+use super::keyspace::{damaged, scan, version_key};
+use super::local_read::LocalReadLimits;
+use super::shared::Shared;
+use crate::format::{StoredVersion, decode, encode};
+use crate::keys::{self, KeyKind, KeyReader};
+use crate::limits::{APPLY_BYTES, READER_IDLE_TICKS};
+use crate::store::{Read, Space, Store, StoreBatch};
+use std::collections::BTreeMap;
+use untorn_api::tablet::{Result, Trimmed};
+use untorn_core::mvcc::{LocalRetention, LocalVersionStatus};
+use untorn_core::record::{HybridTime, LocalHorizon, LogPosition, SourceTabletId, TableId};
+
+/// The versions and bytes that one step scans. This takes a millisecond or two, during which
+/// commits wait.
+const STEP_LIMITS: (u64, usize) = (2_048, 1 << 20);
+/// How many pinned versions of a key are skipped one by one before seeking to the first collectable
+/// one.
+const STEPS_BEFORE_SEEK: u64 = 16;
+/// A round starts immediately when one in this many versions may be garbage.
+const ROUND_THRESHOLD_DIVISOR: u64 = 2;
+/// A round also starts for one in this many versions, once all of them have expired.
+const LATE_ROUND_THRESHOLD_DIVISOR: u64 = 1_024;
+
+#[derive(Default, Debug)]
+pub(crate) struct LocalGcState {
+    pub(crate) horizon: LocalHorizon,
+    /// The time at which each dropped table was dropped.
+    pub(crate) dropped: BTreeMap<TableId, HybridTime>,
+    /// The times at which downstream replicas are copying, each with the ticks since its last
+    /// request.
+    copies: BTreeMap<HybridTime, u32>,
+    /// Versions written since the last round started.
+    written: u64,
+    /// The current round, and the key at which it resumes.
+    round: Option<(SweepStats, Vec<u8>)>,
+    /// The last complete round, or `None` if there has been none since startup or the last drop.
+    last: Option<SweepStats>,
+}
+
+/// The statistics of a round or of one step.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct SweepStats {
+    pub(crate) trimmed: Trimmed,
+    scanned: u64,
+    stubs: u64,
+    /// The latest time at which a retained version or stub was superseded.
+    newest_remaining: HybridTime,
+    /// The oldest pinned time during the round.
+    pinned: HybridTime,
+}
+
+impl LocalGcState {
+    pub(crate) fn recover<S: Store>(store: &S) -> Result<(Self, LocalReadLimits)> {
+        let stored = store.get(Space::Undecided, &KeyKind::LocalHorizon.single_key())?;
+        let stored = stored.map(|value| decode("the local horizon", value.as_ref())).transpose()?;
+        let (horizon, from) = stored.unwrap_or_default();
+        let mut dropped = BTreeMap::new();
+        for entry in scan(store, KeyKind::LocalDropped) {
+            let (key, value) = entry?;
+            let table =
+                KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("dropped table's"))?;
+            dropped.insert(TableId(table), decode("when a table was dropped", value.as_ref())?);
+        }
+        // There is no record of how far the dropped tables' rows have been collected.
+        let limits = LocalReadLimits { from, emptied: dropped.clone() };
+        Ok((Self { horizon, dropped, ..Self::default() }, limits))
+    }
+
+    pub(crate) fn apply_horizon<S>(
+        &mut self,
+        shared: &Shared<S>,
+        batch: &mut StoreBatch,
+        horizon: LocalHorizon,
+    ) -> Result {
+        self.horizon = horizon;
+        batch.put(
+            Space::Undecided,
+            KeyKind::LocalHorizon.single_key(),
+            encode(&(horizon, shared.local_limits.read().from))?,
+        );
+        Ok(())
+    }
+
+    pub(crate) fn apply_drop(
+        &mut self,
+        batch: &mut StoreBatch,
+        table: TableId,
+        time: HybridTime,
+    ) -> Result {
+        self.dropped.insert(table, time);
+        (self.round, self.last) = (None, None);
+        batch.put(Space::Undecided, keys::local_dropped(table), encode(&time)?);
+        Ok(())
+    }
+
+    pub(crate) fn count_version(&mut self) {
+        self.written += 1;
+    }
+
+    /// Retains the rows as of this time for a while.
+    pub(crate) fn pin(&mut self, time: HybridTime) {
+        self.copies.insert(time, 0);
+    }
+
+    /// Ages the pins of copies, and expires the idle ones.
+    pub(crate) fn tick(&mut self) {
+        self.copies.values_mut().for_each(|ticks| *ticks += 1);
+        self.copies.retain(|_, ticks| *ticks <= READER_IDLE_TICKS);
+    }
+
+    /// Returns the retention policy, given the WAL's slowest `reader`. Also returns a description
+    /// of what pins the oldest time, unless that is a snapshot.
+    pub(crate) fn retention(
+        &self,
+        reader: Option<(&str, HybridTime)>,
+    ) -> (LocalRetention, Option<String>) {
+        let LocalHorizon { pinned, aged, max_versions, .. } = self.horizon;
+        let reader =
+            reader.map(|(name, time)| (time, format!("{name}, which reads the change stream")));
+        let copy = self.copies.keys().next().map(|time| {
+            (*time, format!("a subscriber's or next replica's copy at {time}, until a minute after its last \
+                 page"))
+        });
+        let other = reader.into_iter().chain(copy).min().filter(|(time, _)| *time < pinned);
+        let (pinned, pinned_by) = other.map_or((pinned, None), |(time, who)| (time, Some(who)));
+        (LocalRetention { pinned, aged, max_versions: max_versions as usize }, pinned_by)
+    }
+
+    fn is_due(&self, retention: &LocalRetention) -> bool {
+        let Some(last) = &self.last else { return self.horizon != LocalHorizon::default() };
+        let is_enough = |versions: u64, divisor: u64| {
+            versions > 0 && versions.saturating_mul(divisor) >= last.scanned
+        };
+        let unpinned = if retention.pinned > last.pinned { last.trimmed.pinned } else { 0 };
+        let remaining = self.written + last.trimmed.recent + last.trimmed.pinned + last.stubs;
+        is_enough(self.written + unpinned, ROUND_THRESHOLD_DIVISOR)
+            || retention.floor() >= last.newest_remaining
+                && is_enough(remaining, LATE_ROUND_THRESHOLD_DIVISOR)
+    }
+
+    /// Runs one step of the current round, starting a round if one is due. Returns whether the
+    /// round has more steps.
+    pub(crate) fn continue_sweep<S: Store>(
+        &mut self,
+        shared: &Shared<S>,
+        retention: LocalRetention,
+    ) -> Result<bool> {
+        if self.round.is_none() && self.is_due(&retention) {
+            self.written = 0;
+            self.round = Some((
+                SweepStats { pinned: retention.pinned, ..SweepStats::default() },
+                Vec::new(),
+            ));
+        }
+        let Some((mut round, from)) = self.round.take() else { return Ok(false) };
+        let (swept, next) = self.step(shared, retention, &from, false)?;
+        round.trimmed.add(swept.trimmed);
+        round.scanned += swept.scanned;
+        round.stubs += swept.stubs;
+        round.newest_remaining = round.newest_remaining.max(swept.newest_remaining);
+        match next {
+            Some(next) => self.round = Some((round, next)),
+            None => self.last = Some(round),
+        }
+        Ok(self.round.is_some())
+    }
+
+    /// Removes and returns the dropped tables that have no versions left and can no longer be read.
+    pub(crate) fn take_collected_tables<S: Store>(&mut self, shared: &Shared<S>) -> Vec<TableId> {
+        let mut limits = shared.local_limits.write();
+        let is_collected = |table: &TableId, time: &mut HybridTime| {
+            let (from, below) = keys::table_versions(*table);
+            *time <= limits.from
+                && shared.store.scan(Space::Versions, &from, &below).next().is_none()
+        };
+        let collected: Vec<_> =
+            self.dropped.extract_if(.., is_collected).map(|(table, _)| table).collect();
+        limits.emptied.retain(|table, _| !collected.contains(table));
+        collected
+    }
+
+    /// Runs one sweep step from a key, and returns the key to resume from. `count_all` scans every
+    /// pinned version, to report exact counts to users.
+    pub(crate) fn step<S: Store>(
+        &self,
+        shared: &Shared<S>,
+        retention: LocalRetention,
+        from: &[u8],
+        count_all: bool,
+    ) -> Result<(SweepStats, Option<Vec<u8>>)> {
+        let (store, batch, swept) = (&shared.store, StoreBatch::default(), SweepStats::default());
+        let mut sweep = Sweep { store, retention, floor: HybridTime::MIN, count_all, batch, swept };
+        {
+            let mut limits = shared.local_limits.write();
+            limits
+                .emptied
+                .extend(self.dropped.iter().filter(|(_, time)| **time <= retention.pinned));
+            if retention.floor() > limits.from {
+                limits.from = retention.floor();
+                sweep.batch.put(
+                    Space::Undecided,
+                    KeyKind::LocalHorizon.single_key(),
+                    encode(&(self.horizon, limits.from))?,
+                );
+            }
+            sweep.floor = limits.from;
+        }
+        let first = keys::table_versions(TableId::FIRST_LOCAL).0;
+        let next = sweep.run(from.max(&first[..]).to_vec(), &self.dropped)?;
+        sweep.store.write(sweep.batch)?;
+        Ok((sweep.swept, next))
+    }
+}
+
+struct Sweep<'a, S> {
+    store: &'a S,
+    retention: LocalRetention,
+    /// See [`LocalReadLimits::from`].
+    floor: HybridTime,
+    count_all: bool,
+    batch: StoreBatch,
+    swept: SweepStats,
+}
+
+/// The sweep's state for the versions of one key scanned so far.
+#[derive(Default)]
+struct KeyChain {
+    table: TableId,
+    row: Vec<u8>,
+    newer: usize,
+    /// The time at which the next older version was superseded.
+    replaced: Option<HybridTime>,
+    oldest_remaining: Option<HybridTime>,
+    pinned: u64,
+    garbage: Vec<HybridTime>,
+    has_stub: bool,
+}
+
+impl<S: Store> Sweep<'_, S> {
+    fn run(
+        &mut self,
+        mut from: Vec<u8>,
+        dropped: &BTreeMap<TableId, HybridTime>,
+    ) -> Result<Option<Vec<u8>>> {
+        let (store, below) = (self.store, KeyKind::Version.bounds().1);
+        let (mut chain, mut bytes) = (KeyChain::default(), 0);
+        'search: loop {
+            for entry in store.scan(Space::Versions, &from, &below) {
+                let (key, value) = entry?;
+                let parsed = version_key(key.as_ref())?;
+                if (parsed.table, parsed.row) != (chain.table, &chain.row[..]) {
+                    self.finish_key(&chain)?;
+                    if self.swept.scanned >= STEP_LIMITS.0 || bytes >= STEP_LIMITS.1 {
+                        return Ok(Some(key.as_ref().to_vec()));
+                    }
+                    // A drop supersedes every row, and `max_versions` retains none of them.
+                    let replaced = dropped.get(&parsed.table).copied();
+                    let newer = replaced.map_or(0, |_| self.retention.max_versions.max(1));
+                    chain = KeyChain {
+                        table: parsed.table,
+                        row: parsed.row.to_vec(),
+                        newer,
+                        replaced,
+                        ..KeyChain::default()
+                    };
+                }
+                let size = key.as_ref().len() + value.as_ref().len();
+                (self.swept.scanned, bytes) = (self.swept.scanned + 1, bytes + size);
+                self.classify_version(&mut chain, parsed.time, value.as_ref(), size)?;
+                if !self.count_all
+                    && chain.pinned == STEPS_BEFORE_SEEK
+                    && parsed.time > self.retention.pinned
+                {
+                    from = keys::version(
+                        parsed.table,
+                        parsed.row,
+                        self.retention.pinned,
+                        SourceTabletId(0),
+                    );
+                    continue 'search;
+                }
+            }
+            self.finish_key(&chain)?;
+            return Ok(None);
+        }
+    }
+
+    fn classify_version(
+        &mut self,
+        chain: &mut KeyChain,
+        time: HybridTime,
+        value: &[u8],
+        size: usize,
+    ) -> Result {
+        if time == HybridTime::MIN {
+            chain.has_stub = true;
+            return Ok(());
+        }
+        let is_delete =
+            || decode::<StoredVersion<'_>>("a version", value).map(|version| version.row.is_none());
+        let ended =
+            if chain.replaced.is_none() && is_delete()? { Some(time) } else { chain.replaced };
+        let (outcome, trimmed) =
+            (self.retention.status(chain.newer, ended), &mut self.swept.trimmed);
+        match outcome {
+            LocalVersionStatus::Current => {}
+            LocalVersionStatus::Recent => trimmed.recent += 1,
+            LocalVersionStatus::Pinned => {
+                (trimmed.pinned, chain.pinned) = (trimmed.pinned + 1, chain.pinned + 1)
+            }
+            LocalVersionStatus::Collectable => {
+                (trimmed.versions, trimmed.bytes) =
+                    (trimmed.versions + 1, trimmed.bytes + size as u64)
+            }
+        }
+        if outcome == LocalVersionStatus::Collectable {
+            chain.garbage.push(time);
+        } else {
+            chain.oldest_remaining = Some(time);
+            self.swept.newest_remaining =
+                self.swept.newest_remaining.max(ended.unwrap_or_default());
+        }
+        (chain.newer, chain.replaced) = (chain.newer + 1, Some(time));
+        Ok(())
+    }
+
+    /// Deletes a key's garbage versions. The stub is written first, and versions are deleted oldest
+    /// first, so that no reader falls back to an older row however many batches this takes.
+    fn finish_key(&mut self, chain: &KeyChain) -> Result {
+        let version = |time| keys::version(chain.table, &chain.row, time, SourceTabletId::LOCAL);
+        let needs_stub = chain.oldest_remaining.is_some_and(|oldest| oldest > self.floor);
+        if needs_stub && (chain.has_stub || !chain.garbage.is_empty()) {
+            self.swept.stubs += 1;
+            self.swept.newest_remaining =
+                self.swept.newest_remaining.max(chain.oldest_remaining.unwrap_or_default());
+        }
+        if needs_stub && !chain.has_stub && !chain.garbage.is_empty() {
+            let stub = StoredVersion { position: LogPosition(0), row: None, xid: 0 };
+            self.batch.put(Space::Versions, version(HybridTime::MIN), encode(&stub)?);
+        } else if !needs_stub && chain.has_stub {
+            self.batch.delete(Space::Versions, version(HybridTime::MIN));
+        }
+        for time in chain.garbage.iter().rev() {
+            self.batch.delete(Space::Versions, version(*time));
+            if self.batch.bytes >= APPLY_BYTES {
+                self.store.write(std::mem::take(&mut self.batch))?;
+            }
+        }
+        Ok(())
+    }
+}

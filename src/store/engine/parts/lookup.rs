@@ -1,0 +1,234 @@
+//! Looking up the earlier writes that the write being applied depends on.
+
+use super::copies::{Copies, TablePart};
+use super::keyspace::version_key;
+use super::schemas::Schemas;
+use super::shared::Shared;
+use super::step::FillContext;
+use crate::format::{StoredVersion, decode};
+use crate::keys::{self, VersionKey};
+use crate::store::{Read, Space, Store};
+use untorn_api::tablet::Result;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::mvcc::{Chain, Offer, Truncations, VersionMeta, VersionStatus};
+use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId};
+
+/// Which rows a lookup considers while a copy is in progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LookupView {
+    /// The rows that readers currently see.
+    Visible,
+    /// The rows of that copy and the writes after its base, falling back to the visible rows.
+    Copy,
+}
+
+/// An earlier row of a key.
+pub(crate) struct EarlierRow {
+    pub(crate) row: Vec<u8>,
+    /// The time at which it was written, or the base for a copied row.
+    pub(crate) time: HybridTime,
+    /// The transaction's XID, if a copy may already include it. Otherwise 0.
+    pub(crate) xid: u32,
+}
+
+/// Read-only lookups of versions.
+pub(crate) struct Lookup<'a, S> {
+    pub(crate) shared: &'a Shared<S>,
+    pub(crate) copies: &'a Copies,
+    pub(crate) schemas: &'a Schemas,
+}
+
+impl<'a, S> Lookup<'a, S> {
+    pub(crate) fn new(shared: &'a Shared<S>, copies: &'a Copies, schemas: &'a Schemas) -> Self {
+        Self { shared, copies, schemas }
+    }
+}
+
+impl<S: Store> Lookup<'_, S> {
+    /// Whether the copy in progress is known to include the transaction with this time and XID.
+    pub(crate) fn is_in_copy(&self, part: TablePart, (time, xid): (HybridTime, u32)) -> bool {
+        if xid == 0 {
+            return false;
+        }
+        self.copies.base(part).filter(|base| time > *base).is_some_and(|base| {
+            let truncations = self.shared.truncations();
+            truncations.snapshot(part.0, part.1, base).is_some_and(|seen| seen.contains(xid))
+        })
+    }
+
+    /// Whether a copy may still deliver rows of the table part: one is in progress or awaited, or
+    /// the part is hidden until the next one.
+    pub(crate) fn expects_copy(&self, part: TablePart) -> bool {
+        self.copies.get(part).is_some()
+            || self.shared.truncations().is_hidden(part.0, part.1)
+            || self.copies.is_awaited(part)
+    }
+
+    /// Returns the view for a write that is applied now: the visible rows if readers see the table
+    /// while it is recopied, otherwise the copy.
+    pub(crate) fn view(&self, part: TablePart) -> LookupView {
+        let is_visible = !self.copies.is_staging()
+            && self.copies.get(part).is_some()
+            && self.shared.truncations().is_visible(part.0, part.1);
+        if is_visible { LookupView::Visible } else { LookupView::Copy }
+    }
+
+    /// Whether the copy in progress cannot change the row written at this time. That is so if the
+    /// row is from that copy, or was written after its base and has no pending fill.
+    pub(crate) fn is_final(&self, part: TablePart, key: &[u8], time: HybridTime) -> Result<bool> {
+        let Some(base) = self.copies.base(part) else { return Ok(true) };
+        let waits = || {
+            self.shared.store.get(Space::Undecided, &keys::pending_fill(part.0, part.1, time, key))
+        };
+        Ok(time == base || time > base && waits()?.is_none())
+    }
+
+    /// Returns a version's visibility as if the copy in progress were already visible.
+    pub(crate) fn visibility_in_copy(
+        &self,
+        truncations: &Truncations,
+        table: TableId,
+        stamp: &VersionMeta,
+        at: ReadPoint,
+    ) -> VersionStatus {
+        match self.copies.base((table, stamp.stream)) {
+            Some(base) => truncations.status_in_copy(table, stamp, at, base),
+            None => truncations.status(table, stamp, at),
+        }
+    }
+
+    /// Returns the newest row that a stream wrote under a key, at or before a time.
+    pub(crate) fn newest_write(
+        &self,
+        view: LookupView,
+        time: HybridTime,
+        filling: Option<&FillContext>,
+        (table, stream): TablePart,
+        key: &[u8],
+    ) -> Result<Option<EarlierRow>> {
+        let truncations = self.shared.truncations();
+        let before = ReadPoint { position: LogPosition(u64::MAX), time: time.previous() };
+        let (from, below) = keys::row_versions(table, key, time);
+        let own = || {
+            filling.and_then(|filling| filling.deleted.get(&(stream, table, key.to_vec())).cloned())
+        };
+        for entry in self.shared.store.scan(Space::Versions, &from, &below) {
+            let (found, value) = entry?;
+            let found = version_key(found.as_ref())?;
+            if found.stream != stream {
+                continue;
+            }
+            let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+            if view == LookupView::Copy
+                && self.is_in_copy((table, stream), (found.time, version.xid))
+            {
+                continue;
+            }
+            let row = version.row.map(|row| row.0.to_vec());
+            if found.time == time {
+                if let Some(row) = row {
+                    return Ok(Some(EarlierRow { row, time, xid: version.xid }));
+                }
+                continue;
+            }
+            if let Some(row) = own() {
+                return Ok(Some(EarlierRow { row, time, xid: 0 }));
+            }
+            let stamp = version.stamp(found.time, stream);
+            let visibility = match view {
+                LookupView::Visible => truncations.status(table, &stamp, before),
+                LookupView::Copy => self.visibility_in_copy(&truncations, table, &stamp, before),
+            };
+            match visibility {
+                VersionStatus::Valid => {
+                    return Ok(row.map(|row| EarlierRow {
+                        row,
+                        time: found.time,
+                        xid: version.xid,
+                    }));
+                }
+                VersionStatus::Removed(_) => return Ok(None),
+                VersionStatus::Superseded => {}
+            }
+        }
+        Ok(own().map(|row| EarlierRow { row, time, xid: 0 }))
+    }
+
+    /// Returns a row of the copy with this base.
+    pub(crate) fn copied_row(
+        &self,
+        (table, stream): TablePart,
+        base: HybridTime,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>> {
+        let Some(copied) =
+            self.shared.store.get(Space::Versions, &keys::version(table, key, base, stream))?
+        else {
+            return Ok(None);
+        };
+        Ok(decode::<StoredVersion<'_>>("a version", copied.as_ref())?.row.map(|row| row.0.to_vec()))
+    }
+
+    /// Returns the stream and time of the row that is visible under a key at a time, as far as is
+    /// known now. Ignores versions at the time `without`.
+    pub(crate) fn visible_writer_at(
+        &self,
+        table: TableId,
+        key: &[u8],
+        time: HybridTime,
+        without: Option<HybridTime>,
+    ) -> Result<Option<(SourceTabletId, HybridTime)>> {
+        let truncations = self.shared.truncations();
+        let everything = ReadPoint { position: LogPosition(u64::MAX), time };
+        let mut chain = Chain::new(table, everything, &truncations);
+        let mut best = None;
+        let (from, below) = keys::row_versions(table, key, time);
+        for entry in self.shared.store.scan(Space::Versions, &from, &below) {
+            let (found, value) = entry?;
+            let VersionKey { time, stream, .. } = version_key(found.as_ref())?;
+            if Some(time) == without {
+                continue;
+            }
+            let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+            match chain.offer(&version.stamp(time, stream)) {
+                Offer::Best => best = Some((stream, time)),
+                Offer::Skipped => {}
+                Offer::Done => break,
+            }
+        }
+        Ok(best.filter(|_| chain.has_row()))
+    }
+
+    /// Returns the key of the stream's first row within the bounds that exists at a time, as if the
+    /// copy in progress were already visible.
+    pub(crate) fn first_live_key(
+        &self,
+        (table, stream): TablePart,
+        from: &[u8],
+        below: &[u8],
+        at: HybridTime,
+    ) -> Result<Option<Vec<u8>>> {
+        let truncations = self.shared.truncations();
+        let at = ReadPoint { position: LogPosition(u64::MAX), time: at };
+        // The row whose newest effective version has been found.
+        let mut resolved: Vec<u8> = Vec::new();
+        for entry in self.shared.store.scan(Space::Versions, from, below) {
+            let (key, value) = entry?;
+            let parsed = version_key(key.as_ref())?;
+            if parsed.stream != stream || parsed.time > at.time || parsed.row == resolved {
+                continue;
+            }
+            let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+            let stamp = version.stamp(parsed.time, stream);
+            let visibility = self.visibility_in_copy(&truncations, table, &stamp, at);
+            if visibility == VersionStatus::Superseded {
+                continue;
+            }
+            if !stamp.deleted && visibility == VersionStatus::Valid {
+                return Ok(Some(parsed.row.to_vec()));
+            }
+            resolved = parsed.row.to_vec();
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,412 @@
+//! A cache of the pages that scans have read. Reading a row from the store takes ten times as long,
+//! and longer the more versions it has.
+//!
+//! A page contains the rows of a key range at a read point, and tracks the keys that may differ at
+//! a later one: those that had a newer version, and those written since. A later reader fetches
+//! only these from the store. If there are many of them, or there has been a truncation or a
+//! switch, the page is read again.
+//!
+//! No write is missed: a reader reserves its range *before* it takes its view of the store, and a
+//! writer reports its keys *after* it has written them, but before the tablet advances its received
+//! position.
+
+use crate::keys::{self, VersionKey};
+use crate::limits::PAGE_CACHE_IDLE_TICKS;
+use byteview::ByteView;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+use untorn_api::limits::SCAN_PAGE_BYTES;
+use untorn_api::tablet::Result;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::mvcc::Truncations;
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{HybridTime, PackedRows, SourceTabletId, TableId};
+
+/// A seek to one key costs as much as scanning this many rows.
+const ROWS_PER_SEEK: usize = 32;
+/// How many changed keys a page of any size tolerates, and how many a page that is being read
+/// tracks.
+const CHANGED_MAX: (usize, usize) = (8, 4_096);
+/// The memory that a page uses in addition to its rows.
+const PAGE_OVERHEAD_BYTES: usize = 1 << 10;
+
+/// Reads one table at one read point, in one view of the store.
+pub(crate) trait RowReader {
+    /// Adds the rows whose versions are within these bounds, until `found` is full.
+    fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result;
+}
+
+/// The rows that a scan has collected, and its limits.
+pub(crate) struct ScanOutput {
+    pub(crate) rows: PackedRows,
+    pub(crate) max_rows: usize,
+    pub(crate) max_bytes: usize,
+    /// The keys that have a version after the read point.
+    pub(crate) changed: ChangedKeys,
+}
+
+impl ScanOutput {
+    pub(crate) fn up_to(max_bytes: usize) -> Self {
+        Self {
+            rows: PackedRows::default(),
+            max_rows: usize::MAX,
+            max_bytes,
+            changed: ChangedKeys::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_full(&mut self) -> bool {
+        self.rows.more = self.rows.len() >= self.max_rows || self.rows.bytes() >= self.max_bytes;
+        self.rows.more
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ChangedKeys {
+    keys: BTreeSet<ByteView>,
+    /// Whether there are more changed keys than `keys` contains.
+    has_overflowed: bool,
+}
+
+impl ChangedKeys {
+    pub(crate) fn add(&mut self, key: &[u8]) {
+        self.has_overflowed |= self.keys.len() >= CHANGED_MAX.1;
+        if !self.has_overflowed && !self.keys.contains(key) {
+            self.keys.insert(key.into());
+        }
+    }
+
+    fn is_small_for(&self, rows: &PackedRows) -> bool {
+        !self.has_overflowed && self.keys.len() <= CHANGED_MAX.0.max(rows.len() / ROWS_PER_SEEK)
+    }
+}
+
+/// The table and read point of a scan.
+pub(crate) struct Scan {
+    pub(crate) table: TableId,
+    pub(crate) at: ReadPoint,
+    /// A page is cached only if the read point sees all of the table's truncations.
+    pub(crate) truncations: Arc<Truncations>,
+}
+
+/// The keys of a table after `after` (empty for the start), up to and including `through` (`None`
+/// for the end).
+#[derive(Clone)]
+struct Range {
+    after: ByteView,
+    through: Option<ByteView>,
+}
+
+impl Range {
+    fn versions(&self, table: TableId) -> (Vec<u8>, Vec<u8>) {
+        let (first, end) = keys::table_versions(table);
+        let from = if self.after.is_empty() { first } else { keys::past_row(table, &self.after) };
+        (from, self.through.as_ref().map_or(end, |through| keys::past_row(table, through)))
+    }
+}
+
+struct Page {
+    through: Option<ByteView>,
+    /// `None` while a reader has reserved the page.
+    cached: Option<CachedRows>,
+    changed: ChangedKeys,
+}
+
+struct CachedRows {
+    rows: Arc<PackedRows>,
+    at: ReadPoint,
+    truncations: Arc<Truncations>,
+    /// The tick at which the page was last read.
+    last_read_tick: u64,
+}
+
+impl CachedRows {
+    fn is_before(&self, scan: &Scan) -> bool {
+        self.at.position <= scan.at.position && self.at.time <= scan.at.time
+    }
+
+    fn has_truncations_of(&self, scan: &Scan) -> bool {
+        Arc::ptr_eq(&self.truncations, &scan.truncations)
+    }
+
+    fn bytes(&self) -> usize {
+        PAGE_OVERHEAD_BYTES + self.rows.memory()
+    }
+}
+
+/// A range that one reader has reserved, and its previous contents if it was cached.
+struct Reservation {
+    range: Range,
+    before: Option<(CachedRows, ChangedKeys)>,
+}
+
+/// A reserved page, brought up to date by its reader.
+struct Refreshed {
+    cached: CachedRows,
+    through: Option<ByteView>,
+    changed: ChangedKeys,
+}
+
+#[derive(Default)]
+struct Pages {
+    /// Each table's pages, by the key that each starts after. Pages do not overlap.
+    tables: BTreeMap<TableId, BTreeMap<ByteView, Page>>,
+    bytes: usize,
+    ticks: u64,
+}
+
+pub(crate) struct PageCache {
+    pages: Mutex<Pages>,
+    capacity_bytes: usize,
+}
+
+/// The keys of a write, limited to the tables that were cached when it started.
+pub(crate) struct WriteSet {
+    tables: Vec<TableId>,
+    keys: Vec<(TableId, ByteView)>,
+}
+
+impl PageCache {
+    pub(crate) fn new(capacity_bytes: usize) -> Self {
+        Self { pages: Mutex::default(), capacity_bytes }
+    }
+
+    /// Returns the next rows after a key. `open` takes a view of the store.
+    pub(crate) fn read<R: RowReader>(
+        &self,
+        scan: &Scan,
+        after: &[u8],
+        max_bytes: usize,
+        open: impl Fn() -> Result<R>,
+    ) -> Result<PackedRows> {
+        let mut after = ByteView::from(after);
+        loop {
+            let Some(reservation) = self.pages.lock().reserve(scan, &after) else {
+                return Ok(read_range(
+                    &open()?,
+                    scan.table,
+                    &Range { after, through: None },
+                    max_bytes,
+                )?
+                .rows);
+            };
+            let start = reservation.range.after.clone();
+            let refreshed =
+                open().and_then(|reader| refresh(&reader, scan, reservation, max_bytes));
+            let page =
+                self.pages.lock().release(scan.table, &start, refreshed, self.capacity_bytes);
+            let (rows, through) = page?;
+            let mut rows = PackedRows::following(rows, &after, max_bytes);
+            match through {
+                Some(through) if rows.is_empty() => after = through,
+                through => {
+                    rows.more |= through.is_some();
+                    return Ok(rows);
+                }
+            }
+        }
+    }
+
+    /// Returns the row of one key (or no row), if a cached page is current for that key. Does not
+    /// block.
+    pub(crate) fn row(&self, scan: &Scan, key: &[u8]) -> Option<PackedRows> {
+        let (pages, key) = (self.pages.try_lock()?, ByteView::from(key));
+        let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
+        let cached = page
+            .cached
+            .as_ref()
+            .filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
+        let is_unchanged = !page.changed.has_overflowed && !page.changed.keys.contains(&key);
+        (is_unchanged && page.through.as_ref().is_none_or(|last| key <= *last)).then(|| {
+            let mut found = PackedRows::default();
+            cached.rows.find(&key).into_iter().for_each(|row| found.push(row));
+            found
+        })
+    }
+
+    /// Collects the keys of versions that are about to be written or deleted. Pass the result to
+    /// [`Self::written`] afterwards.
+    pub(crate) fn writing<'a>(&self, versions: impl Iterator<Item = &'a [u8]>) -> WriteSet {
+        let tables: Vec<_> = self.pages.lock().tables.keys().copied().collect();
+        let versions = versions.take_while(|_| !tables.is_empty()).filter_map(VersionKey::parse);
+        let scanned = versions.filter(|version| tables.binary_search(&version.table).is_ok());
+        WriteSet {
+            keys: scanned.map(|version| (version.table, version.row.into())).collect(),
+            tables,
+        }
+    }
+
+    pub(crate) fn written(&self, written: &WriteSet) {
+        let Pages { tables, bytes, .. } = &mut *self.pages.lock();
+        for (_, pages) in
+            tables.iter_mut().filter(|(table, _)| written.tables.binary_search(table).is_err())
+        {
+            pages.values_mut().for_each(|page| page.changed.has_overflowed = true);
+        }
+        for (table, key) in written.keys.iter().filter(|_| !planted(Bug::PageMissesWrite)) {
+            let Some(pages) = tables.get_mut(table) else { continue };
+            let Some((after, page)) = pages.range_mut::<ByteView, _>(..key).next_back() else {
+                continue;
+            };
+            if page.through.as_ref().is_none_or(|through| key <= through) {
+                page.changed.add(key);
+            }
+            if let Some(cached) =
+                page.cached.as_ref().filter(|held| !page.changed.is_small_for(&held.rows))
+            {
+                *bytes -= cached.bytes();
+                let after = after.clone();
+                pages.remove(&after);
+            }
+        }
+    }
+
+    /// Evicts idle pages. Called about every [`crate::limits::CLEANUP_INTERVAL`].
+    pub(crate) fn tick(&self) {
+        let mut pages = self.pages.lock();
+        pages.ticks += 1;
+        // When the cache is full, evict sooner to make space for current scans.
+        let is_full = pages.bytes + 2 * SCAN_PAGE_BYTES > self.capacity_bytes;
+        pages.evict_idle(if is_full { PAGE_CACHE_IDLE_TICKS.0 } else { PAGE_CACHE_IDLE_TICKS.1 });
+    }
+}
+
+impl Pages {
+    /// Reserves the range after a key. Returns `None` if another reader has reserved it, or it is
+    /// cached at a later read point.
+    fn reserve(&mut self, scan: &Scan, after: &ByteView) -> Option<Reservation> {
+        let pages = self.tables.entry(scan.table).or_default();
+        let covering = pages.range_mut::<ByteView, _>((Unbounded, Included(after))).next_back();
+        if let Some((start, page)) =
+            covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
+        {
+            let cached = page.cached.take_if(|held| held.is_before(scan))?;
+            self.bytes -= cached.bytes();
+            let changed = std::mem::take(&mut page.changed);
+            let is_reusable = cached.has_truncations_of(scan)
+                && changed.is_small_for(&cached.rows)
+                && cached.rows.bytes() <= 2 * SCAN_PAGE_BYTES;
+            if is_reusable {
+                let range = Range { after: start.clone(), through: page.through.clone() };
+                return Some(Reservation { range, before: Some((cached, changed)) });
+            }
+            let start = start.clone();
+            pages.remove(&start);
+        }
+        let through = pages
+            .range::<ByteView, _>((Excluded(after), Unbounded))
+            .next()
+            .map(|(next, _)| next.clone());
+        pages.insert(
+            after.clone(),
+            Page { through: through.clone(), cached: None, changed: ChangedKeys::default() },
+        );
+        Some(Reservation { range: Range { after: after.clone(), through }, before: None })
+    }
+
+    /// Ends a reservation, and caches the page if that is worthwhile. Returns its rows and its last
+    /// key.
+    fn release(
+        &mut self,
+        table: TableId,
+        start: &ByteView,
+        refreshed: Result<Refreshed>,
+        capacity_bytes: usize,
+    ) -> Result<(Arc<PackedRows>, Option<ByteView>)> {
+        let pages = self.tables.entry(table).or_default();
+        let meanwhile = pages.remove(start).map(|reserved| reserved.changed).unwrap_or_default();
+        let Refreshed { cached, through, mut changed } = refreshed?;
+        changed.has_overflowed |= meanwhile.has_overflowed;
+        changed.keys.extend(meanwhile.keys);
+        changed.keys.retain(|key| through.as_ref().is_none_or(|through| key <= through));
+        let result = (Arc::clone(&cached.rows), through.clone());
+        if changed.is_small_for(&cached.rows) && self.bytes + cached.bytes() <= capacity_bytes {
+            self.bytes += cached.bytes();
+            pages.insert(
+                start.clone(),
+                Page {
+                    through,
+                    cached: Some(CachedRows { last_read_tick: self.ticks, ..cached }),
+                    changed,
+                },
+            );
+        }
+        Ok(result)
+    }
+
+    fn evict_idle(&mut self, max_idle_ticks: u64) {
+        let is_idle = |cached: &&CachedRows| cached.last_read_tick + max_idle_ticks < self.ticks;
+        self.tables.retain(|_, pages| {
+            pages.retain(|_, page| {
+                page.cached
+                    .as_ref()
+                    .filter(is_idle)
+                    .map(|idle| self.bytes -= idle.bytes())
+                    .is_none()
+            });
+            !pages.is_empty()
+        });
+    }
+}
+
+fn read_range(
+    reader: &impl RowReader,
+    table: TableId,
+    range: &Range,
+    max_bytes: usize,
+) -> Result<ScanOutput> {
+    let ((from, below), mut found) = (range.versions(table), ScanOutput::up_to(max_bytes));
+    reader.rows(from, &below, &mut found).map(|()| found)
+}
+
+/// Brings a reserved page up to the scan's read point.
+fn refresh(
+    reader: &impl RowReader,
+    scan: &Scan,
+    reservation: Reservation,
+    max_bytes: usize,
+) -> Result<Refreshed> {
+    let Reservation { range, before } = reservation;
+    let ScanOutput { mut rows, changed, .. } = match before {
+        Some((cached, changed)) if changed.keys.is_empty() => {
+            return Ok(Refreshed { cached, through: range.through, changed });
+        }
+        Some((cached, changed)) => patched(reader, scan.table, &cached.rows, &changed)?,
+        None => read_range(reader, scan.table, &range, max_bytes)?,
+    };
+    let through = rows.last().filter(|_| rows.more).map(|last| last.key.into()).or(range.through);
+    rows.more = false;
+    rows.shrink_to_fit();
+    let cached = CachedRows {
+        rows: Arc::new(rows),
+        at: scan.at,
+        truncations: Arc::clone(&scan.truncations),
+        last_read_tick: 0,
+    };
+    Ok(Refreshed { cached, through, changed })
+}
+
+fn patched(
+    reader: &impl RowReader,
+    table: TableId,
+    before: &PackedRows,
+    changed: &ChangedKeys,
+) -> Result<ScanOutput> {
+    let (mut found, mut before) = (ScanOutput::up_to(usize::MAX), before.iter().peekable());
+    for key in &changed.keys {
+        while let Some(row) = before.next_if(|row| row.key < &key[..]) {
+            found.rows.push(row);
+        }
+        before.next_if(|row| row.key == &key[..]);
+        let newest = keys::version(table, key, HybridTime::MAX, SourceTabletId(0));
+        reader.rows(newest, &keys::past_row(table, key), &mut found)?;
+    }
+    before.for_each(|row| found.rows.push(row));
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,269 @@
+//! Reading a page of rows at a read point.
+
+use super::keyspace::version_key;
+use super::page_cache::{RowReader, Scan, ScanOutput};
+use super::shared::Shared;
+use super::{local_read, read_history};
+use crate::format::{StoredVersion, decode, decode_row};
+use crate::keys::{self, VersionKey};
+use crate::store::{Read, Space, Store};
+use bytes::Bytes;
+use std::sync::Arc;
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::{
+    KeyRange, LocalRead, LocalRows, ReadPage, ReadRequest, Result, TabletError, VersionedRow,
+};
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::mvcc::{Chain, Offer, Truncations, VersionMeta};
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{Key, PackedRow, PackedRows, SourceTabletId, TableId};
+
+/// How many irrelevant versions of a key are skipped one by one before seeking. A seek costs about
+/// as much as this many steps. If keys keep needing seeks, fewer steps are tried first.
+const STEPS_BEFORE_SEEK: usize = 16;
+
+/// Reads a page. The tablet must have received the transaction log up to the read point. If `only`
+/// is set, other streams' versions are ignored.
+pub(crate) fn page<S: Store>(
+    shared: &Shared<S>,
+    request: &ReadRequest,
+    only: Option<SourceTabletId>,
+) -> Result<ReadPage> {
+    if request.table.is_local() {
+        return Ok(ReadPage::from(&packed(shared, request)?));
+    }
+    let reader = VersionReader::open(shared, request, shared.truncations(), only)?;
+    let ((from, below), mut page) = (bounds(request), PageBuilder::up_to(request.max_bytes));
+    if request.history {
+        read_history::read(&reader, (&from, &below), request.key.is_some(), &mut page)?;
+    } else {
+        reader.each_row(from, &below, &mut page)?;
+    }
+    Ok(page.page)
+}
+
+/// Like [`page`], but returns packed rows and does not support history reads.
+pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Result<PackedRows> {
+    let ReadRequest { table, at, key, after, history, max_bytes } = request.clone();
+    if history {
+        return Err(TabletError::Refused("no history is read of a table of one's own".into()));
+    }
+    if table.is_local() {
+        let range = KeyRange { after, ..KeyRange::default() };
+        let range = LocalRows::Range { range, max_rows: usize::MAX, max_bytes };
+        let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], with_rows: true });
+        return local_read::read(shared, &LocalRead { table, at, rows });
+    }
+    let (scan, max_bytes) =
+        (Scan { table, at, truncations: shared.truncations() }, max_bytes.min(PAGE_BYTES));
+    let open = || VersionReader::open(shared, request, Arc::clone(&scan.truncations), None);
+    if key.is_none() && scan.truncations.are_all_visible(table, at) {
+        return shared.store.pages.read(&scan, &after.unwrap_or_default().0, max_bytes, open);
+    }
+    let ((from, below), mut found) = (bounds(request), ScanOutput::up_to(max_bytes));
+    open()?.rows(from, &below, &mut found).map(|()| found.rows)
+}
+
+/// Like [`packed`], but returns `None` unless the request is for one key that the page cache has.
+/// Does not block.
+pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<PackedRows> {
+    let (&ReadRequest { table, at, .. }, horizon) = (request, shared.horizon());
+    let key = request
+        .key
+        .as_ref()
+        .filter(|_| !request.history && request.after.is_none() && !table.is_local())?;
+    let is_retained = horizon.position <= at.position && horizon.time <= at.time;
+    shared
+        .store
+        .pages
+        .row(&Scan { table, at, truncations: shared.truncations() }, &key.0)
+        .filter(|_| is_retained)
+}
+
+/// Returns the bounds of the version keys that a request covers.
+fn bounds(request: &ReadRequest) -> (Vec<u8>, Vec<u8>) {
+    let (mut from, mut below) = keys::table_versions(request.table);
+    if let Some(after) = &request.after {
+        from = keys::past_row(request.table, &after.0);
+    }
+    if let Some(key) = &request.key {
+        let (first, last) = keys::row_versions(request.table, &key.0, request.at.time);
+        (from, below) = (from.max(first), last);
+    }
+    (from, below)
+}
+
+/// The destination of a scan's rows.
+trait Sink {
+    /// Accepts a key's visible row. Returns whether the sink is full.
+    fn row(&mut self, key: &[u8], stamp: &VersionMeta, row: &[u8]) -> Result<bool>;
+
+    /// Reports that the key has a version after the read point.
+    fn changes_later(&mut self, _key: &[u8]) {}
+}
+
+impl Sink for ScanOutput {
+    #[inline]
+    fn row(&mut self, key: &[u8], stamp: &VersionMeta, row: &[u8]) -> Result<bool> {
+        self.rows.push(PackedRow { key, row, time: stamp.time });
+        Ok(self.is_full())
+    }
+
+    fn changes_later(&mut self, key: &[u8]) {
+        if !planted(Bug::PageMissesLaterVersion) {
+            self.changed.add(key);
+        }
+    }
+}
+
+pub(super) struct PageBuilder {
+    pub(super) page: ReadPage,
+    pub(super) bytes: usize,
+    pub(super) max_bytes: usize,
+}
+
+impl PageBuilder {
+    fn up_to(max_bytes: usize) -> Self {
+        Self { page: ReadPage::default(), bytes: 0, max_bytes: max_bytes.min(PAGE_BYTES) }
+    }
+
+    pub(super) fn is_full(&mut self) -> bool {
+        let is_full = self.bytes >= self.max_bytes;
+        if is_full {
+            self.page.more_after = self.page.rows.last().map(|row| row.key.clone());
+        }
+        is_full
+    }
+}
+
+impl Sink for PageBuilder {
+    fn row(
+        &mut self,
+        key: &[u8],
+        &VersionMeta { time, position, stream, .. }: &VersionMeta,
+        row: &[u8],
+    ) -> Result<bool> {
+        self.bytes += key.len() + row.len();
+        let (key, row) = (Key(Bytes::copy_from_slice(key)), Some(decode_row(row)?));
+        self.page.rows.push(VersionedRow { key, row, time, position, stream });
+        Ok(self.is_full())
+    }
+}
+
+/// Reads a replicated table at a read point.
+pub(super) struct VersionReader<V> {
+    pub(super) view: V,
+    pub(super) table: TableId,
+    pub(super) at: ReadPoint,
+    pub(super) truncations: Arc<Truncations>,
+    only: Option<SourceTabletId>,
+}
+
+/// The best candidate so far for a key's visible version.
+struct Best<T> {
+    value: T,
+    /// The length of the row, which is at the end of the value.
+    row_bytes: usize,
+    stamp: VersionMeta,
+}
+
+impl<V: Read> VersionReader<V> {
+    /// The order matters. The truncations are taken before the view, so one that is
+    /// garbage-collected later has removed nothing that the view still contains. They include those
+    /// of the read point, because its position has been received. The horizon is checked after the
+    /// view is taken, so it covers everything deleted before that.
+    fn open<S: Store<View = V>>(
+        shared: &Shared<S>,
+        &ReadRequest { table, at, .. }: &ReadRequest,
+        truncations: Arc<Truncations>,
+        only: Option<SourceTabletId>,
+    ) -> Result<Self> {
+        let view = shared.store.view();
+        let horizon = shared.horizon();
+        if at.position < horizon.position || at.time < horizon.time {
+            return Err(TabletError::TooOld {
+                requested: format!("{} at {}", at.position, at.time),
+                oldest: format!("{} at {}", horizon.position, horizon.time),
+            });
+        }
+        Ok(Self { view, table, at, truncations, only })
+    }
+
+    /// Passes each key's visible row to the sink.
+    fn each_row(&self, mut from: Vec<u8>, below: &[u8], sink: &mut impl Sink) -> Result {
+        let (table, at, truncations) = (self.table, self.at, &*self.truncations);
+        let mut row: Vec<u8> = Vec::new();
+        let mut chain: Option<Chain<'_>> = None;
+        let mut best: Option<Best<V::Slice>> = None;
+        let (mut step_limit, mut did_seek) = (STEPS_BEFORE_SEEK, false);
+        'search: loop {
+            let mut steps = 0;
+            for entry in self.view.scan(Space::Versions, &from, below) {
+                let (key, value) = entry?;
+                let VersionKey { row: row_key, time, stream, .. } = version_key(key.as_ref())?;
+                if chain.is_none() || row_key != row {
+                    if emit_row(&row, chain.take(), best.take(), sink)? {
+                        return Ok(());
+                    }
+                    if !std::mem::take(&mut did_seek) {
+                        step_limit = (step_limit * 2).min(STEPS_BEFORE_SEEK);
+                    }
+                    row.clear();
+                    row.extend_from_slice(row_key);
+                    chain = Some(Chain::new(table, at, truncations));
+                    steps = 0;
+                }
+                let Some(chain) = &mut chain else { continue };
+                steps += 1;
+                if self.only.is_some_and(|only| only != stream) {
+                    continue;
+                }
+                if time > at.time {
+                    sink.changes_later(&row);
+                    if steps > step_limit {
+                        (step_limit, did_seek) = ((step_limit / 2).max(1), true);
+                        from = keys::version(table, &row, at.time, SourceTabletId(0));
+                        continue 'search;
+                    }
+                    continue;
+                }
+                let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+                let (stamp, row_bytes) =
+                    (version.stamp(time, stream), version.row.map_or(0, |row| row.0.len()));
+                match chain.offer(&stamp) {
+                    Offer::Best => best = Some(Best { value, row_bytes, stamp }),
+                    Offer::Skipped if stamp.position > at.position => sink.changes_later(&row),
+                    Offer::Done if steps > step_limit => {
+                        (step_limit, did_seek) = ((step_limit / 2).max(1), true);
+                        from = keys::past_row(table, &row);
+                        continue 'search;
+                    }
+                    Offer::Skipped | Offer::Done => {}
+                }
+            }
+            emit_row(&row, chain.take(), best.take(), sink)?;
+            return Ok(());
+        }
+    }
+}
+
+/// Passes a key's visible row, if any, to the sink. Returns whether the sink is full.
+#[inline]
+fn emit_row(
+    key: &[u8],
+    chain: Option<Chain<'_>>,
+    best: Option<Best<impl AsRef<[u8]>>>,
+    sink: &mut impl Sink,
+) -> Result<bool> {
+    let Some(best) = best.filter(|_| chain.is_some_and(|chain| chain.has_row())) else {
+        return Ok(false);
+    };
+    let value = best.value.as_ref();
+    sink.row(key, &best.stamp, &value[value.len() - best.row_bytes..])
+}
+
+impl<V: Read> RowReader for VersionReader<V> {
+    fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result {
+        self.each_row(from, below, found)
+    }
+}

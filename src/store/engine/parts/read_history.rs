@@ -1,0 +1,87 @@
+//! Reading each key's history, up to a read point.
+
+use super::keyspace::version_key;
+use super::read::{PageBuilder, VersionReader};
+use crate::format::{StoredVersion, decode, decode_row};
+use crate::keys::VersionKey;
+use crate::store::{Read, Space};
+use bytes::Bytes;
+use untorn_api::tablet::{Result, VersionedRow};
+use untorn_core::mvcc::{KeyEvent, VersionMeta, history};
+use untorn_core::record::Key;
+
+pub(super) fn read<V: Read>(
+    reader: &VersionReader<V>,
+    (from, below): (&[u8], &[u8]),
+    is_single_key: bool,
+    out: &mut PageBuilder,
+) -> Result {
+    let mut row: Vec<u8> = Vec::new();
+    let mut versions: Vec<(VersionMeta, V::Slice)> = Vec::new();
+    let mut buffered_bytes = 0;
+    for entry in reader.view.scan(Space::Versions, from, below) {
+        let (key, value) = entry?;
+        let VersionKey { row: row_key, time, stream, .. } = version_key(key.as_ref())?;
+        if row_key != row {
+            if emit_history(reader, &row, &mut versions, out)? {
+                return Ok(());
+            }
+            row.clear();
+            row.extend_from_slice(row_key);
+        }
+        let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+        // A frequently written row has too many versions to load into memory at once.
+        if is_single_key {
+            if version.position > reader.at.position {
+                continue;
+            }
+            if buffered_bytes >= out.max_bytes {
+                out.page.more_after = Some(Key(Bytes::copy_from_slice(&row)));
+                break;
+            }
+            buffered_bytes += key.as_ref().len() + value.as_ref().len();
+        }
+        versions.push((version.stamp(time, stream), value));
+    }
+    let truncated_at = out.page.more_after.take();
+    emit_history(reader, &row, &mut versions, out)?;
+    out.page.more_after = truncated_at.or(out.page.more_after.take());
+    Ok(())
+}
+
+/// Adds one key's history to the page. Returns whether the page is full.
+fn emit_history<V: Read>(
+    reader: &VersionReader<V>,
+    row: &[u8],
+    versions: &mut Vec<(VersionMeta, V::Slice)>,
+    out: &mut PageBuilder,
+) -> Result<bool> {
+    let (chain, values): (Vec<_>, Vec<_>) = versions.drain(..).unzip();
+    let key = Key(Bytes::copy_from_slice(row));
+    let mut removed_from = None;
+    for event in history(reader.table, &chain, reader.at, &reader.truncations) {
+        match event {
+            KeyEvent::Removed(by) => removed_from = Some(by),
+            KeyEvent::Version(index) => {
+                let (Some(stamp), Some(value)) = (chain.get(index), values.get(index)) else {
+                    continue;
+                };
+                let to_row = |row, time, position| VersionedRow {
+                    key: key.clone(),
+                    row,
+                    time,
+                    position,
+                    stream: stamp.stream,
+                };
+                if let Some(by) = removed_from.take() {
+                    out.page.rows.push(to_row(None, by.time, by.position));
+                }
+                let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+                let cells = version.row.map(|row| decode_row(row.0)).transpose()?;
+                out.page.rows.push(to_row(cells, stamp.time, stamp.position));
+                out.bytes += value.as_ref().len() + row.len();
+            }
+        }
+    }
+    Ok(out.is_full())
+}

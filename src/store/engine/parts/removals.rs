@@ -1,0 +1,122 @@
+//! Pending removals of rows without a key. See `operations/removal.rs` for the rule.
+
+use super::copies::{TablePart, parse_part};
+use super::keyspace::scan;
+use super::lookup::Lookup;
+use crate::keys::{self, KeyKind};
+use crate::limits::REMOVAL_HINTS_MAX;
+use crate::store::{Space, Store, StoreBatch};
+use rustc_hash::FxHashMap;
+use std::collections::BTreeMap;
+use untorn_api::tablet::{Result, TabletError};
+use untorn_core::record::{HybridTime, SourceTabletId, TableId};
+
+/// The in-memory state of removals.
+#[derive(Default, Debug)]
+pub(crate) struct Removals {
+    /// The number of pending removals, by table part. Never zero.
+    pending: BTreeMap<TablePart, u64>,
+    /// The last removed row for each content. The rows before it are mostly deleted, so without
+    /// this hint, removing many identical rows one by one would rescan all those already removed.
+    last: FxHashMap<(TableId, Vec<u8>), Vec<u8>>,
+}
+
+impl Removals {
+    pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
+        let mut removals = Self::default();
+        for entry in scan(store, KeyKind::PendingRemoval) {
+            removals.add_pending(parse_part(entry?.0.as_ref())?.0);
+        }
+        Ok(removals)
+    }
+
+    pub(crate) fn add_pending(&mut self, part: TablePart) {
+        *self.pending.entry(part).or_default() += 1;
+    }
+
+    pub(crate) fn has_pending(&self, part: TablePart) -> bool {
+        self.pending.contains_key(&part)
+    }
+
+    /// Rejects a stream that removed a row that the tablet does not have.
+    pub(crate) fn check<S: Store>(&self, lookup: &Lookup<'_, S>, stream: SourceTabletId) -> Result {
+        let pending = self.pending.keys().find(|(table, part_stream)| {
+            *part_stream == stream && !lookup.expects_copy((*table, stream))
+        });
+        let Some((table, _)) = pending else { return Ok(()) };
+        let name = lookup.schemas.name(*table);
+        Err(TabletError::Refused(
+            format!(
+                "stream {stream} removed a row of table {name}, which has no primary key, and no \
+             such row is here: a column of it came and went in between, or rows were lost; \
+             untorn recopy --table {name} copies it anew, and the stream goes on"
+            )
+            .into(),
+        ))
+    }
+
+    /// Returns the key of a row with this content that exists at a time.
+    pub(crate) fn find_live_row<S: Store>(
+        &mut self,
+        lookup: &Lookup<'_, S>,
+        part: TablePart,
+        content: &[u8],
+        at: HybridTime,
+    ) -> Result<Option<Vec<u8>>> {
+        let (first, below) = keys::content_versions(part.0, content);
+        let hint = (part.0, content.to_vec());
+        let last = self.last.get(&hint).map(|last| keys::past_row(part.0, last));
+        let mut found = None;
+        if let Some(from) = &last {
+            found = lookup.first_live_key(part, from, &below, at)?;
+        }
+        if found.is_none() {
+            found = lookup.first_live_key(part, &first, &below, at)?;
+        }
+        if let Some(found) = &found {
+            if self.last.len() >= REMOVAL_HINTS_MAX {
+                self.last.clear();
+            }
+            self.last.insert(hint, found.clone());
+        }
+        Ok(found)
+    }
+
+    /// Discards a table part's pending removals, because another copy replaces its rows.
+    pub(crate) fn discard_part<S: Store>(
+        &mut self,
+        store: &S,
+        batch: &mut StoreBatch,
+        part: TablePart,
+    ) -> Result {
+        if !self.has_pending(part) {
+            return Ok(());
+        }
+        let (from, below) = keys::pending_removal_bounds(part);
+        self.discard_range(store, batch, part, &from, &below)
+    }
+
+    pub(crate) fn discard_range<S: Store>(
+        &mut self,
+        store: &S,
+        batch: &mut StoreBatch,
+        part: TablePart,
+        from: &[u8],
+        below: &[u8],
+    ) -> Result {
+        for entry in store.scan(Space::Undecided, from, below) {
+            batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
+            self.resolve_one(part);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn resolve_one(&mut self, part: TablePart) {
+        if let Some(count) = self.pending.get_mut(&part) {
+            *count -= 1;
+            if *count == 0 {
+                self.pending.remove(&part);
+            }
+        }
+    }
+}

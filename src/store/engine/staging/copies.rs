@@ -1,0 +1,247 @@
+//! Table copies for a PostgreSQL replica. While a copy is in progress, the stream's writes to the
+//! table also become versions here, on top of the copied rows. When the copy becomes visible, its
+//! resulting rows are read by the rules of an embedded tablet and transferred to the server all at
+//! once.
+//!
+//! Nothing here deletes provisional records, because the server needs them. A decision that is
+//! resent after a crash therefore still finds them, and produces the same versions again.
+
+use crate::engine::handle::Engine;
+use crate::engine::parts::keyspace::version_key;
+use crate::engine::parts::read;
+use crate::engine::parts::step::{ApplyContext, FillContext, Step};
+use crate::engine::state::TabletState;
+use crate::engine::worker::ReplyWhen;
+use crate::keys::{self, VersionKey};
+use crate::limits::{APPLY_BYTES, DROPPED_AT_ONCE_BYTES};
+use crate::store::{Read, Space, Store};
+use std::sync::Arc;
+use untorn_api::tablet::{ReadPage, ReadRequest, Result};
+use untorn_core::coordinator::{Decided, TableSwitch, Work};
+use untorn_core::mvcc::SwitchAt;
+use untorn_core::record::{BranchId, LogPosition, SourceTabletId, TableId};
+
+/// A table part and one of its switches.
+pub type PartSwitchAt = (TableId, SourceTabletId, SwitchAt);
+
+impl<S: Store> Engine<S> {
+    /// Applies decisions to the copies in progress. Returns whether any copy is still in progress.
+    pub async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
+        // A log entry becomes visible atomically, so the switches that make parts visible or hidden
+        // take effect after all its decisions.
+        work.sort_by_key(|Decided { position, work }| {
+            let rank = match work {
+                Work::TableSwitch { switch: TableSwitch::Started { .. }, .. } => 0,
+                Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => {
+                    1
+                }
+                Work::TableSwitch {
+                    switch: TableSwitch::Visible { .. } | TableSwitch::Hidden { .. },
+                    ..
+                } => 2,
+            };
+            (*position, rank)
+        });
+        self.call(ReplyWhen::Now, move |state| state.apply_to_copies(&work)).await
+    }
+
+    /// Whether a copy is in progress.
+    pub async fn is_copying(&self) -> Result<bool> {
+        self.call(ReplyWhen::Now, |state| Ok(state.copies.running().next().is_some())).await
+    }
+
+    /// Returns every received switch, by table and stream, oldest first.
+    #[must_use]
+    pub fn switches(&self) -> Vec<PartSwitchAt> {
+        self.shared.truncations().switches().collect()
+    }
+
+    /// Reads the resulting rows of a copy, regardless of the received position, for one stream or
+    /// for all.
+    pub async fn read_copied(
+        &self,
+        request: ReadRequest,
+        only: Option<SourceTabletId>,
+    ) -> Result<ReadPage> {
+        let shared = Arc::clone(&self.shared);
+        self.queue.read(move || read::page(&shared, &request, only)).await
+    }
+
+    /// Deletes a batch of a table's versions that the server has durably: the rows of copies whose
+    /// switch is at or before `through`, and the writes on top of them. Starts at `from`, and
+    /// returns the key to resume from, or `None` at the end.
+    pub async fn drop_copied(
+        &self,
+        table: TableId,
+        through: LogPosition,
+        from: Vec<u8>,
+    ) -> Result<Option<Vec<u8>>> {
+        self.call(ReplyWhen::Now, move |state| state.drop_copied(table, through, from)).await
+    }
+}
+
+impl<S: Store> TabletState<S> {
+    fn apply_to_copies(&mut self, work: &[Decided]) -> Result<bool> {
+        self.copies.mark_staging();
+        let mut step = Step::default();
+        for Decided { position, work } in work {
+            match work {
+                Work::TableSwitch { stream, table, switch } => {
+                    self.switch(&mut step, *position, (*table, *stream), *switch)?;
+                    // Later decisions must see the switch.
+                    self.write_step(&mut step)?;
+                }
+                Work::Commit { transaction, time, branches, .. } => {
+                    let copied = |branch: &BranchId| {
+                        self.copies.running().any(|(_, stream)| stream == branch.stream)
+                    };
+                    if branches.iter().any(copied) {
+                        // Double writes are detected on the server, which has the rows.
+                        let applying = ApplyContext::new(
+                            &mut step,
+                            (*transaction, *time, *position),
+                            branches,
+                            false,
+                        );
+                        self.commit_to_copies(applying, branches)?;
+                    }
+                }
+                Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => {}
+            }
+            if step.batch.bytes >= APPLY_BYTES {
+                self.write_step(&mut step)?;
+            }
+        }
+        self.write_step(&mut step)?;
+        Ok(self.copies.running().next().is_some())
+    }
+
+    fn commit_to_copies(
+        &mut self,
+        mut applying: ApplyContext<'_>,
+        branches: &[BranchId],
+    ) -> Result {
+        let present = self.branches.get_many(branches);
+        // A resent transaction may precede the base of the next copy, and must then leave its
+        // versions unchanged.
+        let time = applying.time;
+        let is_during_copy =
+            |state: &Self, part| state.copies.base(part).is_some_and(|base| time > base);
+        let is_order_dependent = present.iter().any(|(_, branch)| branch.is_order_dependent);
+        if is_order_dependent {
+            applying.filling = Some(FillContext::default());
+            // The transaction may have been applied before, and those versions must not be mistaken
+            // for its earlier writes.
+            self.undo_writes(applying.step, applying.time, &present, &is_during_copy)?;
+        }
+        self.apply_writes(&mut applying, &present, &is_during_copy)?;
+        if is_order_dependent {
+            for (id, _) in &present {
+                applying.step.batch.delete(Space::Undecided, keys::partly_applied(*id));
+            }
+        }
+        Ok(())
+    }
+
+    fn drop_copied(
+        &mut self,
+        table: TableId,
+        through: LogPosition,
+        from: Vec<u8>,
+    ) -> Result<Option<Vec<u8>>> {
+        let (first, below) = keys::table_versions(table);
+        let truncations = self.shared.truncations();
+        let mut step = Step::default();
+        let mut skipped_bytes = 0;
+        let mut next = None;
+        for entry in self.store.scan(Space::Versions, &from.max(first), &below) {
+            let (key, _) = entry?;
+            let key = key.as_ref();
+            if skipped_bytes + step.batch.bytes >= DROPPED_AT_ONCE_BYTES {
+                next = Some(key.to_vec());
+                break;
+            }
+            let VersionKey { time, stream, .. } = version_key(key)?;
+            if truncations.switched_since(table, stream, time, through) {
+                step.batch.delete(Space::Versions, key.to_vec());
+            } else {
+                skipped_bytes += key.len();
+            }
+        }
+        self.write_step(&mut step)?;
+        Ok(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::crash_tests::{S1, TABLE, running, schema};
+    use crate::memory::MemoryStore;
+    use crate::store::Read;
+    use untorn_api::tablet::{CopyBatch, TabletLeader};
+    use untorn_core::record::{Cell, Epoch, HybridTime, Key, ReplicaTabletId, Row, XidSnapshot};
+
+    /// A switch that hides a part takes effect after the rest of its entry, including the start of
+    /// the copy that will replace the part.
+    #[tokio::test]
+    async fn a_part_is_hidden_although_its_copy_begins_in_the_same_entry() {
+        let tablet = running(MemoryStore::default());
+        tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
+        let time = HybridTime::from_u64(1);
+        let switches = [TableSwitch::Hidden { time }, TableSwitch::Started { base: time.next() }];
+        let work = switches.map(|switch| Work::TableSwitch { stream: S1, table: TABLE, switch });
+        let work = work.map(|work| Decided { position: LogPosition(1), work });
+        assert!(tablet.apply_to_copies(work.into()).await.unwrap(), "a copy is on its way");
+        assert_eq!(
+            tablet.switches(),
+            [(TABLE, S1, SwitchAt { position: LogPosition(1), time, base: None })]
+        );
+    }
+
+    #[tokio::test]
+    async fn copied_rows_are_deleted_in_batches_once_the_server_has_them() {
+        let store = MemoryStore::default();
+        let tablet = running(store.clone());
+        tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
+        let (base, time) = (HybridTime::from_u64(1), HybridTime::from_u64(2));
+        let switched = |position, switch| {
+            vec![Decided {
+                position: LogPosition(position),
+                work: Work::TableSwitch { stream: S1, table: TABLE, switch },
+            }]
+        };
+        tablet.apply_to_copies(switched(1, TableSwitch::Started { base })).await.unwrap();
+        let row = |number: u32| {
+            let cells = vec![Cell::Text(number.to_string().into_bytes().into()), Cell::Null];
+            (Key::from_columns([&number.to_be_bytes()[..]]), Row { schema_version: 1, cells })
+        };
+        let rows = (0..10_000).map(row).collect();
+        let (stream, owner, seen, schema) = (S1, Epoch(1), XidSnapshot::default(), schema());
+        let copy = CopyBatch {
+            stream,
+            owner,
+            base,
+            at_source_time: false,
+            last: true,
+            follows: None,
+            seen,
+            schema,
+            rows,
+        };
+        tablet.copy_rows(copy).await.unwrap();
+        tablet.apply_to_copies(switched(2, TableSwitch::Visible { base, time })).await.unwrap();
+        let dropped_through = async |through| {
+            let (mut batches, mut from) = (1, Vec::new());
+            while let Some(next) =
+                tablet.drop_copied(TABLE, LogPosition(through), from).await.unwrap()
+            {
+                (batches, from) = (batches + 1, next);
+            }
+            let (first, below) = keys::KeyKind::Version.bounds();
+            (batches > 1, store.scan(Space::Versions, &first, &below).count())
+        };
+        assert_eq!(dropped_through(1).await, (true, 10_000), "the server does not show them yet");
+        assert_eq!(dropped_through(2).await, (true, 0));
+    }
+}

@@ -1,0 +1,276 @@
+//! A tablet's in-memory state, and its recovery from disk.
+
+use super::operations::local::PartlyApplied;
+use super::parts::abandoned_copies::AbandonedCopies;
+use super::parts::branches::Branches;
+use super::parts::chunks::StagedChunks;
+use super::parts::conflicts::Conflicts;
+use super::parts::copies::Copies;
+use super::parts::fencing::Fencing;
+use super::parts::gc::{GarbageCollector, GcState};
+use super::parts::histories::Histories;
+use super::parts::load::CopyLoader;
+use super::parts::local_gc::LocalGcState;
+use super::parts::lookup::Lookup;
+use super::parts::removals::Removals;
+use super::parts::row_cache::RowCache;
+use super::parts::runs::RunBuilder;
+use super::parts::schemas::Schemas;
+use super::parts::shared::Shared;
+use super::parts::step::Step;
+use super::parts::wal::TabletWal;
+use super::parts::watched::WatchedStore;
+use super::parts::writers::Writers;
+use crate::format::{AppliedThrough, Watermark, decode, encode};
+use crate::keys::{self, KeyKind};
+use crate::limits::{HISTORY_RETENTION, READ_CACHE_BYTES, TABLET_WAL_BYTES};
+use crate::store::{Read, Space, Store};
+use std::sync::Arc;
+use std::time::Duration;
+use untorn_api::tablet::{Announced, Result, StreamWatermark, TabletStats};
+use untorn_core::coordinator::Applied;
+use untorn_core::planted::{Bug, planted};
+use untorn_core::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId};
+
+/// The row cache gets [`TabletOptions::read_cache`] divided by this. The page cache gets the rest.
+const ROW_CACHE_DIVISOR: usize = 3;
+
+/// A tablet's retention and cache settings.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TabletOptions {
+    /// How long old versions are retained, counted back from the safe time. Reads at older times
+    /// are rejected. `None` retains them forever.
+    pub keep_age: Option<Duration>,
+    /// The minimum number of versions retained per key.
+    pub keep_versions: usize,
+    /// Whether the tablet always writes a WAL, so that it can be a source ([`super::TabletWals`]).
+    /// Otherwise it does so only while it has readers.
+    pub wal: bool,
+    /// The maximum bytes of WAL records retained for lagging readers. A reader that needs more must
+    /// take a new copy.
+    pub wal_bytes: u64,
+    /// The ID of the WAL history that begins at this startup. It must differ from those of all
+    /// earlier startups.
+    pub history: Option<u64>,
+    /// The total read cache size, in bytes, for the tablets of one storage.
+    pub read_cache: u64,
+}
+
+impl Default for TabletOptions {
+    fn default() -> Self {
+        Self {
+            keep_age: Some(HISTORY_RETENTION),
+            keep_versions: 1,
+            wal: false,
+            wal_bytes: TABLET_WAL_BYTES,
+            history: None,
+            read_cache: READ_CACHE_BYTES,
+        }
+    }
+}
+
+/// The state of one tablet, owned by its write worker.
+pub(super) struct TabletState<S> {
+    pub(super) store: WatchedStore<S>,
+    pub(super) shared: Arc<Shared<S>>,
+    pub(super) options: TabletOptions,
+    pub(super) fencing: Fencing,
+    pub(super) received: AppliedThrough,
+    /// The received position as of the last successful sync.
+    applied: LogPosition,
+    pub(super) schemas: Schemas,
+    pub(super) branches: Branches,
+    pub(super) chunks: StagedChunks,
+    pub(super) copies: Copies,
+    pub(super) abandoned: AbandonedCopies,
+    /// Copied rows that have not been written to the store yet.
+    pub(super) loader: CopyLoader,
+    pub(super) conflicts: Conflicts,
+    pub(super) gc: GcState,
+    pub(super) writers: Writers,
+    pub(super) removals: Removals,
+    pub(super) wal: TabletWal,
+    pub(super) local_gc: LocalGcState,
+    /// Local records that the next sync or apply call writes to the store.
+    pub(super) local_run: RunBuilder,
+    /// The time of the last applied local commit.
+    pub(super) local_applied: HybridTime,
+    pub(super) partly_applied: Option<PartlyApplied>,
+}
+
+impl<S: Store> TabletState<S> {
+    /// Recovers the state from disk.
+    pub(super) fn open(store: S, options: TabletOptions) -> Result<Self> {
+        // Data that a killed process wrote but did not sync is still readable. It must be durable
+        // before any response relies on it.
+        store.sync()?;
+        let cache_bytes = usize::try_from(options.read_cache).unwrap_or(usize::MAX);
+        let rows_bytes = cache_bytes / ROW_CACHE_DIVISOR;
+        let (store, rows) =
+            (WatchedStore::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
+        let read_single = |kind: KeyKind| store.get(kind.space(), &kind.single_key());
+        let received: AppliedThrough = read_single(KeyKind::Applied)?
+            .map(|v| decode("the applied position", v.as_ref()))
+            .transpose()?
+            .unwrap_or_default();
+        let swept = read_single(KeyKind::Swept)?
+            .map(|v| decode("how far the sweep is", v.as_ref()))
+            .transpose()?;
+        let fencing = Fencing::recover(&store)?;
+        let mut chunks = StagedChunks::recover(&store)?;
+        let (branches, runs) = Branches::recover(&store, &mut chunks)?;
+        let wal = TabletWal::recover(&store, received.safe_time)?;
+        let histories = Histories::begin(&store, options.history, wal.last())?;
+        let shared = Arc::new(Shared::recover(
+            &store,
+            rows,
+            received.position,
+            wal.ends(),
+            histories,
+            runs,
+        )?);
+        if let Some(tablet) = fencing.tablet() {
+            let _ = shared.id.set(tablet);
+        }
+        let horizon = shared.horizon();
+        let (local_gc, local_limits) = LocalGcState::recover(&store)?;
+        *shared.local_limits.write() = local_limits;
+        let local_applied = read_single(KeyKind::LocalApplied)?
+            .map(|v| decode("the last local commit", v.as_ref()))
+            .transpose()?;
+        Ok(Self {
+            shared,
+            options,
+            fencing,
+            received,
+            applied: received.position,
+            schemas: Schemas::recover(&store)?,
+            branches,
+            chunks,
+            copies: Copies::recover(&store)?,
+            abandoned: AbandonedCopies::default(),
+            loader: CopyLoader::default(),
+            conflicts: Conflicts::default(),
+            gc: GcState::recover(options.keep_versions, swept, horizon.time, received.safe_time),
+            writers: Writers::recover(&store)?,
+            removals: Removals::recover(&store)?,
+            wal,
+            local_gc,
+            local_run: RunBuilder::default(),
+            local_applied: local_applied.unwrap_or_default(),
+            partly_applied: None,
+            store,
+        })
+    }
+
+    pub(super) fn keeps_wal(&self) -> bool {
+        self.options.wal || !self.wal.readers.is_empty()
+    }
+
+    pub(super) fn lookup(&self) -> Lookup<'_, S> {
+        Lookup::new(&self.shared, &self.copies, &self.schemas)
+    }
+
+    /// Writes a step to the store, then updates the in-memory state to match.
+    pub(super) fn write_step(&mut self, step: &mut Step) -> Result {
+        let Step {
+            mut batch,
+            finished,
+            truncations,
+            switches,
+            wal_end,
+            local_applied,
+            local_rows,
+            in_progress,
+            ..
+        } = std::mem::take(step);
+        if let Some(time) = local_applied {
+            batch.put(Space::Undecided, KeyKind::LocalApplied.single_key(), encode(&time)?);
+            self.local_applied = time;
+        }
+        if !batch.changes.is_empty() {
+            in_progress
+                .iter()
+                .for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
+        }
+        step.in_progress = in_progress;
+        let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
+        self.store.write(batch)?;
+        self.shared.runs().finish_removal(remaining, &finished);
+        if !local_rows.is_empty() {
+            self.shared.rows.lock().written(local_rows);
+        }
+        if let Some(end) = wal_end {
+            self.wal.written(end);
+        }
+        for (table, stream, truncation) in truncations {
+            self.shared.change_truncations(|all| all.insert(table, stream, truncation));
+        }
+        for (table, stream, switch) in switches {
+            self.shared.change_truncations(|all| all.switch(table, stream, switch));
+        }
+        for id in finished {
+            self.branches.remove(id);
+            self.conflicts.remove(id);
+        }
+        Ok(())
+    }
+
+    pub(super) fn collector(&mut self) -> GarbageCollector<'_, S> {
+        let Self { gc: collection, shared, copies, .. } = self;
+        GarbageCollector {
+            gc: collection,
+            shared,
+            copies,
+            safe_time: self.received.safe_time,
+            keep_age: self.options.keep_age,
+        }
+    }
+
+    /// Records a successful sync: everything received so far is durably applied.
+    pub(super) fn mark_durable(&mut self) {
+        self.applied = self.received.position;
+        self.wal.mark_durable();
+    }
+
+    pub(super) fn applied(&self) -> Applied {
+        let applied =
+            if planted(Bug::HeardIsDurable) { self.received.position } else { self.applied };
+        Applied { received: self.received.position, applied }
+    }
+
+    pub(super) fn announce(
+        &mut self,
+        log_id: String,
+        tablet: ReplicaTabletId,
+        owner: Epoch,
+    ) -> Result<Announced> {
+        self.fencing.announce(&self.store, log_id, tablet, owner)?;
+        let _ = self.shared.id.set(tablet);
+        let Applied { received, applied } = self.applied();
+        Ok(Announced { watermarks: self.fencing.watermarks(), received, applied })
+    }
+
+    pub(super) fn announce_puller(
+        &mut self,
+        stream: SourceTabletId,
+        owner: Epoch,
+        puller: Epoch,
+    ) -> Result<StreamWatermark> {
+        let Watermark { stored, puller } =
+            self.fencing.admit(&self.store, owner, (stream, puller))?;
+        self.chunks.discard_unadopted(&self.store, stream)?;
+        self.writers.check(&self.schemas, stream)?;
+        Ok(StreamWatermark { stream, stored, puller })
+    }
+
+    pub(super) fn stats(&self) -> TabletStats {
+        let (branches, chunks) = (self.branches.totals(), self.chunks.totals());
+        TabletStats {
+            provisional_branches: self.branches.len() as u64,
+            provisional_records: branches.writes + chunks.writes,
+            provisional_bytes: branches.bytes + chunks.bytes,
+            disk_bytes: self.store.bytes(),
+        }
+    }
+}

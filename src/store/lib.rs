@@ -1,0 +1,23 @@
+//! The built-in store: replica tablets that keep provisional records and row versions on disk.
+//!
+//! **Owns** the tablet [`engine`], which implements [`untorn_api::tablet::TabletLeader`] over any
+//! key-value [`store`] ([`embedded`] or [`memory`]), the storage format ([`keys`], [`mod@format`]),
+//! and the tablet [`server`] with its client ([`grpc`]). A PostgreSQL replica stages its
+//! provisional records in this engine, too.
+//!
+//! **Uses** `untorn-core` and `untorn-api`. It knows nothing about the sources or the transaction
+//! log.
+
+pub mod cdc_service;
+#[cfg(test)]
+pub mod conformance;
+pub mod embedded;
+pub mod engine;
+pub mod format;
+pub mod fragments;
+pub mod grpc;
+pub mod keys;
+pub mod limits;
+pub mod memory;
+pub mod server;
+pub mod store;

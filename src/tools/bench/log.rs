@@ -1,0 +1,160 @@
+//! Compares appends to a shared transaction log with their floor: the minimal requests that the
+//! engine's fencing needs, sent by the same client with the same payload. A plain durable write
+//! shows the cost of the fencing itself.
+
+use bytes::Bytes;
+use clap::Args;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde::Serialize;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+use untorn_api::txn_log::{LogError, Snapshot, TransactionLog};
+use untorn_core::record::{Epoch, LogPosition};
+use untorn_daemon::admin::Format;
+use untorn_daemon::config::{Configuration, LeaderConfig, process_vars};
+use untorn_txn_log as txn_log;
+use untorn_txn_log::shared::floor::Floor;
+use untorn_txn_log::{EngineConfig, SharedConfig};
+
+const TRANSACTION_BYTES: usize = 100;
+/// Writes of each kind between two trims.
+const WRITES_PER_TURN: usize = 50;
+
+/// `untorn bench log`.
+#[derive(Args, Debug)]
+pub struct LogBenchArgs {
+    /// Configuration files, each with a `[log]` section that names an unused log on a server. The
+    /// benchmark leaves its log behind
+    #[arg(required = true, value_name = "FILE")]
+    pub logs: Vec<PathBuf>,
+    /// Transactions per entry; each value is one measurement
+    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 64, 512], value_parser = clap::value_parser!(u16).range(1..=4096))]
+    pub grouped: Vec<u16>,
+    /// Appends per measurement
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    pub appends: u32,
+    /// Output format: human-readable text, or one JSON object per line
+    #[arg(long, value_enum, default_value_t = Format::Text)]
+    pub format: Format,
+}
+
+#[derive(Serialize)]
+struct LogResult {
+    log: String,
+    grouped: u16,
+    transactions_per_second: f64,
+    p50_ms: f64,
+    p99_ms: f64,
+    times_floor: f64,
+    times_plain: f64,
+}
+
+/// # Errors
+/// Fails if a server fails or the configured log already exists.
+pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+    for file in &args.logs {
+        let config = shared_config(file)?;
+        let mut bench = LogBench::open(&config).await.map_err(io::Error::other)?;
+        if args.format == Format::Text {
+            writeln!(out, "{config}\ngrouped      txn/s  p50 ms  p99 ms  × floor  × plain write")?;
+        }
+        for &grouped in &args.grouped {
+            let mut seconds =
+                bench.measure(grouped, args.appends).await.map_err(io::Error::other)?;
+            let [all, floor, plain] = seconds.each_ref().map(|seconds| seconds.iter().sum::<f64>());
+            let [p50_ms, p99_ms] = [0.5, 0.99]
+                .map(|fraction| super::wait::percentile(&mut seconds[0], fraction) * 1e3);
+            let (rate, times_floor, times_plain) =
+                (seconds[0].len() as f64 * f64::from(grouped) / all, all / floor, all / plain);
+            let result = LogResult {
+                log: config.to_string(),
+                grouped,
+                transactions_per_second: rate,
+                p50_ms,
+                p99_ms,
+                times_floor,
+                times_plain,
+            };
+            match args.format {
+                Format::Json => writeln!(out, "{}", serde_json::to_string(&result)?)?,
+                Format::Text => writeln!(
+                    out,
+                    "{grouped:>7} {rate:>10.0} {p50_ms:>7.2} {p99_ms:>7.2} {times_floor:>8.2} \
+                     {times_plain:>14.2}"
+                )?,
+            }
+            out.flush()?;
+        }
+    }
+    Ok(())
+}
+
+fn shared_config(file: &Path) -> io::Result<SharedConfig> {
+    let mut vars = process_vars();
+    vars.insert("UNTORN__DATA_DIR".into(), "unused".into());
+    match Configuration::load(file, &vars)
+        .and_then(Configuration::daemon)
+        .map_err(io::Error::other)?
+        .leader
+    {
+        LeaderConfig::InProcess { log: EngineConfig::Shared(config), .. } => Ok(*config),
+        _ => Err(io::Error::other(format!(
+            "{} names no log at a server; `cargo bench --bench txn_log` measures the others",
+            file.display()
+        ))),
+    }
+}
+
+struct LogBench {
+    log: Box<dyn TransactionLog>,
+    floor: Floor,
+    epoch: Epoch,
+    last: LogPosition,
+}
+
+impl LogBench {
+    async fn open(config: &SharedConfig) -> Result<Self, LogError> {
+        let mut log = txn_log::engine(EngineConfig::Shared(Box::new(config.clone())))?;
+        let opened = log.open_after("untorn-bench", None).await.map_err(|error| match error {
+            LogError::Fenced { .. } => {
+                LogError::Unusable(format!("{config} holds a log; write another log.name"))
+            }
+            error => error,
+        })?;
+        Ok(Self { log, floor: Floor::new(config)?, epoch: opened.epoch, last: opened.last })
+    }
+
+    /// Returns the duration in seconds of each append, each floor write and each plain write. The
+    /// three kinds are interleaved.
+    async fn measure(&mut self, grouped: u16, appends: u32) -> Result<[Vec<f64>; 3], LogError> {
+        let entry: Bytes = SmallRng::seed_from_u64(1)
+            .random_iter::<u8>()
+            .take(usize::from(grouped) * TRANSACTION_BYTES)
+            .collect();
+        let mut seconds = [const { Vec::new() }; 3];
+        while seconds[0].len() < appends as usize {
+            for (kind, seconds) in seconds.iter_mut().enumerate() {
+                self.floor.catch_up().await?;
+                for _ in 0..WRITES_PER_TURN {
+                    self.last.0 += u64::from(kind < 2);
+                    let started_at = Instant::now();
+                    match kind {
+                        0 => {
+                            self.log.append(self.last, self.epoch, entry.clone()).await.map(drop)?
+                        }
+                        1 => self.floor.fenced_write(self.last, entry.clone()).await?,
+                        _ => self.floor.plain_write(entry.clone()).await?,
+                    }
+                    seconds.push(started_at.elapsed().as_secs_f64());
+                }
+            }
+            self.log
+                .write_snapshot(self.epoch, Snapshot { position: self.last, state: entry.clone() })
+                .await?;
+            self.log.trim(self.epoch, self.last).await?;
+        }
+        Ok(seconds)
+    }
+}

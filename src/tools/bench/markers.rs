@@ -1,0 +1,125 @@
+//! Measures the cost of markers: the same transfers between two databases are replicated
+//! alternately with and without them.
+
+use super::CommonArgs;
+use super::daemon::{Daemon, write};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::wait::until;
+use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
+use clap::Args;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+use untorn_daemon::admin::Format;
+
+/// `untorn bench markers`.
+#[derive(Args, Debug)]
+pub struct MarkersArgs {
+    /// Rows that each server updates per run
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..))]
+    pub rows: u64,
+    /// Rows per part; each value is one measurement
+    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 10, 100], value_parser = clap::value_parser!(u64).range(1..=100))]
+    pub part_rows: Vec<u64>,
+    /// Runs of each kind; the fastest one is reported
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    pub turns: u64,
+    /// Directory that contains initdb and postgres
+    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    pub pg_bin: PathBuf,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
+
+const NAME: &str = "markers";
+
+/// # Errors
+/// Fails if a server or the daemon fails.
+pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+    let parent = args.output.dir.clone().unwrap_or_else(std::env::temp_dir);
+    for &part_rows in &args.part_rows {
+        let mut best = [f64::MAX; 2];
+        for turn in 0..args.turns * 2 {
+            let dir = ScratchDir(parent.join(format!("untorn-markers-{}", std::process::id())));
+            let best = &mut best[turn as usize % 2];
+            *best = best.min(drain(args, part_rows, turn % 2 == 1, &dir.0).await?);
+        }
+        let [plain, marked] =
+            best.map(|seconds| (2 * (args.rows / part_rows * part_rows)) as f64 / seconds);
+        let times = marked / plain;
+        match args.output.format {
+            Format::Text => writeln!(
+                out,
+                "{part_rows} rows a part: {plain:.0} rows/s unmarked, {marked:.0} marked, \
+                 {times:.2} times"
+            )?,
+            Format::Json => {
+                let line = serde_json::json!({"part_rows": part_rows, "unmarked_rows_per_second": plain, "marked_rows_per_second": marked, "times": times});
+                writeln!(out, "{line}")?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the seconds needed to drain one backlog into a PostgreSQL replica, on newly created
+/// servers.
+async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) -> io::Result<f64> {
+    let start = async |name: &str| {
+        BenchServer::start(&args.pg_bin, &dir.join(name), &PUBLISHER_SETTINGS).await
+    };
+    let (a, b, replica) = (start("a").await?, start("b").await?, start("replica").await?);
+    let (sources, at_replica) = (
+        [a.connect("postgres").await?, b.connect("postgres").await?],
+        replica.connect("postgres").await?,
+    );
+    at_replica.run(TABLES).await?;
+    for (source, ids) in sources.iter().zip(["s % 2 = 0", "s % 2 = 1"]) {
+        source
+            .run(&format!(
+                "{TABLES}; {} WHERE {ids}; CREATE PUBLICATION untorn FOR ALL TABLES",
+                initial_rows()
+            ))
+            .await?;
+    }
+    let to = format!(
+        "'postgres'\nrelease = 'atomic'\n[[replica.servers]]\nname = 'replica'\nurl = {:?}",
+        replica.url("postgres")
+    );
+    write(NAME, &[a.url("postgres"), b.url("postgres")], &to, dir)?;
+    let mut daemon = Daemon::start(NAME, dir)?;
+    until_true(&at_replica, "SELECT count(*) > 0 FROM race").await?;
+    daemon.stop()?;
+    let transfers = args.rows / part_rows;
+    for (server, source) in (0..).zip(&sources) {
+        source.run("SET synchronous_commit = off").await?;
+        source.run(&workload(server, transfers, part_rows, is_marked)).await?;
+        source.run("CHECKPOINT").await?;
+    }
+    let started_at = Instant::now();
+    let _daemon = Daemon::start(NAME, dir)?;
+    until_true(&at_replica, "SELECT count(*) = 2 FROM over").await?;
+    until_true(&at_replica, &format!("SELECT sum(n) = {} FROM race", 2 * transfers * part_rows))
+        .await?;
+    Ok(started_at.elapsed().as_secs_f64())
+}
+
+/// Returns the SQL for one server's parts of all transfers, followed by a row that marks the end.
+fn workload(server: u64, transfers: u64, part_rows: u64, is_marked: bool) -> String {
+    let (rows, part) = (INITIAL_ROWS / 2, server + 1);
+    let marker = format!(
+        "PERFORM pg_logical_emit_message(true, 'untorn.part', json_build_object('id', \
+         'transfer-' || t, 'part', {part}, 'of', 2)::text);"
+    );
+    format!(
+        "DO $$ BEGIN FOR t IN 1..{transfers} LOOP FOR s IN 1..{part_rows} LOOP {UPDATE} = 2 * \
+         ((t::int8 * 7919 + s * 31) % {rows}) + 2 - {server}; END LOOP; {} COMMIT; END LOOP; \
+         INSERT INTO over VALUES ({server}); END $$",
+        if is_marked { &marker } else { "" }
+    )
+}
+
+async fn until_true(session: &BenchSession, sql: &str) -> io::Result<()> {
+    until(async || Ok(session.run(sql).await?.as_deref() == Some("t"))).await
+}

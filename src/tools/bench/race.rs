@@ -1,0 +1,285 @@
+//! Applies one workload with each competitor. The workload is drained as a backlog while the source
+//! is idle, and a result counts only if the rows match the source.
+//!
+//! Each competitor has its own database on one replica server, and its slot is created before the
+//! workload runs. All of them therefore drain the same WAL, one after the other.
+
+use super::daemon::{Daemon, write_config};
+use super::latency;
+use super::process::{cpu_seconds, memory_bytes};
+use super::report::{Drain, Latency, latency_table, table};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::wait::{POLL_INTERVAL, TIMEOUT, until};
+use super::workload::{RaceWorkload, TABLES, initial_rows};
+use super::{RaceArgs, ceiling};
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::Instant;
+use untorn_daemon::admin::Format;
+
+/// The first `server_version_num` at which a subscription applies large transactions while they are
+/// being streamed.
+const PARALLEL_SINCE: u32 = 160_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Competitor {
+    name: &'static str,
+    /// The name of the database, the slot and the subscription.
+    database: &'static str,
+    untorn: bool,
+    /// Whether commits wait for the WAL flush.
+    durable: bool,
+}
+
+const COMPETITORS: [Competitor; 4] = [
+    Competitor { name: "postgres", database: "native_on", untorn: false, durable: true },
+    Competitor { name: "untorn", database: "untorn_on", untorn: true, durable: true },
+    Competitor { name: "postgres, off", database: "native_off", untorn: false, durable: false },
+    Competitor { name: "untorn, off", database: "untorn_off", untorn: true, durable: false },
+];
+
+/// Runs the benchmark.
+///
+/// # Errors
+/// Fails if a server or a competitor fails, or if a competitor's rows differ from the source's.
+pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+    let name = format!("untorn-race-{}", std::process::id());
+    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let (mut all, mut latencies) = (Vec::new(), Vec::new());
+    for &point in &args.points {
+        let (drains, measured) = run_point(args, point, &dir.0.join(point.name())).await?;
+        for drain in &drains {
+            match args.output.format {
+                Format::Json => writeln!(out, "{}", serde_json::to_string(drain)?)?,
+                Format::Text => eprintln!(
+                    "{} {}: {:.0} rows/s",
+                    drain.point, drain.competitor, drain.rows_per_second
+                ),
+            }
+            out.flush()?;
+        }
+        for latency in measured.iter().filter(|_| args.output.format == Format::Json) {
+            writeln!(out, "{}", serde_json::to_string(latency)?)?;
+        }
+        all.extend(drains);
+        latencies.extend(measured);
+    }
+    if args.output.format == Format::Text {
+        write!(out, "{}{}", table(&all), latency_table(&latencies))?;
+    }
+    out.flush()?;
+    match all.iter().find(|drain| !drain.equal) {
+        Some(drain) => Err(io::Error::other(format!(
+            "{} at {}: the rows differ",
+            drain.competitor, drain.point
+        ))),
+        None => Ok(()),
+    }
+}
+
+async fn run_point(
+    args: &RaceArgs,
+    point: RaceWorkload,
+    dir: &Path,
+) -> io::Result<(Vec<Drain>, Vec<Latency>)> {
+    let source = BenchServer::start(&args.pg_bin, &dir.join("source"), &PUBLISHER_SETTINGS).await?;
+    let replica = BenchServer::start(
+        &args.pg_bin,
+        &dir.join("replica"),
+        &["autovacuum=off", "max_wal_size=16GB"],
+    )
+    .await?;
+    let at_source = source.connect("postgres").await?;
+    at_source.run(TABLES).await?;
+    at_source.run(&initial_rows()).await?;
+    at_source.run("CREATE PUBLICATION untorn FOR ALL TABLES").await?;
+    for competitor in COMPETITORS {
+        prepare(competitor, &source, &replica, dir).await?;
+    }
+    at_source.run(&create_slot(ceiling::SLOT)).await?;
+    at_source.run("SET synchronous_commit = off").await?;
+    for sql in point.sql(args.rows) {
+        at_source.run(&sql).await?;
+    }
+    let expected = hash(&at_source).await?;
+    let mut drains: Vec<Drain> = Vec::new();
+    for competitor in COMPETITORS {
+        let at_replica = replica.connect(competitor.database).await?;
+        at_replica.run("CHECKPOINT").await?;
+        let mut drain = drain(args, point, competitor, &source, &replica, dir).await?;
+        drain.equal = hash(&at_replica).await? == expected;
+        let native = drains.iter().find(|_| competitor.untorn).and(drains.last());
+        drain.times_native = native.map(|native| drain.rows_per_second / native.rows_per_second);
+        drains.push(drain);
+    }
+    // Measured last, with warm caches, so that no competitor had better conditions.
+    let source_seconds = ceiling::seconds(&source).await?;
+    for drain in &mut drains {
+        drain.times_source = source_seconds / drain.seconds;
+    }
+    let mut latencies = Vec::new();
+    let latency_runs =
+        if point == RaceWorkload::Small && args.latency_seconds > 0 { &drains[..] } else { &[] };
+    let mut native_load = None;
+    for (competitor, drain) in COMPETITORS.into_iter().zip(latency_runs) {
+        let half = (drain.transactions_per_second / 2.0).max(1.0) as u64;
+        // untorn also runs at the preceding subscription's load, because latencies are comparable
+        // only at equal load.
+        let loads = if competitor.untorn {
+            native_load.into_iter().chain([half]).collect()
+        } else {
+            vec![half]
+        };
+        native_load = Some(half);
+        let at_replica = replica.connect(competitor.database).await?;
+        let daemon = start(competitor, &at_replica, dir).await?;
+        for load in loads {
+            let seconds = args.latency_seconds;
+            latencies.push(
+                latency::measure(competitor.name, &source, &at_replica, load, seconds).await?,
+            );
+        }
+        stop(competitor, daemon, &at_replica, &source).await?;
+    }
+    Ok((drains, latencies))
+}
+
+/// Creates a competitor's database and slot.
+async fn prepare(
+    competitor: Competitor,
+    source: &BenchServer,
+    replica: &BenchServer,
+    dir: &Path,
+) -> io::Result<()> {
+    let Competitor { database, untorn, durable, .. } = competitor;
+    replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
+    let at_replica = replica.connect(database).await?;
+    at_replica.run(TABLES).await?;
+    if untorn {
+        write_config(database, durable, std::slice::from_ref(source), replica, dir)?;
+        let mut daemon = Daemon::start(database, dir)?;
+        until(async || Ok(count(&at_replica, "race").await? > 0)).await?;
+        return daemon.stop();
+    }
+    at_replica.run(&initial_rows()).await?;
+    let commit = if durable { "on" } else { "off" };
+    let streaming = if at_replica.version().await? >= PARALLEL_SINCE { "parallel" } else { "on" };
+    let subscribe = format!(
+        "CREATE SUBSCRIPTION {database} CONNECTION '{}' PUBLICATION untorn WITH (copy_data = \
+         false, enabled = false, create_slot = false, slot_name = '{database}', streaming = \
+         {streaming}, synchronous_commit = {commit})",
+        source.conninfo("postgres")
+    );
+    source.connect("postgres").await?.run(&create_slot(database)).await?;
+    at_replica.run(&subscribe).await?;
+    Ok(())
+}
+
+fn create_slot(name: &str) -> String {
+    format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')")
+}
+
+/// Lets a competitor drain its backlog.
+async fn drain(
+    args: &RaceArgs,
+    point: RaceWorkload,
+    competitor: Competitor,
+    source: &BenchServer,
+    replica: &BenchServer,
+    dir: &Path,
+) -> io::Result<Drain> {
+    let at_replica = replica.connect(competitor.database).await?;
+    let cpu_before = cpu_seconds(replica.pid());
+    let started_at = Instant::now();
+    let daemon = start(competitor, &at_replica, dir).await?;
+    let applying = if competitor.untorn {
+        "SELECT backend FROM untorn.progress"
+    } else {
+        "SELECT pid FROM pg_stat_subscription"
+    };
+    let mut peak = 0;
+    let daemon_pid = daemon.as_ref().map(|daemon| daemon.pid());
+    while count(&at_replica, "over").await? == 0 {
+        let pid = at_replica.run(applying).await?.and_then(|pid| pid.parse::<u32>().ok());
+        peak = peak.max([pid, daemon_pid].into_iter().flatten().map(memory_bytes).sum());
+        if started_at.elapsed() > TIMEOUT {
+            return Err(io::Error::other(format!(
+                "{} does not drain {}",
+                competitor.name,
+                point.name()
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let seconds = started_at.elapsed().as_secs_f64();
+    let daemon_cpu = daemon_pid.map_or(0.0, cpu_seconds);
+    let cpu = cpu_seconds(replica.pid()) - cpu_before + daemon_cpu;
+    stop(competitor, daemon, &at_replica, source).await?;
+    let (transactions, rows) = (
+        point.transactions(args.rows),
+        point.transactions(args.rows) * point.rows_per_transaction(args.rows),
+    );
+    Ok(Drain {
+        point: point.name(),
+        competitor: competitor.name,
+        transactions,
+        rows,
+        seconds,
+        transactions_per_second: transactions as f64 / seconds,
+        rows_per_second: rows as f64 / seconds,
+        cpu_seconds_per_million_rows: cpu * 1e6 / rows as f64,
+        peak_memory_bytes: peak,
+        equal: false,
+        times_native: None,
+        times_source: 0.0,
+    })
+}
+
+/// Starts a competitor. Returns the daemon if the competitor is untorn.
+async fn start(
+    competitor: Competitor,
+    at_replica: &BenchSession,
+    dir: &Path,
+) -> io::Result<Option<Daemon>> {
+    if competitor.untorn {
+        return Daemon::start(competitor.database, dir).map(Some);
+    }
+    at_replica.run(&format!("ALTER SUBSCRIPTION {} ENABLE", competitor.database)).await?;
+    Ok(None)
+}
+
+/// Stops a competitor, and waits until its slot at the source is inactive.
+async fn stop(
+    Competitor { database, .. }: Competitor,
+    daemon: Option<Daemon>,
+    at_replica: &BenchSession,
+    source: &BenchServer,
+) -> io::Result<()> {
+    match daemon {
+        Some(mut daemon) => daemon.stop()?,
+        None => {
+            at_replica.run(&format!("ALTER SUBSCRIPTION {database} DISABLE")).await.map(|_| ())?
+        }
+    }
+    let at_source = source.connect("postgres").await?;
+    until(async || {
+        let free =
+            format!("SELECT NOT active FROM pg_replication_slots WHERE slot_name = '{database}'");
+        Ok(at_source.run(&free).await?.as_deref() == Some("t"))
+    })
+    .await
+}
+
+/// Returns the row count and an order-independent hash of the rows.
+async fn hash(session: &BenchSession) -> io::Result<Option<String>> {
+    session
+        .run(
+            "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(race::text, 0)), 0) FROM race",
+        )
+        .await
+}
+
+async fn count(session: &BenchSession, table: &str) -> io::Result<u64> {
+    let result = session.run(&format!("SELECT count(*) FROM {table}")).await?;
+    Ok(result.and_then(|answer| answer.parse().ok()).unwrap_or_default())
+}

@@ -1,0 +1,246 @@
+//! Measures takeover time. The leader is killed, frozen, or disconnected from the transaction log
+//! while transfers run. Each source server then commits a row, and the time is measured until both
+//! are visible on the standby. The baseline is the same without a fault. The balances are read and
+//! summed on both daemons throughout.
+
+mod link;
+mod pair;
+
+use super::CommonArgs;
+use super::daemon::Daemon;
+use super::server::{BenchServer, BenchSession, ScratchDir};
+use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
+use super::wait::{POLL_INTERVAL, percentile};
+use clap::Args;
+use futures::future::try_join_all;
+use pair::{NAMES, Pair};
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use serde::Serialize;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use untorn_daemon::admin::Format;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const READ_EVERY: Duration = Duration::from_millis(200);
+
+/// `untorn bench takeover`.
+#[derive(Args, Debug)]
+pub struct TakeoverArgs {
+    /// Number of times to kill the leader
+    #[arg(long, value_name = "N", default_value_t = 200)]
+    pub kills: usize,
+    /// Number of times to freeze the leader
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    pub freezes: usize,
+    /// Number of times to disconnect the leader from the transaction log, whose server must be on
+    /// this machine and must not be Kafka
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    pub cuts: usize,
+    /// Milliseconds that each of the four clients pauses between transfers while faults are
+    /// injected
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    pub rest_ms: u64,
+    /// Seconds of full load without faults at the end, during which takeovers are counted
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    pub steady_seconds: u64,
+    /// A file with only a `[log]` section, which names an unused log [default: a temporary
+    /// PostgreSQL server]
+    #[arg(long, value_name = "FILE")]
+    pub log: Option<PathBuf>,
+    /// Directory that contains initdb and postgres
+    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    pub pg_bin: PathBuf,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum LeaderFault {
+    None,
+    Killed,
+    Frozen,
+    CutOff,
+}
+
+struct TakeoverBench<'a> {
+    pair: &'a Pair,
+    dir: &'a Path,
+    daemons: [Daemon; 2],
+    sources: Vec<BenchSession>,
+    probes: i64,
+    seconds: BTreeMap<LeaderFault, Vec<f64>>,
+}
+
+/// # Errors
+/// Fails if a server fails, no daemon takes over, or a read is torn.
+pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+    let dir = ScratchDir(
+        args.output
+            .dir
+            .clone()
+            .unwrap_or_else(std::env::temp_dir)
+            .join(format!("untorn-takeover-{}", std::process::id())),
+    );
+    let sources = start_sources(&args.pg_bin, 2, &dir.0).await?;
+    let (log, _server) = match &args.log {
+        Some(file) => (std::fs::read_to_string(file)?, None),
+        None => {
+            let server = BenchServer::start(&args.pg_bin, &dir.0.join("log"), &[]).await?;
+            (format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")), Some(server))
+        }
+    };
+    let pair = Pair::prepare(&sources, &log, &dir.0).await?;
+    if pair.links.is_empty() && args.cuts > 0 {
+        return Err(io::Error::other("the way to this log cannot be cut; add --cuts 0"));
+    }
+    let mut bench = TakeoverBench::start(&pair, &sources, &dir.0).await?;
+    let (pause, transferred, reads) =
+        (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
+    let after_pause = async || {
+        if !pause.get().is_zero() {
+            sleep(pause.get()).await;
+        }
+        true
+    };
+    let spurious = tokio::select! {
+        Err(error) = try_join_all((0..TELLERS).map(|teller| transfers(&sources, teller, &after_pause, &transferred))) => Err(error),
+        Err(error) = try_join_all([0, 1].map(|daemon| audit(&pair, daemon, &reads))) => Err(error),
+        spurious = Box::pin(bench.run(args, &pause)) => spurious,
+    }?;
+    for (fault, seconds) in &mut bench.seconds {
+        let ([p50, p99, max], times) =
+            ([0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction)), seconds.len());
+        let line = serde_json::json!({"fault": fault, "times": times, "p50_seconds": p50, "p99_seconds": p99, "max_seconds": max});
+        let fault = line["fault"].as_str().unwrap_or_default();
+        match args.output.format {
+            Format::Json => writeln!(out, "{line}")?,
+            Format::Text => writeln!(
+                out,
+                "{fault:<8} {times:>4} times: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
+                 {max:.2} s at most"
+            )?,
+        }
+    }
+    let (transferred, reads, steady) = (transferred.get(), reads.get(), args.steady_seconds);
+    match args.output.format {
+        Format::Json => writeln!(
+            out,
+            "{}",
+            serde_json::json!({"transfers": transferred, "whole_reads": reads, "steady_takeovers": spurious})
+        ),
+        Format::Text => {
+            writeln!(
+                out,
+                "{transferred} transfers, {reads} reads, none torn; {spurious} takeovers in \
+                 {steady} s of full load"
+            )
+        }
+    }
+}
+
+/// Sums the balances that a daemon serves, and fails as soon as a sum is wrong.
+async fn audit(pair: &Pair, daemon: usize, reads: &Cell<u64>) -> io::Result<()> {
+    loop {
+        match pair.sum(daemon, "public.accounts").await {
+            Some(sum) if sum.cast_unsigned() != 2 * ACCOUNTS * BALANCE => {
+                return Err(io::Error::other(format!("a read is torn: its sum is {sum}")));
+            }
+            read => reads.set(reads.get() + u64::from(read.is_some())),
+        }
+        sleep(READ_EVERY).await;
+    }
+}
+
+impl<'a> TakeoverBench<'a> {
+    async fn start(pair: &'a Pair, servers: &[BenchServer], dir: &'a Path) -> io::Result<Self> {
+        let sources = try_join_all(servers.iter().map(|server| server.connect("postgres"))).await?;
+        for (index, source) in sources.iter().enumerate() {
+            source
+                .run(&format!(
+                    "CREATE TABLE probe (id int PRIMARY KEY, n int); INSERT INTO probe VALUES \
+                     ({index}, 0)"
+                ))
+                .await?;
+        }
+        let daemons = [Daemon::start(NAMES[0], dir)?, Daemon::start(NAMES[1], dir)?];
+        Ok(Self { pair, dir, daemons, sources, probes: 0, seconds: BTreeMap::new() })
+    }
+
+    /// Injects the faults in random order, then runs the steady load. Returns the number of
+    /// takeovers under that load.
+    async fn run(&mut self, args: &TakeoverArgs, pause: &Cell<Duration>) -> io::Result<u64> {
+        use LeaderFault::{CutOff, Frozen, Killed};
+        let (mut faults, mut random) = (
+            [vec![Killed; args.kills], vec![Frozen; args.freezes], vec![CutOff; args.cuts]]
+                .concat(),
+            SmallRng::seed_from_u64(1),
+        );
+        faults.shuffle(&mut random);
+        for fault in faults {
+            self.inject(LeaderFault::None).await?;
+            // Avoid running in phase with the heartbeats.
+            sleep(Duration::from_millis(random.random_range(0..200))).await;
+            self.inject(fault).await?;
+        }
+        let epoch = async || Some(self.pair.status(self.pair.leader().await?).await?.epoch.0);
+        let before = self.until("a leader and a standby", &epoch).await?;
+        pause.set(Duration::ZERO);
+        sleep(Duration::from_secs(args.steady_seconds)).await;
+        Ok(self.until("a leader and a standby", &epoch).await? - before)
+    }
+
+    async fn inject(&mut self, fault: LeaderFault) -> io::Result<()> {
+        let leader =
+            self.until("a leader and a standby", async || self.pair.leader().await).await?;
+        let started_at = Instant::now();
+        match fault {
+            LeaderFault::None => {}
+            LeaderFault::Killed => self.daemons[leader].signal("KILL")?,
+            LeaderFault::Frozen => self.daemons[leader].signal("STOP")?,
+            LeaderFault::CutOff => _ = self.pair.links[leader].is_cut.send_replace(true),
+        }
+        self.probes += try_join_all(
+            self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1")),
+        )
+        .await?
+        .len() as i64;
+        let visible = async || {
+            let reader =
+                if fault == LeaderFault::None { self.pair.leader().await? } else { 1 - leader };
+            self.pair.sum(reader, "public.probe").await.filter(|sum| *sum == self.probes)
+        };
+        self.until("a new commit", visible).await?;
+        self.seconds.entry(fault).or_default().push(started_at.elapsed().as_secs_f64());
+        match fault {
+            LeaderFault::None => {}
+            LeaderFault::Killed => self.daemons[leader] = Daemon::start(NAMES[leader], self.dir)?,
+            LeaderFault::Frozen => self.daemons[leader].signal("CONT")?,
+            LeaderFault::CutOff => _ = self.pair.links[leader].is_cut.send_replace(false),
+        }
+        Ok(())
+    }
+
+    async fn until<T>(&self, awaited: &str, poll: impl AsyncFn() -> Option<T>) -> io::Result<T> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < TIMEOUT {
+            if let Some(value) = poll().await {
+                return Ok(value);
+            }
+            sleep(3 * POLL_INTERVAL).await;
+        }
+        let log = std::fs::read_to_string(self.dir.join("untorn.log"))?;
+        let last =
+            Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(20))).join("\n");
+        Err(io::Error::other(format!(
+            "{awaited} did not show in {TIMEOUT:?}; the daemons said:\n{last}"
+        )))
+    }
+}

@@ -1,0 +1,125 @@
+//! Two daemons that share a transaction log and a tablet server. Each reaches the log through a
+//! separate proxy.
+
+use super::link::Link;
+use crate::bench::daemon::{Daemon, config_file};
+use crate::bench::server::BenchServer;
+use std::io;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::timeout;
+use untorn_daemon::admin::client::AdminClient;
+use untorn_daemon::admin::scan::ScanAt;
+use untorn_daemon::admin::status::{DaemonRole, Status};
+
+pub(super) const NAMES: [&str; 2] = ["first", "second"];
+/// Needed because a frozen daemon accepts connections but never responds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Pair {
+    admins: Vec<String>,
+    /// Empty if the log's server is not on this machine, or is Kafka.
+    pub(super) links: Vec<Link>,
+    _tablets: Daemon,
+}
+
+impl Pair {
+    /// Starts the tablet server, and writes the daemons' configurations.
+    pub(super) async fn prepare(
+        sources: &[BenchServer],
+        log: &str,
+        dir: &Path,
+    ) -> io::Result<Self> {
+        // Stay below the ephemeral port range: an outgoing connection could take a daemon's port
+        // while it is down.
+        let mut ports = (2_000 + (std::process::id() % 1_000) as u16 * 8..)
+            .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+        let mut address = || format!("127.0.0.1:{}", ports.next().unwrap_or_default());
+        let write = |name: &str, text: String| {
+            let text =
+                format!("data_dir = {:?}\nmetrics.listen = '127.0.0.1:0'\n{text}", dir.join(name));
+            std::fs::write(config_file(name, dir), text)
+        };
+        let tablets = address();
+        write("tablets", format!("[tablet]\nlisten = '{tablets}'\nnames = ['r0', 'r1']"))?;
+        let source = |(index, source): (usize, &BenchServer)| {
+            format!(
+                "[[source.servers]]\nname = 's{index}'\nurl = {:?}\npublication = 'untorn'\nslot \
+                 = 'untorn'\n",
+                source.url("postgres")
+            )
+        };
+        let sources: String = sources.iter().enumerate().map(source).collect();
+        let replica = ["r0", "r1"]
+            .map(|name| format!("[[replica.tablets]]\nname = '{name}'\nurl = 'http://{tablets}'\n"))
+            .concat();
+        let server = regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+")
+            .map_err(io::Error::other)?
+            .find(log);
+        let mut pair = Self {
+            admins: Vec::new(),
+            links: Vec::new(),
+            _tablets: Daemon::start_as("tablet", "tablets", dir)?,
+        };
+        for name in NAMES {
+            let (admin, mut log) = (address(), log.to_owned());
+            // A Kafka broker advertises its own address, so clients would bypass the proxy.
+            if let Some(server) = server.filter(|_| !log.contains("kafka://")) {
+                let link = Link::to(server.as_str().to_owned()).await?;
+                log.replace_range(server.range(), &link.address.to_string());
+                pair.links.push(link);
+            }
+            write(
+                name,
+                format!(
+                    "admin.listen = '{admin}'\n[source]\nkind = 'postgres'\n{sources}[replica]\n\
+                     kind = 'grpc'\n{replica}{log}"
+                ),
+            )?;
+            pair.admins.push(format!("http://{admin}"));
+        }
+        Ok(pair)
+    }
+
+    pub(super) async fn status(&self, daemon: usize) -> Option<Status> {
+        let request =
+            async { AdminClient::connect(self.admins[daemon].as_str()).await?.status().await };
+        timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()
+    }
+
+    /// Returns the leader's index, once it is ready and the other daemon could take over.
+    pub(super) async fn leader(&self) -> Option<usize> {
+        let both = [self.status(0).await?, self.status(1).await?];
+        let leader =
+            both.iter().position(|status| status.role == DaemonRole::Leader && status.ready)?;
+        let roster = both[1 - leader]
+            .leadership
+            .as_ref()
+            .filter(|_| both[1 - leader].role == DaemonRole::Standby)?;
+        (roster.other_leads() && roster.own_obstacle().is_none()).then_some(leader)
+    }
+
+    /// The sum of a table's second column, if this daemon serves it.
+    pub(super) async fn sum(&self, daemon: usize, table: &str) -> Option<i64> {
+        let scanned = async {
+            let mut rows = AdminClient::connect(self.admins[daemon].as_str())
+                .await
+                .ok()?
+                .scan(table, ScanAt::Safe)
+                .await
+                .ok()?;
+            let mut sum = 0;
+            while let Some(page) = rows.next().await.ok()? {
+                for row in page {
+                    sum += std::str::from_utf8(row.cells.get(1)?.as_ref()?)
+                        .ok()?
+                        .parse::<i64>()
+                        .ok()?;
+                }
+            }
+            Some(sum)
+        };
+        timeout(RESPONSE_TIMEOUT, scanned).await.ok()?
+    }
+}

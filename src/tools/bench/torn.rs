@@ -1,0 +1,187 @@
+//! Counts torn reads. Two-phase commits transfer money between accounts on different servers.
+//! Native subscriptions and untorn replicate them concurrently into two databases on one server,
+//! and a reader in each database repeatedly sums all balances. The sum never changes at the source,
+//! so a read with a different sum has seen a partial transfer.
+
+use super::TornArgs;
+use super::daemon::{Daemon, write_config};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
+use super::wait::until;
+use futures::future::{join3, try_join_all};
+use serde::Serialize;
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use untorn_daemon::admin::Format;
+
+const COMPETITORS: [(&str, &str); 2] = [("postgres", "native"), ("untorn", "untorn")];
+
+/// What a competitor's reader saw.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct TornResult {
+    pub servers: u16,
+    pub competitor: &'static str,
+    /// Transfers committed during the run.
+    pub transactions: u64,
+    pub reads: u64,
+    /// Reads whose sum was wrong.
+    pub torn_reads: u64,
+    /// The largest deviation from the correct sum.
+    pub worst: u64,
+    /// Whether the rows matched the sources at the end.
+    pub equal: bool,
+}
+
+/// Runs the benchmark.
+///
+/// # Errors
+/// Fails if a server or a competitor fails, if untorn's replica has a torn read, or if rows differ
+/// at the end.
+pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
+    let name = format!("untorn-torn-{}", std::process::id());
+    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    if args.output.format == Format::Text {
+        writeln!(out, "servers  competitor  transfers      reads  torn reads  worst  equal")?;
+    }
+    let mut failed = false;
+    for &servers in &args.servers {
+        for result in run(args, servers, &dir.0.join(servers.to_string())).await? {
+            failed |= !result.equal || (result.competitor == "untorn" && result.torn_reads > 0);
+            let TornResult { competitor, transactions, reads, torn_reads, worst, equal, .. } =
+                &result;
+            match args.output.format {
+                Format::Json => writeln!(out, "{}", serde_json::to_string(&result)?)?,
+                Format::Text => writeln!(
+                    out,
+                    "{servers:>7}  {competitor:<10}  {transactions:>9}  {reads:>9}  \
+                     {torn_reads:>10}  {worst:>5}  {equal}"
+                )?,
+            }
+            out.flush()?;
+        }
+    }
+    if failed {
+        Err(io::Error::other("untorn's replica was torn, or rows differ in the end"))
+    } else {
+        Ok(())
+    }
+}
+
+async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornResult>> {
+    let sources = start_sources(&args.pg_bin, servers, dir).await?;
+    let workers = [
+        "max_logical_replication_workers=30",
+        "max_worker_processes=40",
+        "max_sync_workers_per_subscription=1",
+    ];
+    let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
+    let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
+    let mut readers = Vec::new();
+    for (_, database) in COMPETITORS {
+        replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
+        let session = replica.connect(database).await?;
+        session.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
+        readers.push(session);
+    }
+    write_config("untorn", true, &sources, &replica, dir)?;
+    let mut daemon = Daemon::start("untorn", dir)?;
+    let native = replica.connect("native").await?;
+    for (index, source) in sources.iter().enumerate() {
+        let subscribe = format!(
+            "CREATE SUBSCRIPTION native_{index} CONNECTION '{}' PUBLICATION untorn WITH \
+             (two_phase = true)",
+            source.conninfo("postgres")
+        );
+        native.run(&subscribe).await?;
+    }
+    let total = u64::from(servers) * ACCOUNTS * BALANCE;
+    until(async || {
+        let enabled = "SELECT count(*) FROM pg_subscription WHERE subtwophasestate = 'e'";
+        let mut ready = native.run(enabled).await? == Some(servers.to_string());
+        for reader in &readers {
+            ready &= sum(reader).await? == total;
+        }
+        Ok(ready)
+    })
+    .await?;
+
+    let (stop, transferred) = (Cell::new(false), Cell::new(0));
+    let deadline = Instant::now() + Duration::from_secs(args.seconds);
+    let tellers = (0..TELLERS).map(|teller| {
+        transfers(&sources, teller, async || Instant::now() < deadline, &transferred)
+    });
+    let writing = async {
+        let written = try_join_all(tellers).await;
+        let equal = async {
+            let expected = hash(&sources.iter().collect::<Vec<_>>(), "postgres").await?;
+            let mut equal = Vec::new();
+            for (_, database) in COMPETITORS {
+                let same = until(async || Ok(hash(&[&replica], database).await? == expected)).await;
+                equal.push(same.is_ok());
+            }
+            Ok::<_, io::Error>(equal)
+        };
+        let equal = match written {
+            Ok(_) => equal.await,
+            Err(error) => Err(error),
+        };
+        stop.set(true);
+        equal
+    };
+    let (equal, first, second) =
+        join3(writing, read(&readers[0], total, &stop), read(&readers[1], total, &stop)).await;
+    let (equal, seen) = (equal?, [first?, second?]);
+    daemon.stop()?;
+    for index in 0..servers {
+        native.run(&format!("DROP SUBSCRIPTION native_{index}")).await?;
+    }
+    let all = COMPETITORS.iter().zip(seen).zip(equal);
+    Ok(all
+        .map(|((&(competitor, _), (reads, torn_reads, worst)), equal)| TornResult {
+            servers,
+            competitor,
+            transactions: transferred.get(),
+            reads,
+            torn_reads,
+            worst,
+            equal,
+        })
+        .collect())
+}
+
+/// Sums the balances until `stop` is set. Returns the number of reads, the number of wrong sums,
+/// and the largest deviation.
+async fn read(
+    session: &BenchSession,
+    total: u64,
+    stop: &Cell<bool>,
+) -> io::Result<(u64, u64, u64)> {
+    let (mut reads, mut wrong, mut worst) = (0, 0, 0);
+    while !stop.get() {
+        let deviation = sum(session).await?.abs_diff(total);
+        reads += 1;
+        wrong += u64::from(deviation > 0);
+        worst = worst.max(deviation);
+    }
+    Ok((reads, wrong, worst))
+}
+
+async fn sum(session: &BenchSession) -> io::Result<u64> {
+    let sum = session.run("SELECT coalesce(sum(balance), 0) FROM accounts").await?;
+    Ok(sum.and_then(|sum| sum.parse().ok()).unwrap_or_default())
+}
+
+/// Returns an order-independent hash of the rows on several servers.
+async fn hash(servers: &[&BenchServer], database: &str) -> io::Result<i128> {
+    let mut hash = 0;
+    for server in servers {
+        let part = server.connect(database).await?;
+        let part = part
+            .run("SELECT coalesce(sum(hashtextextended(accounts::text, 0)), 0) FROM accounts")
+            .await?;
+        hash += part.and_then(|part| part.parse::<i128>().ok()).unwrap_or_default();
+    }
+    Ok(hash)
+}

@@ -1,0 +1,298 @@
+//! The auditor repeatedly reads all accounts and checks them against the source.
+//!
+//! It reads the replica through read points, like any other reader. At `safe` and at older times,
+//! the sum must be correct and every row must match the source at that time. At `latest`, no order
+//! between transactions is guaranteed: a transfer may be visible before an earlier one on the same
+//! account, so the sum can be off although every transfer is atomic. There the auditor checks each
+//! transfer instead: if it is visible on one of its accounts, it must be visible on all.
+
+use super::bank::Bank;
+use super::history::HistoryDifference;
+use super::progress::DemoProgress;
+use super::replica::Replica;
+use super::workload::OPENING_BALANCE;
+use parking_lot::Mutex;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::time::Duration;
+use tokio::time::{MissedTickBehavior, interval};
+use untorn_api::limits::PAGE_BYTES;
+use untorn_api::tablet::{ReadPoint, ReadRequest, TabletError, VersionedRow};
+use untorn_core::record::{Cell, HybridTime, Key, TableId};
+
+/// How often each of the two readers takes a snapshot. Together they slightly exceed the promised
+/// 50 per second, and use less than half a core at about 6 ms of CPU per snapshot. There are two so
+/// that no snapshots are missed while one waits for a tablet.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(32);
+/// How far before safe time an older read may be, in microseconds.
+const OLDER_MICROS: u64 = 2_000_000;
+
+/// The kind of read point that a snapshot uses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadKind {
+    Safe,
+    Latest,
+    /// A hybrid time before safe time.
+    Older,
+}
+
+/// All accounts as visible at one read point.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AccountsRead {
+    /// Each account's balance and its commit time, or `None` if there is no row.
+    pub accounts: Vec<Option<(i64, HybridTime)>>,
+    /// The number of rows that are not a valid account, or that duplicate one.
+    pub unexpected: u64,
+}
+
+impl AccountsRead {
+    fn empty(accounts: usize) -> Self {
+        Self { accounts: vec![None; accounts], unexpected: 0 }
+    }
+
+    fn add(&mut self, row: &VersionedRow) {
+        match (account(&row.key).and_then(|account| self.accounts.get_mut(account)), balance(row)) {
+            (Some(slot @ None), Some(balance)) => *slot = Some((balance, row.time)),
+            _ => self.unexpected += 1,
+        }
+    }
+
+    /// Whether any account exists.
+    fn is_open(&self) -> bool {
+        self.accounts.iter().any(Option::is_some)
+    }
+
+    /// Returns why this snapshot is invalid at any read point: all accounts are opened in one
+    /// transaction, and no other rows are written.
+    fn check_rows(&self) -> Option<String> {
+        if self.unexpected > 0 {
+            return Some(format!("{} rows that the source never had", self.unexpected));
+        }
+        let (present, all) = (self.accounts.iter().flatten().count(), self.accounts.len());
+        (present != 0 && present != all).then(|| format!("{present} of {all} accounts"))
+    }
+
+    /// Returns why the sum is wrong, if it is. No transfer changes the sum.
+    fn check_sum(&self) -> Option<String> {
+        let expected = self.accounts.len() as i64 * OPENING_BALANCE;
+        let sum: i64 = self.accounts.iter().flatten().map(|(balance, _)| balance).sum();
+        (self.is_open() && sum != expected)
+            .then(|| format!("the accounts hold {sum}, not {expected}"))
+    }
+
+    /// Returns how this snapshot differs from the source's balances, if it does.
+    fn check_balances(&self, expected: &[Option<i64>]) -> Option<String> {
+        let ours = self.accounts.iter().map(|account| account.map(|(balance, _)| balance));
+        let differ = ours.zip(expected).filter(|(ours, books)| ours != *books).count();
+        (differ > 0).then(|| format!("{differ} accounts are not as the source had them then"))
+    }
+}
+
+/// Reads all accounts at a read point, one replica tablet after another, as any reader may.
+///
+/// # Errors
+/// Returns the first error from a tablet.
+pub async fn read_accounts(
+    replica: &dyn Replica,
+    table: TableId,
+    at: ReadPoint,
+    accounts: usize,
+) -> Result<AccountsRead, TabletError> {
+    let mut snapshot = AccountsRead::empty(accounts);
+    for tablet in 0..replica.tablets() {
+        let mut after = None;
+        loop {
+            let request =
+                ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
+            let page = replica.read(tablet, request).await?;
+            page.rows.iter().for_each(|row| snapshot.add(row));
+            after = page.more_after;
+            if after.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(snapshot)
+}
+
+/// The state that a reader keeps between snapshots.
+#[derive(Debug, Default)]
+pub struct Auditor {
+    /// The highest safe time seen. Safe time must never decrease.
+    safe: HybridTime,
+    /// Whether the accounts have been visible at `latest`. They must never disappear again.
+    opened: bool,
+}
+
+impl Auditor {
+    /// Returns what is wrong with a snapshot, if anything.
+    pub fn check(
+        &mut self,
+        kind: ReadKind,
+        at: ReadPoint,
+        snapshot: &AccountsRead,
+        bank: &Mutex<Bank>,
+    ) -> Option<String> {
+        let bank = || bank.lock();
+        let mut violation = snapshot.check_rows();
+        match kind {
+            ReadKind::Latest => {
+                let vanished = self.opened && !snapshot.is_open();
+                self.opened |= snapshot.is_open();
+                violation = violation.or_else(|| vanished.then(|| "the accounts are gone".into()));
+                violation = violation.or_else(|| bank().find_torn(&snapshot.accounts));
+            }
+            ReadKind::Safe | ReadKind::Older => {
+                violation = violation.or_else(|| snapshot.check_sum());
+                violation = violation.or_else(|| snapshot.check_balances(&bank().at(at.time)?));
+            }
+        }
+        if kind == ReadKind::Safe {
+            violation =
+                violation.or_else(|| (at.time < self.safe).then(|| "safe time went back".into()));
+            self.safe = self.safe.max(at.time);
+        }
+        let read_point = match kind {
+            ReadKind::Safe => "safe",
+            ReadKind::Latest => "latest",
+            ReadKind::Older => "an older time",
+        };
+        violation.map(|wrong| format!("at {read_point}: {wrong}"))
+    }
+
+    /// Reads one snapshot after another. Never returns.
+    async fn read(
+        mut self,
+        replica: &dyn Replica,
+        table: &str,
+        bank: &Mutex<Bank>,
+        progress: &DemoProgress,
+        seed: u64,
+    ) {
+        let accounts = bank.lock().accounts();
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut ticks = interval(SNAPSHOT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        for kind in [ReadKind::Safe, ReadKind::Latest, ReadKind::Older, ReadKind::Latest]
+            .into_iter()
+            .cycle()
+        {
+            ticks.tick().await;
+            let (Some(table), Some(latest), Some(safe)) =
+                (replica.table(table), replica.latest(), replica.safe())
+            else {
+                continue;
+            };
+            let at = match kind {
+                ReadKind::Safe => safe,
+                ReadKind::Latest => latest,
+                ReadKind::Older => ReadPoint { time: older(safe.time, &mut random), ..safe },
+            };
+            match read_accounts(replica, table, at, accounts).await {
+                Ok(snapshot) => progress.snapshot(self.check(kind, at, &snapshot, bank)),
+                Err(error) => {
+                    tracing::debug!(%error, ?kind, "the replica did not answer the auditor");
+                    progress.read_failed();
+                }
+            }
+        }
+    }
+}
+
+pub async fn audit(
+    replica: &dyn Replica,
+    table: &str,
+    bank: &Mutex<Bank>,
+    progress: &DemoProgress,
+    seed: u64,
+) {
+    tokio::join!(
+        Auditor::default().read(replica, table, bank, progress, seed),
+        Auditor::default().read(replica, table, bank, progress, !seed),
+    );
+}
+
+/// Returns a random time shortly before safe time.
+fn older(safe: HybridTime, random: &mut SmallRng) -> HybridTime {
+    let back = random.random_range(0..OLDER_MICROS).min(safe.micros());
+    HybridTime::from_u64(safe.to_u64() - HybridTime::from_micros(back).to_u64())
+}
+
+/// Compares the replica's full version history at a read point with the source's, and its newest
+/// rows with the source's balances. The second value is whether those rows are equal.
+///
+/// # Errors
+/// Returns the first error from a tablet.
+pub async fn compare(
+    replica: &dyn Replica,
+    table: Option<TableId>,
+    at: ReadPoint,
+    bank: &Mutex<Bank>,
+) -> Result<(HistoryDifference, bool), TabletError> {
+    // The source is idle, so its balances do not change during the comparison.
+    let accounts = bank.lock().accounts();
+    let mut compared = vec![false; accounts];
+    let mut difference = HistoryDifference::default();
+    let mut finish = |key: Option<Key>, versions: Vec<(HybridTime, Option<i64>)>| {
+        let Some(key) = key else { return };
+        match account(&key).filter(|&account| compared.get(account) == Some(&false)) {
+            Some(account) => {
+                compared[account] = true;
+                let bank = bank.lock();
+                bank.compare(account, versions, &mut difference);
+            }
+            None => difference.duplicated += versions.len() as u64,
+        }
+    };
+    let mut newest = AccountsRead::empty(accounts);
+    if let Some(table) = table {
+        for tablet in 0..replica.tablets() {
+            let (mut after, mut key, mut versions) = (None, None, Vec::new());
+            loop {
+                let request = ReadRequest {
+                    table,
+                    at,
+                    key: None,
+                    after,
+                    history: true,
+                    max_bytes: PAGE_BYTES,
+                };
+                let page = replica.read(tablet, request).await?;
+                for row in page.rows {
+                    if key.as_ref() != Some(&row.key) {
+                        finish(key.replace(row.key.clone()), std::mem::take(&mut versions));
+                    }
+                    versions.push((row.time, balance(&row)));
+                }
+                after = page.more_after;
+                if after.is_none() {
+                    break;
+                }
+            }
+            finish(key, versions);
+        }
+        newest = read_accounts(replica, table, at, accounts).await?;
+    }
+    let bank = bank.lock();
+    for account in (0..accounts).filter(|&account| !compared[account]) {
+        bank.compare(account, Vec::new(), &mut difference);
+    }
+    let equal = newest.check_rows().is_none()
+        && bank.at(bank.committed()).is_some_and(|b| newest.check_balances(&b).is_none());
+    Ok((difference, equal))
+}
+
+/// Parses the account number from a key.
+fn account(key: &Key) -> Option<usize> {
+    let columns = key.columns()?;
+    let [column] = &columns[..] else { return None };
+    std::str::from_utf8(column).ok()?.parse().ok()
+}
+
+/// The balance in a row of the bank's table.
+fn balance(row: &VersionedRow) -> Option<i64> {
+    match row.row.as_ref()?.cells.get(1)? {
+        Cell::Text(text) => std::str::from_utf8(text).ok()?.parse().ok(),
+        Cell::Null | Cell::Unchanged => None,
+    }
+}

@@ -1,0 +1,333 @@
+//! `untorn demo`: the entire product in one process, under a workload designed to expose any torn
+//! read.
+//!
+//! Only the source is specific to the demo ([`source`], [`workload`], [`bank`]): in-memory tablets
+//! with bank accounts, served by the product's CDC service over loopback gRPC, each stream with a
+//! different delay. Everything downstream is the product: pullers, router, coordinator, transaction
+//! log and replica tablets. The [`auditor`] reads the replica like any other reader and checks it
+//! against the source's balances; at the end, every version is compared. `--without-gate` disables
+//! one check in the product, and the auditor, unaware of that, counts the torn reads that result.
+
+pub mod args;
+pub mod auditor;
+pub mod bank;
+pub mod change;
+#[cfg(feature = "sql")]
+mod console;
+pub mod directory;
+pub mod history;
+#[cfg(test)]
+mod naive;
+pub mod output;
+pub mod pipeline;
+pub mod progress;
+pub mod replica;
+pub mod report;
+pub mod screen;
+pub mod source;
+pub mod users;
+pub mod workload;
+
+pub use args::DemoArgs;
+
+use bank::Bank;
+use directory::{DemoDir, DemoDirError};
+use history::HistoryDifference;
+use output::ProgressOutput;
+use parking_lot::Mutex;
+use progress::DemoProgress;
+use replica::Replica;
+use report::DemoReport;
+use screen::DemoView;
+use source::DemoSource;
+use std::convert::Infallible;
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::transport::server::TcpIncoming;
+use untorn_core::coordinator::ReadPoint;
+use untorn_core::record::{HybridTime, LogPosition};
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::{self, Format, Inspect};
+use untorn_store::cdc_service::cdc_service;
+use workload::Workload;
+
+/// The number of accounts: enough that transfers seldom conflict, few enough to read all of them 60
+/// times per second.
+const ACCOUNTS: u32 = 500;
+/// The port that `status`, `explain` and `scan` connect to by default.
+const ADMIN_PORT: u16 = 7100;
+/// A fixed seed makes runs repeatable, as far as threads and clocks allow.
+const SEED: u64 = 1808;
+/// The default duration when the output is not interactive.
+const SECONDS: u64 = 20;
+/// How long the replica may take to make the last transaction visible. Anything still missing then
+/// counts as lost.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The configuration of the demo's replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Plan {
+    /// The directory of the transaction log and the tablets.
+    pub data_dir: PathBuf,
+    /// Where the CDC service listens; its tablets have a common clock.
+    pub source: SocketAddr,
+    /// The names of the source tablets, which are also the names of their streams.
+    pub source_tablets: Vec<String>,
+    /// How many replica tablets to embed.
+    pub replica_tablets: u16,
+    /// Whether a transaction waits for all its Applying records.
+    pub gate: bool,
+}
+
+/// Why the demo could not finish.
+#[derive(Debug, thiserror::Error)]
+pub enum DemoError {
+    #[error(transparent)]
+    Directory(#[from] DemoDirError),
+    /// An I/O error on a listener, the terminal or the output.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Latency(#[from] progress::HistogramError),
+    /// The source's CDC service failed.
+    #[error("the source universe's service failed: {0}")]
+    Source(tonic::transport::Error),
+    /// The source's CDC service exited unexpectedly.
+    #[error("the source universe's service ended")]
+    SourceEnded,
+    /// The admin service failed.
+    #[error("the admin service failed: {0}")]
+    Admin(io::Error),
+    /// The user interrupted the demo before the final comparison.
+    #[error("interrupted before the replica was compared with its source")]
+    Interrupted,
+    /// The replica failed to start, or exited.
+    #[error("the replica failed: {0}")]
+    Replica(String),
+}
+
+/// Runs the demo, using `start` to start the replica. Prints the report and returns the exit code:
+/// 0 if every guarantee held, or if the gate was disabled.
+pub async fn run<R: Replica + 'static>(
+    args: DemoArgs,
+    start: impl AsyncFnOnce(Plan) -> Result<R, String>,
+) -> ExitCode {
+    let printed = match demo(&args, start).await {
+        Ok(report) => {
+            let line = match args.format {
+                Format::Text => Ok(format!("\n{report}")),
+                Format::Json => serde_json::to_string(&report).map_err(io::Error::from),
+            };
+            let printed = line.and_then(|line| writeln!(io::stdout(), "{line}"));
+            printed.map(|()| args.without_gate || report.is_correct()).map_err(DemoError::from)
+        }
+        Err(error) => Err(error),
+    };
+    match printed {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("untorn demo: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn demo<R: Replica>(
+    args: &DemoArgs,
+    start: impl AsyncFnOnce(Plan) -> Result<R, String>,
+) -> Result<DemoReport, DemoError> {
+    let dir = DemoDir::open(args.dir.as_deref())?;
+    let source = Arc::new(DemoSource::new(args.source_tablets, ACCOUNTS, SEED));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let plan = Plan {
+        data_dir: dir.path().to_owned(),
+        source: listener.local_addr()?,
+        source_tablets: source.names().to_vec(),
+        replica_tablets: args.replica_tablets,
+        gate: !args.without_gate,
+    };
+    let server = untorn_api::proto::transport::server()
+        .add_service(cdc_service(Arc::clone(&source) as _))
+        .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+    let report = async {
+        let replica = start(plan).await.map_err(DemoError::Replica)?;
+        let (admin, serve) = serve_admin(replica.inspect()).await?;
+        let (psql, console) = serve_console(replica.inspect()).await?;
+        let report = tokio::select! {
+            report = watch_replica(args, &source, &replica, admin, psql) => report,
+            never = console => match never {},
+            error = serve => Err(DemoError::Admin(error)),
+        };
+        replica.stop().await;
+        report
+    };
+    tokio::select! {
+        result = server => Err(result.map_or_else(DemoError::Source, |()| DemoError::SourceEnded)),
+        report = report => report,
+    }
+}
+
+/// Serves `status`, `explain` and `scan` on the CLI's default port, or on any free port if that is
+/// taken. Returns the address and the server future, which the caller must poll and which completes
+/// only on failure.
+async fn serve_admin(
+    inspect: Option<Arc<dyn Inspect>>,
+) -> Result<(Option<String>, impl Future<Output = io::Error>), DemoError> {
+    let listener = match &inspect {
+        Some(_) => Some(listen(ADMIN_PORT).await?),
+        None => None,
+    };
+    let address = listener.as_ref().map(TcpListener::local_addr).transpose()?;
+    let serve = async {
+        if let (Some(listener), Some(inspect)) = (listener, inspect)
+            && let Err(error) = admin::server::admin(
+                listener,
+                Arc::clone(&inspect),
+                running(inspect),
+                std::future::pending(),
+            )
+            .await
+        {
+            return error;
+        }
+        std::future::pending().await
+    };
+    Ok((address.map(|address| format!("http://{address}")), serve))
+}
+
+/// Likewise for the console. Returns the command that connects to it, and the server future.
+#[cfg(feature = "sql")]
+async fn serve_console(
+    inspect: Option<Arc<dyn Inspect>>,
+) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
+    let (psql, serve) = match inspect {
+        Some(inspect) => Some(console::serve(inspect).await?).unzip(),
+        None => (None, None),
+    };
+    Ok((psql, async {
+        futures::future::OptionFuture::from(serve).await;
+        std::future::pending().await
+    }))
+}
+
+/// Without the `sql` feature the console cannot run queries, so it is not served.
+#[cfg(not(feature = "sql"))]
+async fn serve_console(
+    _: Option<Arc<dyn Inspect>>,
+) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
+    Ok((None, std::future::pending()))
+}
+
+/// Listens on this loopback port, or on any free one if it is taken.
+async fn listen(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
+        Ok(listener) => Ok(listener),
+        Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
+    }
+}
+
+fn running(inspect: Arc<dyn Inspect>) -> Health {
+    let health = Health::default();
+    health.set_running(Some(inspect));
+    health
+}
+
+/// Runs the workload, the auditor and the display, then compares the replica with the source.
+async fn watch_replica(
+    args: &DemoArgs,
+    source: &DemoSource,
+    replica: &dyn Replica,
+    admin: Option<String>,
+    psql: Option<String>,
+) -> Result<DemoReport, DemoError> {
+    let bank = Mutex::new(Bank::new(ACCOUNTS));
+    let progress = DemoProgress::new()?;
+    let (stop, stopped) = watch::channel(false);
+    let (notice, notices) = watch::channel(Some("coming up"));
+    let view = DemoView {
+        source_tablets: args.source_tablets.into(),
+        replica_tablets: args.replica_tablets.into(),
+        gate: !args.without_gate,
+        admin,
+        psql,
+        ..DemoView::default()
+    };
+    let seconds = args.seconds.or((!output::is_interactive(args.format)).then_some(SECONDS));
+    let mut signal = signal(SignalKind::terminate())?;
+    let mut display = ProgressOutput::new(args.format);
+
+    let interrupted = async {
+        let clock = async {
+            progress.wait_for_start().await;
+            notice.send_replace(None);
+            match seconds {
+                Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = clock => {}
+            _ = signal.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+        stop.send_replace(true);
+        // A second signal aborts without waiting for the replica.
+        tokio::select! {
+            _ = signal.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    };
+    let work = async {
+        let workload = Workload::new(args.source_tablets, ACCOUNTS, SEED);
+        users::run_workload(workload, source, &bank, &progress, stopped).await;
+        notice.send_replace(Some("the users are gone; comparing every version"));
+        let last = bank.lock().committed();
+        match timeout(CATCH_UP_TIMEOUT, replica.safe_above(last.previous())).await {
+            Ok(safe) => progress.visible(safe.unwrap_or_default()),
+            Err(_) => tracing::warn!(
+                seconds = CATCH_UP_TIMEOUT.as_secs(),
+                "the replica does not show the last transaction"
+            ),
+        }
+        progress.end();
+    };
+    let audit = auditor::audit(replica, change::TABLE, &bank, &progress, SEED);
+    tokio::select! {
+        () = work => {}
+        () = interrupted => return Err(DemoError::Interrupted),
+        () = audit => {}
+        () = follow(replica, &progress) => {}
+        failure = replica.failed() => return Err(DemoError::Replica(failure)),
+        result = display.run(view, &progress, replica, notices, &stop) => return result.map_or_else(
+            |error| Err(error.into()),
+            |()| Err(DemoError::Interrupted),
+        ),
+    }
+    let origin = ReadPoint { position: LogPosition(0), time: HybridTime::MIN };
+    let at = replica.safe().or_else(|| replica.latest()).unwrap_or(origin);
+    let compared = auditor::compare(replica, replica.table(change::TABLE), at, &bank).await;
+    drop(display);
+    let (difference, equal): (HistoryDifference, bool) =
+        compared.map_err(|error| DemoError::Replica(error.to_string()))?;
+    Ok(DemoReport::new(&progress.stats(false), difference, equal))
+}
+
+/// Reports each new safe time to `progress`. Never returns.
+async fn follow(replica: &dyn Replica, progress: &DemoProgress) {
+    let mut safe = HybridTime::MIN;
+    while let Some(now) = replica.safe_above(safe).await {
+        safe = now;
+        progress.visible(safe);
+    }
+    // The replica has exited; `failed` reports why.
+    std::future::pending().await
+}

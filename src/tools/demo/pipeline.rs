@@ -1,0 +1,181 @@
+//! The product as the demo starts it: CDC pullers over loopback, the sled log, embedded LSM
+//! tablets.
+
+use super::Plan;
+use super::replica::Replica;
+use async_trait::async_trait;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
+use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, TabletLeader};
+use untorn_applier::{
+    Applier, Components, CopyOptions, ExitReason, Inspector, Leadership, NamedTablet, Reader,
+    Tablets,
+};
+use untorn_core::coordinator::{CommitOrder, ReadPoint, Settings};
+use untorn_core::record::{HybridTime, TableId};
+use untorn_daemon::admin::Inspect;
+use untorn_daemon::admin::explain::Explanation;
+use untorn_daemon::admin::inspected::InspectedApplier;
+use untorn_daemon::admin::status::Status;
+use untorn_daemon::limits::COPY_PARALLEL;
+use untorn_source::cdc::{CdcSource, CdcTablet};
+use untorn_store::embedded;
+use untorn_store::engine::{TabletOptions, Worker};
+use untorn_txn_log::SledLog;
+
+/// The memory limit for records in flight, across all streams.
+const MEMORY_BUDGET: usize = 128 << 20;
+
+/// How long to wait for the tablets' storage to shut down before its directory is removed. On a
+/// busy machine it may still be compacting.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A running applier over embedded tablets.
+pub struct Pipeline {
+    applier: Mutex<Applier>,
+    reader: Reader,
+    inspector: Inspector,
+    inspected: Arc<InspectedApplier>,
+    /// Closed once every worker of the tablets' storage has exited.
+    workers: mpsc::Receiver<()>,
+}
+
+impl Plan {
+    /// # Errors
+    /// Fails if the source's address is invalid.
+    pub fn sources(&self) -> Result<Vec<CdcSource>, String> {
+        let url = format!("http://{}", self.source);
+        CdcSource::all(self.source_tablets.iter().map(|name| CdcTablet::at(&url, name)).collect())
+            .map_err(|error| error.to_string())
+    }
+}
+
+impl Pipeline {
+    /// Starts an applier according to the plan. `spawn` runs a tablet store's worker on a dedicated
+    /// thread.
+    ///
+    /// # Errors
+    /// Returns a human-readable description of the failure.
+    pub async fn start(
+        plan: Plan,
+        spawn: impl Fn(Worker) -> io::Result<()>,
+    ) -> Result<Self, String> {
+        let names: Vec<_> =
+            (1..=plan.replica_tablets).map(|number| format!("replica-{number}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        // Every version is compared at the end, so garbage collection is disabled.
+        let options = TabletOptions { keep_age: None, ..TabletOptions::default() };
+        let opened = embedded::open(&plan.data_dir.join("tablets"), &names, options);
+        let (engines, workers) = opened.map_err(|error| error.to_string())?;
+        let (running, exited) = mpsc::channel(1);
+        for worker in workers {
+            let running = running.clone();
+            spawn(worker.then(move || drop(running)))
+                .map_err(|error| format!("a tablet's thread: {error}"))?;
+        }
+        drop(running);
+        let tablets = names.iter().zip(engines).map(|(name, engine)| {
+            let leader: Arc<dyn TabletLeader> = Arc::new(engine);
+            NamedTablet { name: (*name).to_owned(), from_key: None, leader }
+        });
+
+        let sources = plan.sources()?.into_iter().map(|source| Arc::new(source) as _).collect();
+
+        let components = Components {
+            leadership: Leadership::Local {
+                log: Box::new(SledLog::new(plan.data_dir.join("log"))),
+                settings: Settings {
+                    commit_order: CommitOrder::CommonClock,
+                    gate: plan.gate,
+                    is_without_source: plan.source_tablets.is_empty(),
+                    ..Settings::default()
+                },
+            },
+            tablets: Tablets::new(tablets, true),
+            sources,
+            pull: None,
+            copy: CopyOptions { rate: None, parallel: COPY_PARALLEL },
+            memory_budget: MEMORY_BUDGET,
+            owner: "untorn demo".into(),
+        };
+        let applier = Applier::start(components).await.map_err(|error| error.to_string())?;
+        let inspector = applier.inspector();
+        let reader = inspector.reader().ok_or("the applier does not lead")?;
+        let inspected = Arc::new(InspectedApplier::new(inspector.clone(), false));
+        Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: exited })
+    }
+
+    #[must_use]
+    pub fn inspector(&self) -> &Inspector {
+        &self.inspector
+    }
+}
+
+#[async_trait]
+impl Replica for Pipeline {
+    fn tablets(&self) -> usize {
+        self.reader.tablet_count()
+    }
+
+    fn table(&self, name: &str) -> Option<TableId> {
+        self.reader.table(name).map(|schema| schema.table)
+    }
+
+    fn latest(&self) -> Option<ReadPoint> {
+        self.reader.latest().ok()
+    }
+
+    fn safe(&self) -> Option<ReadPoint> {
+        self.reader.safe().ok()
+    }
+
+    async fn safe_above(&self, time: HybridTime) -> Option<HybridTime> {
+        let mut updates = self.reader.read_state();
+        let above =
+            |safe: Option<ReadPoint>| safe.map(|safe| safe.time).filter(|&safe| safe > time);
+        let visible = updates.wait_for(|shown| above(shown.safe).is_some()).await.ok()?;
+        above(visible.safe)
+    }
+
+    async fn read(&self, tablet: usize, request: ReadRequest) -> Result<ReadPage, TabletError> {
+        self.reader.page(tablet, request).await
+    }
+
+    async fn status(&self) -> Option<Status> {
+        Some(self.inspected.status().await)
+    }
+
+    async fn oldest_waiting(&self) -> Option<Explanation> {
+        let oldest = self
+            .inspector
+            .query(|coordinator, _| coordinator.oldest_waiting().map(|oldest| oldest.id))
+            .await;
+        self.inspected.explain(&oldest.ok()??.to_string()).await.into_iter().next()
+    }
+
+    fn inspect(&self) -> Option<Arc<dyn Inspect>> {
+        Some(Arc::clone(&self.inspected) as _)
+    }
+
+    async fn failed(&self) -> String {
+        self.applier.lock().await.wait().await.to_string()
+    }
+
+    async fn stop(self) {
+        match self.applier.into_inner().drain().await {
+            ExitReason::Drained => {}
+            ended => tracing::warn!(%ended, "the applier did not drain"),
+        }
+        // The storage is closed only when its workers have exited, which they do once the last
+        // handle is dropped. A call still in progress can keep them alive for longer than is worth
+        // waiting.
+        drop((self.reader, self.inspector, self.inspected));
+        let mut workers = self.workers;
+        if timeout(WORKER_EXIT_TIMEOUT, workers.recv()).await.is_err() {
+            tracing::debug!("the tablets' storage is still in use");
+        }
+    }
+}

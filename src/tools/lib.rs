@@ -1,0 +1,9 @@
+//! The demo and the benchmarks, which ship in the `untorn` program.
+//!
+//! **Owns** `untorn demo` ([`demo`]) with its simulated source, and `untorn bench` ([`mod@bench`]).
+//!
+//! **Uses** any other crate except the root package. A running daemon uses nothing from here.
+
+pub mod bench;
+pub mod demo;
+mod limits;

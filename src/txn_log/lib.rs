@@ -1,0 +1,40 @@
+//! The engines of the transaction log.
+//!
+//! **Owns** the implementations of [`untorn_api::txn_log::TransactionLog`]: in a directory (sled,
+//! SQLite), in memory, and on a server that standbys share (PostgreSQL, etcd, an object store,
+//! Kafka). [`engine()`] creates the one that a configuration selects. An engine treats entries as
+//! opaque bytes.
+//!
+//! **Uses** `untorn-core`, `untorn-api` and `untorn-pg-client`. It knows nothing about the sources
+//! or the replica.
+
+mod config;
+#[cfg(any(test, feature = "testing"))]
+pub mod conformance;
+mod engine;
+mod handle;
+mod head;
+pub mod limits;
+mod memory;
+mod owner;
+#[cfg(feature = "shared-log")]
+pub mod shared;
+mod sled;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+#[cfg(any(test, feature = "testing"))]
+mod unreliable;
+mod witness;
+
+pub use config::{
+    Credentials, EngineConfig, EtcdConfig, KafkaConfig, ObjectStoreConfig, PostgresLogConfig,
+    SaslMechanism, SharedConfig,
+};
+pub use engine::{KINDS, engine, watch};
+pub use memory::MemoryLog;
+pub use owner::lock;
+pub use sled::SledLog;
+#[cfg(feature = "sqlite")]
+pub use sqlite::SqliteLog;
+#[cfg(any(test, feature = "testing"))]
+pub use unreliable::{FaultRates, Unreliable};

@@ -1,0 +1,401 @@
+//! Runs the built binary as a daemon, and runs its commands as a user would.
+
+use super::postgres::Postgres;
+pub use super::process::free_port;
+use serde_json::Value;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// The timeout of every wait. It only bounds the test and is not a property under test.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An untorn process with its own temporary directory. The process is killed on drop.
+pub struct Daemon {
+    dir: TempDir,
+    admin: u16,
+    listeners: String,
+    metrics: u16,
+    command: &'static str,
+    process: Option<Child>,
+}
+
+/// Returns a source tablet's configuration section. The slot has the tablet's name, with
+/// underscores for hyphens.
+pub fn source_tablet(name: &str, url: &str) -> String {
+    let slot = name.replace('-', "_");
+    format!(
+        "[[source.tablets]]\nname = \"{name}\"\nurl = \"{url}\"\npublication = \"untorn\"\nslot \
+         = \"{slot}\"\n"
+    )
+}
+
+/// Returns a `[source]` section for these servers, which are named `shard-a`, `shard-b`, …
+pub fn source_of(servers: &[Postgres]) -> String {
+    let shards = servers.iter().zip('a'..).map(|(server, letter)| {
+        let url = server.url("postgres");
+        source_tablet(&format!("shard-{letter}"), &url)
+    });
+    format!("[source]\nkind = \"postgres\"\n{}", shards.collect::<String>())
+}
+
+/// Returns the body of `[replica]` for a PostgreSQL server on which untorn creates the tables.
+pub fn postgres_replica(server: &Postgres) -> String {
+    format!(
+        "kind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = 'r'\nurl = \
+         '{}'\n",
+        server.url("postgres")
+    )
+}
+
+impl Daemon {
+    /// Configures `untorn run` with these sections plus `data_dir` and the listeners, without
+    /// starting it.
+    pub fn new(sections: &str) -> Self {
+        let (admin, metrics) = (free_port(), free_port());
+        let listeners = format!(
+            "[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \
+             \"127.0.0.1:{metrics}\"\n"
+        );
+        let mut daemon = Self::of("run", admin, metrics, &format!("{sections}{listeners}"));
+        daemon.listeners = listeners;
+        daemon
+    }
+
+    /// Configures another daemon with the same data directory and its own listeners, without
+    /// starting it.
+    pub fn with_same_data_dir(&self, sections: &str) -> Self {
+        let other = Self::new(sections);
+        let text = format!("data_dir = {:?}\n{sections}{}", self.data(), other.listeners);
+        std::fs::write(other.config(), text).expect("the configuration can be written");
+        other
+    }
+
+    /// Starts `untorn tablet` for these tablets, and returns it with its port.
+    pub fn tablets(names: &[&str]) -> (Self, u16) {
+        Self::tablets_under(names, &[])
+    }
+
+    /// Like [`Daemon::tablets`], but started through a wrapper as in [`Daemon::start_under`].
+    pub fn tablets_under(names: &[&str], wrapper: &[String]) -> (Self, u16) {
+        let (port, metrics) = (free_port(), free_port());
+        let mut server = Self::of(
+            "tablet",
+            0,
+            metrics,
+            &format!(
+                "[tablet]\nlisten = \"127.0.0.1:{port}\"\nnames = {names:?}\n\
+                 [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n"
+            ),
+        );
+        server.start_under(wrapper);
+        (server, port)
+    }
+
+    fn of(command: &'static str, admin: u16, metrics: u16, sections: &str) -> Self {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let daemon = Self { dir, admin, listeners: String::new(), metrics, command, process: None };
+        daemon.configure(sections);
+        daemon
+    }
+
+    /// Replaces the configuration sections of an `untorn run` for its next start.
+    pub fn reconfigure(&self, sections: &str) {
+        self.configure(&format!("{sections}{}", self.listeners));
+    }
+
+    /// Overwrites the configuration file.
+    fn configure(&self, sections: &str) {
+        let text = format!("data_dir = {:?}\n{sections}", self.data());
+        std::fs::write(self.config(), text).expect("the configuration can be written");
+    }
+
+    /// Returns the data directory, which the daemon creates when it starts.
+    pub fn data(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
+    /// Returns the exit status if the process has exited by itself.
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
+        let status = self
+            .process
+            .as_mut()
+            .and_then(|process| process.try_wait().expect("it can be waited for"));
+        self.process.take_if(|_| status.is_some());
+        status
+    }
+
+    /// Waits until the process exits by itself.
+    pub async fn until_exit(&mut self) -> ExitStatus {
+        assert!(self.process.is_some(), "it runs");
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            if let Some(status) = self.try_wait() {
+                return status;
+            }
+            assert!(Instant::now() < deadline, "it does not end\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    pub fn config(&self) -> PathBuf {
+        self.dir.path().join("untorn.toml")
+    }
+
+    /// Starts the process. Its standard error is appended to its log.
+    pub fn start(&mut self) {
+        self.start_under(&[]);
+    }
+
+    /// Starts the process through a wrapper program, which gets the command line as its last
+    /// arguments.
+    pub fn start_under(&mut self, wrapper: &[String]) {
+        assert!(self.process.is_none(), "it runs");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .expect("a log file");
+        let mut command = match wrapper {
+            [] => binary(),
+            [program, arguments @ ..] => {
+                let mut command = clean(Command::new(program));
+                command.args(arguments).arg(binary_path());
+                command
+            }
+        };
+        command.arg(self.command).arg("--config").arg(self.config());
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        self.process = Some(command.spawn().expect("the binary starts"));
+    }
+
+    /// `kill -9`.
+    pub fn kill(&mut self) {
+        let mut process = self.process.take().expect("it runs");
+        process.kill().expect("it can be killed");
+        process.wait().expect("it ends");
+    }
+
+    /// Sends a signal.
+    pub fn signal(&self, signal: &str) {
+        let process = self.process.as_ref().expect("it runs");
+        let sent =
+            Command::new("kill").arg(format!("-{signal}")).arg(process.id().to_string()).status();
+        assert!(sent.expect("kill runs").success());
+    }
+
+    /// Sends SIGTERM and waits for the process to exit.
+    pub fn terminate(&mut self) -> ExitStatus {
+        self.signal("TERM");
+        self.process.take().expect("it runs").wait().expect("it ends")
+    }
+
+    /// Returns the process's resident memory in bytes.
+    pub fn resident(&self) -> u64 {
+        let process = self.process.as_ref().expect("it runs");
+        let status = std::fs::read_to_string(format!("/proc/{}/status", process.id()))
+            .expect("it has a status");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
+        let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
+        kib << 10
+    }
+
+    /// The names of its threads.
+    pub fn threads(&self) -> Vec<String> {
+        let process = self.process.as_ref().expect("it runs");
+        let threads = std::fs::read_dir(format!("/proc/{}/task", process.id()))
+            .expect("it has threads")
+            .flatten();
+        let names =
+            threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
+        names.map(|name| name.trim_end().to_owned()).collect()
+    }
+
+    /// Returns the disk usage of the data directory in bytes.
+    pub fn on_disk(&self) -> u64 {
+        let output = Command::new("du").arg("-sB1").arg(self.data()).output().expect("du runs");
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).expect("a number")
+    }
+
+    /// Returns what the process has logged so far.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    pub fn admin_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.admin)
+    }
+
+    /// Runs an untorn command against the daemon's admin address.
+    pub fn admin_command(&self, arguments: &[&str]) -> Output {
+        let mut command = binary();
+        command.args(arguments).arg("--admin").arg(self.admin_url());
+        tokio::task::block_in_place(|| command.output().expect("the binary runs"))
+    }
+
+    /// Runs an untorn command with the daemon's configuration file.
+    pub fn config_command(&self, arguments: &[&str]) -> Output {
+        let mut command = binary();
+        command.args(arguments).arg("--config").arg(self.config());
+        tokio::task::block_in_place(|| command.output().expect("the binary runs"))
+    }
+
+    /// Returns the port of the metrics listener on 127.0.0.1.
+    pub fn metrics_port(&self) -> u16 {
+        self.metrics
+    }
+
+    /// Returns the Prometheus metrics, or an empty string while the daemon is not listening.
+    pub fn metrics(&self) -> String {
+        let scrape = || -> std::io::Result<String> {
+            let mut connection = std::net::TcpStream::connect(("127.0.0.1", self.metrics))?;
+            connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+            let mut text = String::new();
+            connection.read_to_string(&mut text)?;
+            Ok(text)
+        };
+        tokio::task::block_in_place(|| scrape().unwrap_or_default())
+    }
+
+    /// Returns the output of `untorn status`, or `None` if the daemon does not respond.
+    pub fn status(&self) -> Option<Value> {
+        json_lines(&self.admin_command(&["status", "--format", "json"])).pop()
+    }
+
+    /// Returns the safe time in the format that `scan --at` accepts.
+    pub fn safe_time(&self) -> String {
+        let status = self.status().expect("it answers");
+        status["safe_time"].as_str().expect("there is a safe time").to_owned()
+    }
+
+    /// Runs `untorn explain` and returns every matching transaction, or none if the name is
+    /// unknown.
+    pub fn explain(&self, transaction: &str) -> Vec<Value> {
+        json_lines(&self.admin_command(&["explain", transaction, "--format", "json"]))
+    }
+
+    /// Runs `untorn scan` and returns its standard output, or its standard error if it fails.
+    pub fn scan(&self, table: &str, at: &str, format: &str) -> Result<String, String> {
+        let output =
+            self.admin_command(&["scan", "--table", table, "--at", at, "--format", format]);
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+
+    /// Waits until the status satisfies `predicate`, and returns it.
+    pub async fn until_status(&self, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+        self.until(what, || self.status().filter(&predicate)).await
+    }
+
+    /// Waits until the daemon is ready and every copy is done.
+    pub async fn until_ready(&self) {
+        self.until_status("ready", |status| {
+            let streams = status["streams"].as_array().expect("streams");
+            status["ready"] == true
+                && streams.iter().all(|stream| stream["copy"]["state"] == "done")
+        })
+        .await;
+    }
+
+    /// Waits until a transaction of this name waits for `cause`, and returns its explanation.
+    pub async fn until_waits_for(
+        &self,
+        transaction: &str,
+        cause: &str,
+        tablet: Option<&str>,
+    ) -> Value {
+        let what = format!("{transaction} waits for {cause} {tablet:?}");
+        let is_match = |found: &Value| {
+            found["waits_for"]["cause"] == cause
+                && tablet.is_none_or(|tablet| found["waits_for"]["tablet"] == tablet)
+        };
+        self.until(&what, || self.explain(transaction).into_iter().find(is_match)).await
+    }
+
+    /// Waits until no transaction of this name waits for anything: each is applied, and perhaps
+    /// garbage-collected.
+    pub async fn until_finished(&self, transaction: &str) {
+        let what = format!("{transaction} is over");
+        self.until(&what, || {
+            self.explain(transaction).iter().all(|found| found["waits_for"].is_null()).then_some(())
+        })
+        .await;
+    }
+
+    /// Polls until `probe` returns `Some`.
+    pub async fn until<T>(&self, what: &str, probe: impl Fn() -> Option<T>) -> T {
+        let started_at = Instant::now();
+        loop {
+            let polled_at = Instant::now();
+            if let Some(value) = probe() {
+                return value;
+            }
+            if started_at.elapsed() > WAIT_TIMEOUT {
+                let status = self.admin_command(&["status"]);
+                panic!(
+                    "never: {what}\n{}\n{}",
+                    String::from_utf8_lossy(&status.stdout),
+                    self.log()
+                );
+            }
+            super::pace::back_off(started_at, polled_at).await;
+        }
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        if self.process.is_some() {
+            self.kill();
+        }
+        if std::thread::panicking() {
+            eprintln!("untorn {}:\n{}", self.command, self.log());
+        }
+    }
+}
+
+/// Returns a command for the binary, without the developer's `UNTORN*` and `PG*` environment
+/// variables.
+pub fn binary() -> Command {
+    clean(Command::new(binary_path()))
+}
+
+fn clean(mut command: Command) -> Command {
+    for (name, _) in
+        std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
+    {
+        command.env_remove(name);
+    }
+    command
+}
+
+/// Makes a command store its data in `dir` and listen on free ports, because the default
+/// directories and ports may be in use.
+pub fn isolate_in(command: &mut Command, dir: &std::path::Path) {
+    command.env("UNTORN__DATA_DIR", dir.join("data"));
+    for key in ["UNTORN__ADMIN__LISTEN", "UNTORN__METRICS__LISTEN"] {
+        command.env(key, "127.0.0.1:0");
+    }
+}
+
+/// Returns the path of the binary: the one that Cargo passes to tests, or else the one in the
+/// running program's target directory.
+pub fn binary_path() -> PathBuf {
+    // Tests are in `target/PROFILE/deps`, and the laboratory is in `target/PROFILE/examples`.
+    let program = std::env::current_exe().expect("a program has a path");
+    program.ancestors().nth(2).expect("the target directory").join("untorn")
+}
+
+/// Parses standard output as one JSON value per line.
+pub fn json_lines(output: &Output) -> Vec<Value> {
+    let lines = output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    lines
+        .map(|line| {
+            serde_json::from_slice(line).expect("standard output carries JSON and nothing else")
+        })
+        .collect()
+}

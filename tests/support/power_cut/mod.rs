@@ -1,0 +1,4 @@
+//! Power cuts under the storage engines.
+
+pub mod log;
+pub mod tablets;
