@@ -182,7 +182,7 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
 
 /// Installs the process's recorder and describes every metric. The owner of the handle must call
 /// its `run_upkeep` periodically, or histogram samples accumulate;
-/// [`untorn_daemon::admin::server::metrics`] does so.
+/// `untorn_daemon::admin::server::metrics` does so.
 ///
 /// # Errors
 /// A recorder is already installed.

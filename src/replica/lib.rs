@@ -27,9 +27,9 @@
 //!    the staging store, on top of the copied rows. The first cut (`copies`) then transfers the
 //!    result in one transaction, so no reader sees a partial copy.
 //! 3. **Merged** (`rows`). A group of transactions that changes about
-//!    [`crate::limits::REPLICA_GROUP_ROWS`] rows is reduced to the last write of each key; the
+//!    `REPLICA_GROUP_ROWS` rows is reduced to the last write of each key; the
 //!    intermediate states are never visible. Large transactions are sent in runs of
-//!    [`crate::limits::REPLICA_RUN_BYTES`] within one server transaction, so that memory use stays
+//!    `REPLICA_RUN_BYTES` within one server transaction, so that memory use stays
 //!    bounded.
 //! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values
 //!    were not sent each become one statement over arrays sorted by key. Complete rows are written

@@ -8,7 +8,6 @@ use std::process::{Child, Command, Stdio};
 use untorn_api::txn_log::{LogError, TransactionLog};
 use untorn_core::record::Epoch;
 use untorn_support::embedded_log::log;
-use untorn_txn_log::{EngineConfig, engine};
 
 /// Environment variables for the child process that appends: the engine's name and its directory.
 const ENGINE: &str = "UNTORN_LOG_OWNER_ENGINE";

@@ -3,15 +3,12 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_support::bank::{Tellers, audit, bank};
 use untorn_support::daemon::{Daemon, postgres_replica, source_of};
 use untorn_support::pace::throttle;
-use untorn_support::postgres::{Postgres, execute};
+use untorn_support::postgres::Postgres;
 use untorn_support::tables::until_equal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

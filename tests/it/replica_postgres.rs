@@ -3,13 +3,10 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
-use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, bank};
+use untorn_support::bank::{ACCOUNTS, Tellers, bank};
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
-use untorn_support::pace::{back_off, throttle};
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::replica::{Auditor, empty_bank, into, refused, until_equal, until_stream};
 

@@ -3,8 +3,9 @@
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "tests: a call that fails is a failed test"
+    reason = "in tests, a failed call is a failed test"
 )]
+#![allow(clippy::new_without_default, reason = "constructors here create files and reserve ports")]
 
 pub mod authority;
 pub mod bank;

@@ -14,6 +14,7 @@ const MUTANTS_MAX: usize = 1 << 13;
 /// The mutant that is enabled in this process; 0 means none. Tests set it through an environment
 /// variable.
 static ON: LazyLock<AtomicU32> = LazyLock::new(|| {
+    #[allow(clippy::disallowed_methods, reason = "only in test builds, and read once")]
     let named = std::env::var("UNTORN_MUTANT").ok().and_then(|number| number.parse().ok());
     AtomicU32::new(named.unwrap_or_default())
 });

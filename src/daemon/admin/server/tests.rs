@@ -3,7 +3,7 @@ use crate::admin::client::{AdminClient, ClientError};
 use crate::admin::explain::{self, Explanation};
 use crate::admin::scan::{Scan, ScanRow};
 use crate::admin::verify::{self, VerifyError};
-use crate::admin::{RecopyError, sample_status};
+use crate::admin::{RecopyError, sample_status, status};
 use crate::limits::SCANS_MAX;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
