@@ -101,7 +101,7 @@ impl Authenticator {
             .map_err(|error| error.to_string())
             .flatten();
         let users = users.inspect_err(|error| {
-            tracing::warn!(error, "console.users_file cannot be used; no password fits")
+            tracing::warn!(error, "could not read console.users_file; rejecting all passwords")
         });
         users.unwrap_or_default().remove(user).unwrap_or_else(|| Verifier {
             iterations: SCRAM_ITERATIONS,
@@ -154,7 +154,7 @@ impl Authenticator {
 }
 
 fn no_role_error(peer: &Peer) -> SqlError {
-    SqlError::new("28000", format!("{peer} has no role here"))
+    SqlError::new("28000", format!("{peer} has not been granted a role"))
         .with_hint("Grant one in [[console.access]].")
 }
 

@@ -40,9 +40,13 @@ impl Engine for BasicEngine {
         let (fields, source) = select(statement, &**context).map_err(|_| {
             SqlError::new(
                 "0A000",
-                "this untorn was built without the feature `sql`, which this statement needs",
+                "this statement requires the feature `sql`, which this build of untorn does not \
+                 include",
             )
-            .with_hint("Use SHOW or SUBSCRIBE, or build with --features sql. The image has it.")
+            .with_hint(
+                "Use SHOW or SUBSCRIBE, or build with --features sql. The container image \
+                 includes it.",
+            )
         })?;
         let description =
             Description { access: Access::Constant, parameters: Vec::new(), fields: Some(fields) };

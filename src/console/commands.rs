@@ -100,9 +100,9 @@ impl Command {
 fn retry_summary(Retried { tablets, streams, copies }: Retried) -> String {
     let names = [tablets, streams, copies].concat();
     if names.is_empty() {
-        "nothing waits to be tried again".into()
+        "nothing to retry".into()
     } else {
-        format!("tried again: {}", names.join(", "))
+        format!("retrying: {}", names.join(", "))
     }
 }
 
@@ -111,9 +111,9 @@ fn skip_summary(Skipped { transaction, dependents, left_out, was_visible }: Skip
         return format!("accepted: {}", transaction.source_id);
     }
     let dependents =
-        dependents.iter().map(|later| format!("{} wrote its rows later", later.transaction));
-    let left_out = left_out.iter().map(|part| format!("left out at {part}"));
-    let parts = [format!("{} is given up", transaction.transaction)]
+        dependents.iter().map(|later| format!("{} later wrote the same rows", later.transaction));
+    let left_out = left_out.iter().map(|part| format!("omitted at {part}"));
+    let parts = [format!("skipped {}", transaction.transaction)]
         .into_iter()
         .chain(left_out)
         .chain(dependents);
@@ -124,8 +124,8 @@ fn trim_summary(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed)
     let by =
         if pinned_by.is_empty() { String::new() } else { format!(" by {}", pinned_by.join(", ")) };
     format!(
-        "collected {versions} versions, {bytes} bytes; {recent} recent ones stay, and {pinned} \
-         are pinned{by}"
+        "collected {versions} versions, {bytes} bytes; kept {recent} recent versions and {pinned} \
+         pinned{by}"
     )
 }
 
@@ -136,5 +136,5 @@ async fn recopy(daemon: &Daemon, server: Option<&str>, table: Option<&str>) -> R
     })?;
     let copies: Vec<_> =
         copies.iter().map(|(server, table)| format!("{table} of {server}")).collect();
-    Ok(format!("to be copied again: {}", copies.join(", ")))
+    Ok(format!("scheduled for recopy: {}", copies.join(", ")))
 }

@@ -21,7 +21,7 @@ impl SqlError {
     /// Returns the error for a prepared statement whose result columns have changed.
     #[must_use]
     pub fn stale() -> Self {
-        Self::new("0A000", STALE).with_hint("Prepare it again.")
+        Self::new("0A000", STALE).with_hint("Prepare the statement again.")
     }
 
     /// Returns the PostgreSQL routine that raises this error, if drivers depend on it: asyncpg and

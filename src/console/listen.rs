@@ -56,7 +56,7 @@ impl Console {
                         connections.spawn(serve(Arc::clone(self), tcp, address));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "a connection to the console could not be accepted");
+                        tracing::warn!(%error, "could not accept a console connection");
                         sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                     }
                 },

@@ -33,7 +33,8 @@ impl Registry {
             let message = format!(
                 "too many clients already: the console has {CONSOLE_SESSIONS_MAX} sessions"
             );
-            return Err(SqlError::new("53300", message).with_hint("Close some, or use a pool."));
+            return Err(SqlError::new("53300", message)
+                .with_hint("Close unused sessions, or use a connection pool."));
         }
         let mut pid = sessions.last_pid % i32::MAX + 1;
         while sessions.by_pid.contains_key(&pid) {

@@ -219,7 +219,7 @@ impl ReplicaTransaction {
                 return Err(SqlError::new(
                     "40001",
                     format!(
-                        "the columns of {} have changed just now; run the statement again",
+                        "the columns of {} were changed concurrently; run the statement again",
                         found.name()
                     ),
                 ));
@@ -338,7 +338,7 @@ impl Transaction for ReplicaTransaction {
         let changes = local_changes(table.writable()?, changes)?;
         let is_replaced = self.is_replaced.lock().await;
         if *is_replaced {
-            return Err(SqlError::new("57014", "the statement was cancelled"));
+            return Err(SqlError::new("57014", "the statement was canceled"));
         }
         self.has_written.fetch_or(!changes.is_empty(), Relaxed);
         Ok(self.transaction.write(&table, &changes).await?)
@@ -365,7 +365,7 @@ impl Transaction for ReplicaTransaction {
         }
         let id = self.transaction.id().await?;
         self.transaction.commit().await.map(drop).map_err(|error| SqlError {
-            detail: Some(format!("The transaction's id is {id}.")),
+            detail: Some(format!("The transaction ID is {id}.")),
             ..error.into()
         })
     }

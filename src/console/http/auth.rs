@@ -45,7 +45,10 @@ impl Caller {
                 .is_some_and(|((_, from), host)| from.eq_ignore_ascii_case(host))
         };
         if !header_text(headers, header::ORIGIN).is_none_or(is_same_origin) {
-            return Err(SqlError::new("42501", "pages of other origins may not use the console"));
+            return Err(SqlError::new(
+                "42501",
+                "cross-origin requests to the console are not allowed",
+            ));
         }
         let is_localhost = |host: &str| {
             host.parse::<Authority>()
@@ -57,9 +60,9 @@ impl Caller {
         {
             return Err(SqlError::new(
                 "42501",
-                "a console without passwords or certificates answers only as localhost",
+                "a console without passwords or certificates accepts only requests for localhost",
             )
-            .with_hint("Call it as localhost or 127.0.0.1, or set console.users_file."));
+            .with_hint("Use the host name localhost or 127.0.0.1, or set console.users_file."));
         }
         Ok(())
     }
@@ -71,7 +74,10 @@ impl Caller {
                 (authenticator.check_password(&self.peer, &user, password).await?, user)
             }
             (true, None) => {
-                return Err(SqlError::new("28P01", "the console needs a user and a password"));
+                return Err(SqlError::new(
+                    "28P01",
+                    "the console requires a user name and password",
+                ));
             }
             (false, credentials) => {
                 let certificate_name =

@@ -27,16 +27,18 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
     let login = caller.log_in(auth::credentials(&headers)).await?;
     let body = timeout(CONSOLE_STALL_TIMEOUT, to_bytes(body, CONSOLE_MESSAGE_BYTES_MAX))
         .await
-        .map_err(|_| malformed("its body does not end"))?;
+        .map_err(|_| malformed("timed out reading the body"))?;
     let too_long = |_| {
         SqlError::new(
             "54000",
-            format!("a request is cut off, or longer than {CONSOLE_MESSAGE_BYTES_MAX} bytes"),
+            format!(
+                "request is incomplete or exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes"
+            ),
         )
     };
     let request = Request::parse(&body.map_err(too_long)?)?;
     if !request.has_statements() {
-        return Err(malformed("there is no query"));
+        return Err(malformed("\"query\" or \"queries\" is missing"));
     }
     let (mut session, warnings) = Session::open(&caller.console, login, &request.settings())?;
     warnings.into_iter().next().map_or(Ok(()), Err)?;
@@ -52,7 +54,7 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
         let _ = sender.send(format!("{{\"results\":[{}]}}\n", results.finished));
     });
     response.await.map_err(|_| {
-        SqlError::new("XX000", "the request ended without an answer; see the daemon's log")
+        SqlError::new("XX000", "the request ended without a response; see the daemon's log")
     })
 }
 
@@ -116,7 +118,9 @@ impl Client for Results {
         if !self.is_full() {
             return Ok(());
         }
-        let message = format!("the answer is longer than {} MiB", CONSOLE_RESPONSE_BYTES_MAX >> 20);
-        Err(SqlError::new("54000", message).with_hint("Ask for less, or use /ws, which streams."))
+        let message =
+            format!("response exceeds the limit of {} MiB", CONSOLE_RESPONSE_BYTES_MAX >> 20);
+        Err(SqlError::new("54000", message)
+            .with_hint("Select fewer rows, or stream them with /ws."))
     }
 }

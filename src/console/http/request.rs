@@ -37,7 +37,7 @@ impl Request {
     pub fn parse(bytes: &[u8]) -> Result<Self> {
         let request: Self = serde_json::from_slice(bytes).map_err(malformed)?;
         if request.query.is_some() && request.queries.is_some() {
-            return Err(malformed("there are both query and queries"));
+            return Err(malformed("cannot specify both \"query\" and \"queries\""));
         }
         let texts =
             request.query.iter().chain(request.queries.iter().flatten().map(|query| &query.query));

@@ -68,7 +68,7 @@ async fn run_session(
 ) -> Result {
     let first = timeout(CONSOLE_LOGIN_TIMEOUT, input.next())
         .await
-        .map_err(|_| malformed("no first message has come"))?;
+        .map_err(|_| malformed("timed out waiting for the first message"))?;
     let Some(first) = first.transpose()? else { return Ok(()) };
     let credentials = first
         .user
@@ -138,10 +138,12 @@ impl Input {
             return Some(match self.next().await? {
                 // The statement to cancel has already finished.
                 Ok(request) if request.cancel => continue,
-                Ok(request) if request.has_startup_fields() => {
-                    Err(malformed("only the first message has user, password and options"))
+                Ok(request) if request.has_startup_fields() => Err(malformed(
+                    "user, password and options are allowed only in the first message",
+                )),
+                Ok(request) if !request.has_statements() => {
+                    Err(malformed("\"query\" or \"queries\" is missing"))
                 }
-                Ok(request) if !request.has_statements() => Err(malformed("there is no query")),
                 request => request,
             });
         }
@@ -232,7 +234,7 @@ impl Client for Output {
                 Ok(Ok(()))
             );
         if self.is_broken {
-            Err(SqlError::new("08006", "the client is gone, or takes no answers"))
+            Err(SqlError::new("08006", "could not send data to client"))
         } else {
             Ok(())
         }

@@ -210,7 +210,10 @@ fn analyze_prepared(statement: Statement, prepared: Arc<dyn Prepared>) -> Analys
 /// Analyzes `DECLARE` or `COPY`, which affect the transaction as their inner query does.
 fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
     if inner.fields.is_none() {
-        return Err(SqlError::new("0A000", "DECLARE and COPY need a statement that returns rows"));
+        return Err(SqlError::new(
+            "0A000",
+            "DECLARE and COPY require a statement that returns rows",
+        ));
     }
     let (kind, parameters) = (inner.kind, inner.parameters.clone());
     Ok(Analysis { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })

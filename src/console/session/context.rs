@@ -116,7 +116,7 @@ impl Shared {
         }
         let (user, role_name) = (&self.login.user, role.map_or("no role", Role::as_str));
         let message = format!(
-            "permission denied: {user} has {role_name} here, and {action} needs {}",
+            "permission denied: {action} requires the role {}, but {user} has {role_name}",
             needed.as_str()
         );
         Err(SqlError::new("42501", message).with_hint("Grant it in [[console.access]]."))

@@ -163,7 +163,7 @@ impl Session {
 
 fn check_protocol(client: &dyn Client) -> Result {
     if client.protocol() != Protocol::Postgres {
-        return Err(SqlError::new("0A000", "COPY is unsupported via this API")
+        return Err(SqlError::new("0A000", "COPY is not supported over HTTP or WebSocket")
             .with_hint("Use SELECT or INSERT."));
     }
     Ok(())

@@ -25,7 +25,7 @@ impl Session {
                 "25P01",
                 "DECLARE CURSOR can only be used in transaction blocks",
             )
-            .with_hint("BEGIN first."));
+            .with_hint("Run BEGIN first."));
         }
         let progress = Progress::Open(self.open_rows(inner, parameters, client).await?);
         let cursor = Portal {
@@ -63,7 +63,7 @@ impl Session {
         };
         if fetch.count == 0 && rows.is_on_row && !fetch.is_move {
             return Err(SqlError::new("55000", "cursor can only scan forward")
-                .with_hint("FETCH 0 asks for a row again."));
+                .with_hint("FETCH 0 would fetch the current row again."));
         }
         let encoder = self.row_encoder(fields, formats)?;
         if demand.with_fields && !fetch.is_move {

@@ -121,7 +121,8 @@ pub(super) fn to_text_format(
     if values.len() != types.len() || !formats.is_valid_for(values.len()) {
         let (given, needed) = (values.len(), types.len());
         let message = format!(
-            "{given} parameters in {} formats are supplied, but the statement requires {needed}",
+            "received {given} parameters in {} formats, but the statement requires {needed} \
+             parameters",
             formats.0.len().max(1)
         );
         return Err(SqlError::new("08P01", message));
@@ -146,7 +147,7 @@ pub(super) fn to_text_format(
             return Err(SqlError::new(
                 "54000",
                 format!(
-                    "the parameters are more than {} MiB of text",
+                    "parameters exceed the limit of {} MiB of text",
                     CONSOLE_RETAINED_BYTES_MAX >> 20
                 ),
             ));

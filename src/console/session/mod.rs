@@ -132,7 +132,7 @@ impl Session {
         async move {
             tokio::select! {
                 () = interrupt::until(deadline) => SqlError::new(code, format!("terminating connection due to {kind} timeout"))
-                    .with_hint(format!("The setting {setting} says how long is waited.")),
+                    .with_hint(format!("The timeout is set by {setting}.")),
                 () = stopping.cancelled() => interrupt::shutdown_error(),
             }
         }

@@ -49,14 +49,15 @@ impl Portal {
         if arguments.len() != inner.parameters.len() {
             let (given, needed) = (arguments.len(), inner.parameters.len());
             let message = format!(
-                "prepared statement \"{name}\" takes {needed} parameters, and {given} are given"
+                "wrong number of parameters for prepared statement \"{name}\": expected {needed}, \
+                 found {given}"
             );
             return Err(SqlError::new("42601", message));
         }
         if matches!(inner.statement, Statement::Execute { .. }) {
             return Err(SqlError::new(
                 "0A000",
-                format!("prepared statement \"{name}\" is an EXECUTE itself"),
+                format!("prepared statement \"{name}\" is itself an EXECUTE"),
             ));
         }
         Self::new(Arc::clone(inner), analysis::arguments(arguments), formats)
@@ -138,9 +139,8 @@ fn check_capacity(
         return Ok(());
     }
     let message = format!(
-        "a session keeps at most {max_count} {what}, of {} MiB together",
+        "session exceeds the limit of {max_count} {what} or {} MiB in total",
         CONSOLE_RETAINED_BYTES_MAX >> 20
     );
-    Err(SqlError::new("54000", message)
-        .with_hint("Drop those that are no longer used: DEALLOCATE, CLOSE."))
+    Err(SqlError::new("54000", message).with_hint("Release unused ones with DEALLOCATE or CLOSE."))
 }

@@ -54,7 +54,10 @@ impl Session {
             return self.fetch(fetch, remaining, &portal.formats, demand, client).await;
         }
         let Progress::Open(rows) = &mut portal.progress else {
-            return Err(SqlError::new("55000", "this portal has run, and cannot be run again"));
+            return Err(SqlError::new(
+                "55000",
+                "portal has already completed and cannot be run again",
+            ));
         };
         let encoder = self.row_encoder(fields.as_deref().unwrap_or_default(), &portal.formats)?;
         if let (Some(fields), true) = (&fields, demand.with_fields) {
@@ -95,7 +98,7 @@ impl Session {
             && client.protocol() == Protocol::Http
             && analysis.fields.is_some()
         {
-            return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API")
+            return Err(SqlError::new("0A000", "SUBSCRIBE is not supported by POST /sql")
                 .with_hint("Use /ws."));
         }
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
@@ -295,7 +298,7 @@ impl Session {
             (Statement::Show(name), _) => {
                 Rows::from_vec(self.show_settings(name.as_deref())?, "SHOW")
             }
-            _ => return Err(SqlError::new("XX000", "this statement has no rows")),
+            _ => return Err(SqlError::new("XX000", "statement does not return rows")),
         })
     }
 

@@ -49,9 +49,10 @@ impl Session {
         } else if analysis.kind == Kind::Write
             && self.shared.lock_settings().get("transaction_isolation").ends_with("serializable")
         {
-            return Err(SqlError::new("0A000", "a serializable transaction can only read")
+            return Err(SqlError::new("0A000", "cannot write in a serializable transaction")
                 .with_hint(
-                    "Writes have snapshot isolation: BEGIN ISOLATION LEVEL REPEATABLE READ.",
+                    "Writes support only snapshot isolation. Use BEGIN ISOLATION LEVEL REPEATABLE \
+                     READ.",
                 ));
         }
         permitted

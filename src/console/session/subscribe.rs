@@ -34,7 +34,7 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
         let schema =
             table_name.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
         SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", table_name.name))
-            .with_hint("SHOW TABLES lists what there is.")
+            .with_hint("SHOW TABLES lists the available tables.")
     })
 }
 

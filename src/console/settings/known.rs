@@ -138,7 +138,7 @@ impl Setting {
             ),
             Timeout => (
                 read::duration(text).map(read::format_duration),
-                "a time such as '30s', or 0 for none".into(),
+                "a duration such as '30s', or 0 for none".into(),
             ),
             OneOf(words) => (
                 words
@@ -156,7 +156,7 @@ impl Setting {
         };
         value.ok_or_else(|| {
             SqlError::new("22023", format!("invalid value for parameter \"{name}\": \"{text}\""))
-                .with_hint(format!("The console takes {expected}."))
+                .with_hint(format!("The console accepts {expected}."))
         })
     }
 }

@@ -115,7 +115,7 @@ impl Settings {
         if name.len() + value.map_or(0, str::len) > CONSOLE_SETTING_BYTES_MAX {
             return Err(SqlError::new(
                 "54000",
-                format!("a setting is longer than {CONSOLE_SETTING_BYTES_MAX} bytes"),
+                format!("setting exceeds the limit of {CONSOLE_SETTING_BYTES_MAX} bytes"),
             ));
         }
         let Some(setting) = known::find(name) else {
@@ -138,7 +138,7 @@ impl Settings {
         if count >= CONSOLE_SETTINGS_MAX && self.stored(&name).is_none() {
             return Err(SqlError::new(
                 "54000",
-                format!("a session has at most {CONSOLE_SETTINGS_MAX} settings"),
+                format!("session exceeds the limit of {CONSOLE_SETTINGS_MAX} settings"),
             ));
         }
         let value =
@@ -240,7 +240,7 @@ impl Settings {
 #[must_use]
 pub fn unknown(name: &str) -> SqlError {
     SqlError::new("42704", format!("unrecognized configuration parameter \"{name}\""))
-        .with_hint("SHOW ALL lists them.")
+        .with_hint("SHOW ALL lists the available parameters.")
 }
 
 #[cfg(test)]

@@ -126,9 +126,9 @@ async fn create(
     if name.qualifier().is_some_and(|named| named != schema) {
         return Err(SqlError::new(
             "42501",
-            format!("cannot create \"{name}\": tables of one's own stand in \"{schema}\""),
+            format!("cannot create \"{name}\": local tables must be in schema \"{schema}\""),
         )
-        .with_hint("Leave the schema out."));
+        .with_hint("Omit the schema name."));
     }
     if name.last() == SEQUENCES {
         return fail("42939", format!("the name \"{SEQUENCES}\" is reserved"));
@@ -144,7 +144,10 @@ async fn create(
     }
     let shadowing = catalog::find(context, name).ok().filter(|found| found.schema() != schema);
     let notice = |found: Origin| {
-        format!("\"{name}\" means the table in {}; write {schema}.{name} for yours", found.schema())
+        format!(
+            "\"{name}\" refers to the table in schema {}; use {schema}.{name} for the new table",
+            found.schema()
+        )
     };
     Ok(shadowing.map(|found| ("00000", notice(found))).into_iter().collect())
 }
@@ -164,7 +167,7 @@ async fn drop_all(
             Ok(_) => {
                 return fail(
                     "42809",
-                    format!("\"{name}\" shows the daemon's state, and cannot be dropped"),
+                    format!("cannot drop \"{name}\" because it is a system relation"),
                 );
             }
             Err(error) if error.code != "42P01" => return Err(error),

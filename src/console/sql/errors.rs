@@ -13,7 +13,7 @@ pub fn fail<T>(code: &'static str, message: impl Into<String>) -> Result<T> {
 /// identical results.
 pub fn unsupported_error(what: impl Display) -> SqlError {
     SqlError::new("0A000", format!("the console does not support {what}"))
-        .with_hint("docs/sql.md lists what it does.")
+        .with_hint("See docs/sql.md for the supported features.")
 }
 
 pub fn unsupported<T>(what: impl Display) -> Result<T> {
@@ -21,7 +21,7 @@ pub fn unsupported<T>(what: impl Display) -> Result<T> {
 }
 
 pub fn too_complex<T>() -> Result<T> {
-    Err(SqlError::new(TOO_COMPLEX, "the statement is too long, or nested too deeply")
+    Err(SqlError::new(TOO_COMPLEX, "statement is too long or nested too deeply")
         .with_hint("Split it into several statements."))
 }
 

@@ -52,7 +52,7 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
     let mut bytes = 0;
     let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
         _ if bytes > SQL_VALUE_BYTES_MAX => {
-            fail("54000", format!("the parameters have more than {SQL_VALUE_BYTES_MAX} bytes"))
+            fail("54000", format!("parameters exceed the limit of {SQL_VALUE_BYTES_MAX} bytes"))
         }
         Some(text) if text.contains(&0) => {
             fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00")
@@ -163,7 +163,7 @@ impl Invocation {
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env.value(time)?.text().parse().map_err(|hint| {
-                    SqlError::new("22007", "AS OF names no time").with_hint(hint)
+                    SqlError::new("22007", "invalid time in AS OF").with_hint(hint)
                 })?;
                 Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }
@@ -177,8 +177,10 @@ impl Invocation {
 
     fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>)> {
         let (env, compiled) = self.begin(worker)?;
-        let change =
-            compiled.change.as_ref().ok_or_else(|| internal("a query is run as a write"))?;
+        let change = compiled
+            .change
+            .as_ref()
+            .ok_or_else(|| internal("attempted to run a query as a write"))?;
         run::write(&env, &compiled.plan, change, &compiled.outputs)
     }
 
@@ -198,8 +200,8 @@ impl Invocation {
             Some(Err(error)) if is_folded => return Err(error),
             Some(first) => first,
         };
-        let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, leash)| {
-            Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, leash))))
+        let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, guard)| {
+            Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, guard))))
         });
         Ok(QueryResult {
             rows: futures::stream::iter([first]).chain(rest).boxed(),

@@ -95,9 +95,8 @@ impl Sequence {
             let before = row.map_or(Some(0), |row| {
                 std::str::from_utf8(row.get(2)?.as_ref()?).ok()?.parse().ok()
             });
-            let before = before.ok_or_else(|| {
-                internal(format_args!("{SEQUENCES} is not as the console made it"))
-            })?;
+            let before = before
+                .ok_or_else(|| internal(format_args!("{SEQUENCES} contains an invalid row")))?;
             let after = change(before);
             let change = match after {
                 Some(after) => Some(Change::Put(
@@ -137,7 +136,7 @@ async fn reservations(database: &dyn Database) -> Result<Arc<Table>> {
             _ => {}
         }
     }
-    find().ok_or_else(|| internal(format_args!("{SEQUENCES} was dropped just now")))
+    find().ok_or_else(|| internal(format_args!("{SEQUENCES} was dropped concurrently")))
 }
 
 /// The range that is reserved for this process: the values greater than `issued`, up to `last`.

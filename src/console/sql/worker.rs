@@ -47,12 +47,14 @@ fn builder() -> thread::Builder {
 }
 
 fn no_thread(reason: impl std::fmt::Display) -> SqlError {
-    SqlError::new("53000", format!("no thread for this statement: {reason}"))
-        .with_hint("Try again when others are done, or close portals that are left open.")
+    SqlError::new("53000", format!("could not start a thread for the statement: {reason}"))
+        .with_hint(
+            "Retry when other statements have finished, or close unused cursors and portals.",
+        )
 }
 
 pub fn ended_early() -> SqlError {
-    internal("its thread ended early")
+    internal("the worker thread exited unexpectedly")
 }
 
 /// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that cannot
@@ -70,8 +72,9 @@ impl Workers {
 
     pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<CancelGuard> {
         let permit = self.0.clone().try_acquire_owned();
-        let permit =
-            permit.map_err(|_| no_thread(format_args!("{SQL_THREADS_MAX} are running")))?;
+        let permit = permit.map_err(|_| {
+            no_thread(format_args!("{SQL_THREADS_MAX} statements are already running"))
+        })?;
         let throttle = Mutex::new(Throttle {
             next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS),
             times: None,
@@ -116,7 +119,7 @@ impl Wake for Unparker {
 impl Worker {
     fn check(&self) -> Result {
         if self.is_canceled.load(Ordering::Acquire) {
-            fail("57014", "the statement was cancelled")
+            fail("57014", "the statement was canceled")
         } else {
             Ok(())
         }

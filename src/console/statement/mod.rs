@@ -224,13 +224,14 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
 
 fn check_limits(bytes: usize, earlier: usize) -> Result {
     if bytes > CONSOLE_STATEMENT_BYTES_MAX {
-        let message = format!("a statement is longer than {CONSOLE_STATEMENT_BYTES_MAX} bytes");
+        let message = format!("statement exceeds the limit of {CONSOLE_STATEMENT_BYTES_MAX} bytes");
         return Err(SqlError::new("54000", message)
-            .with_hint("Send large values as parameters, and many rows in parts."));
+            .with_hint("Send large values as parameters, and many rows in batches."));
     }
     if earlier >= CONSOLE_STATEMENTS_MAX {
-        let message = format!("a string has more than {CONSOLE_STATEMENTS_MAX} statements");
-        return Err(SqlError::new("54000", message).with_hint("Send it in parts."));
+        let message =
+            format!("query string exceeds the limit of {CONSOLE_STATEMENTS_MAX} statements");
+        return Err(SqlError::new("54000", message).with_hint("Split it into smaller messages."));
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ pub fn skip(parser: &mut Parser<'_>) -> Result<Statement> {
 fn transaction(parser: &mut Parser<'_>) -> Result<String> {
     parser
         .take(&[Class::Text])
-        .map_err(|error| error.with_hint("Write the transaction's id in quotes: 'order-4711'."))
+        .map_err(|error| error.with_hint("Specify the transaction ID in quotes: 'order-4711'."))
 }
 
 pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -31,7 +31,7 @@ pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
             _ => {
                 return Err(parser
                     .unexpected()
-                    .with_hint("Write RECOPY SERVER 'name', RECOPY TABLE name, or both."));
+                    .with_hint("Use RECOPY SERVER 'name', RECOPY TABLE name, or both."));
             }
         }
     }

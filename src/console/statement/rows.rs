@@ -10,7 +10,7 @@ use crate::error::{Result, SqlError};
 use crate::settings::read;
 use untorn_pg_client::quote;
 
-const FORWARD: &str = "A cursor goes forward, within its transaction, in text.";
+const FORWARD: &str = "Cursors are forward-only, return text, and end with their transaction.";
 
 pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
     let name = parser.name()?;
@@ -27,7 +27,7 @@ pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
 pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     let others = ["prior", "first", "last", "absolute", "relative", "backward", "-"];
     if parser.remaining() > 1 && parser.eat_any(&others).is_some() {
-        return Err(unsupported("this direction", FORWARD));
+        return Err(unsupported("this fetch direction", FORWARD));
     }
     if parser.remaining() > 1 {
         parser.eat_any(&["forward", "next"]);
@@ -35,7 +35,7 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     let count = match parser.take(&[Class::Number]) {
         Ok(number) => number
             .parse()
-            .map_err(|_| SqlError::new("42601", format!("{number} is no count of rows")))?,
+            .map_err(|_| SqlError::new("42601", format!("invalid row count: {number}")))?,
         Err(_) if parser.eat("all") => u64::MAX,
         Err(_) => 1,
     };
@@ -57,7 +57,7 @@ pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
     const USAGE: &str = "SUBSCRIBE [TO] table [WITH (SNAPSHOT = false, PROGRESS)]";
     parser.eat("to");
     if parser.is_at("(") {
-        return Err(unsupported("SUBSCRIBE to a query", &format!("Write {USAGE}.")));
+        return Err(unsupported("SUBSCRIBE to a query", &format!("Use {USAGE}.")));
     }
     let mut subscribe =
         Subscribe { table: parser.table_name()?, with_rows: true, with_progress: false };
@@ -71,7 +71,7 @@ pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
     match parser.eat_any(&["as of", "up to", "envelope", "within timestamp"]) {
         Some(words) => Err(unsupported(
             &format!("SUBSCRIBE with {}", words.to_uppercase()),
-            &format!("Write {USAGE}."),
+            &format!("Use {USAGE}."),
         )),
         None => Ok(Statement::Subscribe(subscribe)),
     }
@@ -86,7 +86,7 @@ fn options(parser: &mut Parser<'_>) -> Result<Vec<(String, String)>> {
 
 fn bad_option(name: &str, value: &str, usage: &str) -> SqlError {
     SqlError::new("22023", format!("invalid option {name} = {value:?}"))
-        .with_hint(format!("Write {usage}."))
+        .with_hint(format!("Use {usage}."))
 }
 
 pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -104,7 +104,7 @@ pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
     }
     Err(match parser.eat_any(&["from", "to"]) {
         Some(_) => unsupported(
-            "COPY with a file of the server's",
+            "COPY to or from a file on the server",
             "Use STDIN or STDOUT, or psql's \\copy.",
         ),
         None => parser.unexpected(),
@@ -151,7 +151,7 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
             name != "format" && (name != "header" || read::flag(value) != Some(false))
         });
         return other.map_or(Ok(CopyFormat::Binary), |(name, value)| {
-            Err(bad_option(name, value, "FORMAT binary alone"))
+            Err(bad_option(name, value, "FORMAT binary without other options"))
         });
     }
     let (mut has_header, mut delimiter, mut null) =
@@ -171,8 +171,8 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
             ("escape", [byte], _) if is_csv && !b"\r\n".contains(byte) => escape = Some(*byte),
             ("delimiter" | "quote" | "escape", [] | [_, _, ..], _) => {
                 return Err(unsupported(
-                    &format!("a COPY {name} that is not one byte"),
-                    "Choose one ASCII character.",
+                    &format!("a COPY {name} that is not a single byte"),
+                    "Use a single ASCII character.",
                 ));
             }
             ("encoding", ..) if ["utf8", "utf-8"].contains(&&*value.to_ascii_lowercase()) => {}
@@ -180,20 +180,24 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
                 return Err(bad_option(
                     name,
                     value,
-                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL, and for \
-                     csv QUOTE, ESCAPE",
+                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL and, for \
+                     csv, QUOTE and ESCAPE",
                 ));
             }
         }
     }
     if null.bytes().any(|byte| byte == delimiter || b"\r\n".contains(&byte)) {
-        return Err(bad_option("null", null, "a NULL without the delimiter or the end of a line"));
+        return Err(bad_option(
+            "null",
+            null,
+            "a NULL string that contains neither the delimiter nor a newline",
+        ));
     }
     if is_csv && (quote == delimiter || null.as_bytes().contains(&quote)) {
         return Err(bad_option(
             "quote",
             &char::from(quote).to_string(),
-            "a quote that is not in the delimiter or NULL",
+            "a quote character that appears in neither the delimiter nor the NULL string",
         ));
     }
     let csv = is_csv.then_some(Quoting { quote, escape: escape.unwrap_or(quote) });

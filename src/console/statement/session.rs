@@ -201,7 +201,7 @@ pub fn execute(parser: &mut Parser<'_>) -> Result<Statement> {
             .peek()
             .is_some_and(|token| matches!(token.class, Class::Word | Class::Quoted)) =>
         {
-            Err(unsupported("an expression as an argument of EXECUTE", "Write a constant."))
+            Err(unsupported("an expression as an argument of EXECUTE", "Use a constant."))
         }
         None => parser.value().map(Some),
     };

@@ -85,7 +85,7 @@ pub fn supported_type(oid: u32) -> Result<Type> {
     let ty = Type::from_oid(oid);
     let name = ty.as_ref().map_or_else(|| oid.to_string(), |of| of.name().to_owned());
     ty.filter(|of| codec(types::element(of).unwrap_or(of)).is_some()).ok_or_else(|| {
-        SqlError::new("0A000", format!("the type {name} has no binary format here"))
+        SqlError::new("0A000", format!("binary format is not supported for type {name}"))
             .with_hint("Use the text format, or cast the value to text.")
     })
 }
@@ -100,7 +100,7 @@ pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
         None => codec(ty).and_then(|(write, _)| write(text)),
     };
     bytes.ok_or_else(|| {
-        SqlError::new("22P02", format!("a value is not of its column's type, {}", ty.name()))
+        SqlError::new("22P02", format!("invalid value in a column of type {}", ty.name()))
     })
 }
 

@@ -73,13 +73,13 @@ impl<'a> CopyReader<'a> {
             }
             None if self.has_end_marker => Ok(None),
             None if self.is_eof && !self.buffer.is_empty() => {
-                Err(self.malformed(1, "the data ends within a row"))
+                Err(self.malformed(1, "unexpected end of data within a row"))
             }
             None if self.buffer.len() > CONSOLE_MESSAGE_BYTES_MAX => Err(self.malformed(
                 1,
                 &format!(
-                    "a row has more than {CONSOLE_MESSAGE_BYTES_MAX} bytes, or a quote is not \
-                     closed"
+                    "row exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes or has an \
+                     unterminated quote"
                 ),
             )),
             row => Ok(row),
@@ -87,7 +87,7 @@ impl<'a> CopyReader<'a> {
     }
 
     fn malformed(&self, ahead: usize, what: &str) -> SqlError {
-        SqlError::new("22P04", format!("{what}, in line {} of the COPY", self.lines + ahead))
+        SqlError::new("22P04", format!("{what} at line {} of the COPY data", self.lines + ahead))
     }
 
     fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
@@ -120,8 +120,7 @@ impl<'a> CopyReader<'a> {
         {
             return Err(self.malformed(
                 1,
-                "a carriage return or newline that is not quoted, and not the one that ends \
-                     the lines",
+                "unquoted carriage return or newline that differs from the first line's ending",
             ));
         }
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {

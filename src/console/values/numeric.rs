@@ -49,7 +49,7 @@ pub fn to_text(bytes: &[u8]) -> Option<String> {
     };
     let integer: String = (0..=weight).map(four).collect();
     let integer =
-        Some(integer.trim_start_matches('0')).filter(|whole| !whole.is_empty()).unwrap_or("0");
+        Some(integer.trim_start_matches('0')).filter(|digits| !digits.is_empty()).unwrap_or("0");
     let fraction: String =
         (1..=i32::from(scale.div_ceil(4))).map(|after| four(weight + after)).collect();
     let text =

@@ -60,11 +60,11 @@ pub const TABLETS: Columns = &[
 
 pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
     let applier = daemon.applier()?;
-    let holds = applier.apply_failures();
+    let failures = applier.apply_failures();
     let rows = applier.tablet_stats().await.into_iter().map(|(name, stats)| {
-        let hold = holds.iter().find(|hold| hold.tablet == name);
-        let state = match (hold, &stats) {
-            (Some(hold), _) if hold.stopped => "stopped",
+        let failure = failures.iter().find(|failure| failure.tablet == name);
+        let state = match (failure, &stats) {
+            (Some(failure), _) if failure.stopped => "stopped",
             (Some(_), _) => "waiting",
             (None, None) => "silent",
             (None, Some(_)) => "running",
@@ -73,7 +73,7 @@ pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
             [stats.provisional_records, stats.provisional_bytes, stats.disk_bytes].map(cell)
         });
         [
-            [cell(name), cell(state), hold.and_then(|hold| cell(&hold.cause))],
+            [cell(name), cell(state), failure.and_then(|failure| cell(&failure.cause))],
             numbers.unwrap_or_default(),
         ]
         .concat()

@@ -34,8 +34,9 @@ pub async fn explain(daemon: &Daemon, id: &str) -> Result<Vec<Values>> {
     daemon.require_leader()?;
     let found = daemon.inspect.explain(id).await;
     if found.is_empty() {
-        return Err(SqlError::new("42704", format!("no transaction {id}")).with_hint(
-            "Write untorn's id, the source's, or stream:xid. One that is over is soon forgotten.",
+        return Err(SqlError::new("42704", format!("transaction {id} does not exist")).with_hint(
+            "Specify untorn's ID, the source's ID, or stream:xid. Finished transactions are kept \
+             only briefly.",
         ));
     }
     Ok(found.into_iter().map(row).collect())

@@ -76,9 +76,9 @@ impl<R: AsyncRead + Unpin> Input<R> {
             self.skip(length + 1).await?;
             let error = SqlError::new(
                 "54000",
-                format!("a message of {length} bytes is longer than {max_bytes}"),
+                format!("message of {length} bytes exceeds the limit of {max_bytes} bytes"),
             );
-            return Ok(Some((kind, Err(error.with_hint("Send it in parts.")))));
+            return Ok(Some((kind, Err(error.with_hint("Split it into smaller messages.")))));
         }
         self.fill(length + 1).await?;
         Ok(Some((kind, decode(self.buffer.split_to(length + 1)))))
@@ -96,13 +96,11 @@ impl<R: AsyncRead + Unpin> Input<R> {
     async fn fill(&mut self, length: usize) -> Result {
         while self.buffer.len() < length {
             if self.is_closed {
-                return Err(protocol_violation(
-                    "unexpected end of the connection within a message",
-                ));
+                return Err(protocol_violation("unexpected EOF within a message"));
             }
             timeout(CONSOLE_STALL_TIMEOUT, self.read())
                 .await
-                .map_err(|_| protocol_violation("the rest of a message does not come"))?;
+                .map_err(|_| protocol_violation("timed out waiting for the rest of a message"))?;
         }
         Ok(())
     }

@@ -63,7 +63,7 @@ async fn serve_connection(
     let serving = async {
         let packet = packet?;
         if console.authenticator.has_tls() && !is_encrypted {
-            return Err(SqlError::new("28000", "the console needs TLS")
+            return Err(SqlError::new("28000", "the console requires TLS")
                 .with_hint("Connect with sslmode=verify-full."));
         }
         let session = timeout(
@@ -186,7 +186,7 @@ impl MessageLoop {
             }
             Message::Sync(_) => session.sync(output).await,
             Message::Flush(_) => {}
-            _ => return Err(protocol_violation("unexpected message: the session has begun")),
+            _ => return Err(protocol_violation("unexpected message after session startup")),
         }
         Ok(())
     }

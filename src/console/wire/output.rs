@@ -42,7 +42,7 @@ impl<W: Writer> Output<W> {
 
     pub fn put(&mut self, message: &impl Message) {
         if let Err(error) = message.encode(&mut self.buffer) {
-            tracing::warn!(%error, "an answer of the console does not fit into a message; its connection ends");
+            tracing::warn!(%error, "could not encode a console response; closing the connection");
             self.is_broken = true;
         }
     }
@@ -153,7 +153,7 @@ impl<W: Writer> Client for Output<W> {
         self.is_broken = self.is_broken
             || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
         if self.is_broken {
-            Err(SqlError::new("08006", "the client is gone, or takes no answers"))
+            Err(SqlError::new("08006", "could not send data to client"))
         } else {
             Ok(())
         }
@@ -166,7 +166,9 @@ impl<W: Writer> Client for Output<W> {
             drop(self.frame_requests.as_ref().map(|requests| requests.try_send(reply)));
             let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
             match next
-                .ok_or_else(|| SqlError::new("08006", "the rest of the COPY does not come"))?
+                .ok_or_else(|| {
+                    SqlError::new("08006", "could not receive the rest of the COPY data")
+                })?
                 .1?
             {
                 Sent::CopyData(data) => return Ok(Some(data.data)),

@@ -43,7 +43,7 @@ pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
     let length = io.read_u32().await.map_err(incomplete)?;
     if !(8..=CONSOLE_STARTUP_BYTES_MAX).contains(&(length as usize)) {
         return Err(protocol_violation("invalid length of startup packet")
-            .with_hint("This port speaks PostgreSQL's protocol."));
+            .with_hint("This port uses the PostgreSQL protocol."));
     }
     let mut packet = BytesMut::zeroed(length as usize);
     (&mut packet[..]).put_u32(length);
@@ -156,8 +156,7 @@ fn options(text: &str) -> Result<Vec<(String, String)>> {
             .or_else(|| word.strip_prefix("--"))
             .and_then(|rest| rest.split_once('='));
         let invalid = || {
-            SqlError::new("42601", format!("invalid option {word}"))
-                .with_hint("Write -c name=value.")
+            SqlError::new("42601", format!("invalid option {word}")).with_hint("Use -c name=value.")
         };
         assignment
             .map(|(name, value)| (name.replace('-', "_"), value.to_owned()))

@@ -18,9 +18,9 @@ pub enum Refusal {
 
 impl From<Refusal> for SqlError {
     fn from(refusal: Refusal) -> Self {
-        const MIX: &str = "SET transaction_rule = mixed lets a transaction read and write.";
-        const SUBSCRIBE: &str = "SUBSCRIBE in transactions must be the only read statement";
-        const SEPARATE: &str = "Give SUBSCRIBE a transaction of its own.";
+        const MIX: &str = "To read and write in one transaction, SET transaction_rule = mixed.";
+        const SUBSCRIBE: &str = "SUBSCRIBE must be the only query in its transaction";
+        const SEPARATE: &str = "Run SUBSCRIBE in a separate transaction.";
         let (code, message, hint) = match refusal {
             Refusal::Aborted => {
                 return Self::new(
@@ -30,26 +30,28 @@ impl From<Refusal> for SqlError {
                 );
             }
             Refusal::NotStarted => {
-                return Self::new("XX000", "a statement came outside of every transaction");
+                return Self::new("XX000", "statement received outside a transaction");
             }
             Refusal::InBlock => (
                 "25001",
                 "this statement cannot be run inside a transaction block",
-                "Send it by itself.",
+                "Send it as a separate query, without BEGIN.",
             ),
             Refusal::NoBlock => {
-                ("25P01", "savepoints can only be used in transaction blocks", "BEGIN first.")
+                ("25P01", "savepoints can only be used in transaction blocks", "Run BEGIN first.")
             }
-            Refusal::ReadOnly => {
-                ("25006", "transaction in read-only mode", "Begin one with BEGIN READ WRITE.")
-            }
+            Refusal::ReadOnly => (
+                "25006",
+                "transaction in read-only mode",
+                "Start the transaction with BEGIN READ WRITE.",
+            ),
             Refusal::ReadAfterWrite => ("25000", "transaction in write-only mode", MIX),
             Refusal::WriteAfterRead => ("25006", "transaction in read-only mode", MIX),
             Refusal::SingleStatement => (
                 "25000",
                 "this transaction can only execute a single statement",
-                "CREATE, DROP and the operators' commands run at COMMIT: give each a transaction \
-                 of its own.",
+                "CREATE, DROP and operator commands are deferred until COMMIT. Run each in a \
+                 separate transaction.",
             ),
             Refusal::SubscribeOnly => ("25000", SUBSCRIBE, SEPARATE),
             Refusal::SubscribeAfterRead => ("25006", SUBSCRIBE, SEPARATE),

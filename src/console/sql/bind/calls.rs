@@ -128,7 +128,7 @@ impl Binder<'_> {
             }
             _ if !is_plain => fail("42809", format!("{} is not an aggregate function", call.name)),
             (Body::Set(_), _) if self.collected.sets.len() > before.2 => {
-                unsupported("nested functions with several rows")
+                unsupported("nested set-returning functions")
             }
             (Body::Set(_), _) => self.set_in_list(resolved),
             _ => Ok(self.scalar(resolved)),
@@ -216,7 +216,11 @@ impl Binder<'_> {
         if call.is_within_group != matches!(kind, AggregateKind::Percentile { .. }) {
             return fail(
                 "42809",
-                format!("WITHIN GROUP is for percentiles, and they need it: {}", call.name),
+                format!(
+                    "invalid call of {}: WITHIN GROUP is required for percentiles and not allowed \
+                     otherwise",
+                    call.name
+                ),
             );
         }
         let mut order = self.scalar_only("an aggregate", |binder| binder.sort_keys(&call.order))?;
@@ -280,7 +284,7 @@ impl Binder<'_> {
     ) -> Result<Expr> {
         self.check_allowed("42P20", "window functions")?;
         if call.is_distinct || !call.order.is_empty() {
-            return unsupported("DISTINCT or ORDER BY among a window function's arguments");
+            return unsupported("DISTINCT or ORDER BY in a window function's arguments");
         }
         // Each window call adds an operator on top of the others, which deepens the plan.
         if self.collected.windows.len() > self.depth_left / 8 {

@@ -121,7 +121,7 @@ impl Binder<'_> {
         if let Term::Row(left) = value {
             let tests = items.iter().map(|item| match item {
                 Term::Row(right) => self.compare_rows("=", left, right),
-                _ => unsupported("comparing a row with what is none"),
+                _ => unsupported("comparing a row with a value that is not a row"),
             });
             return Ok(Expr::predicate(Op::Or, tests.collect::<Result<Vec<_>>>()?));
         }
@@ -179,7 +179,7 @@ impl Binder<'_> {
             _ => array,
         };
         let Some(element) = array.ty.element() else {
-            return fail("42809", "ANY and ALL need an array or a subquery");
+            return fail("42809", "ANY and ALL require an array or a subquery");
         };
         if is_in && matches!(array.op, Op::Constant(_) | Op::Parameter(_)) {
             return self.in_fixed_array(value, array);
@@ -200,7 +200,7 @@ impl Binder<'_> {
                 test if test.ty == BOOL => {
                     Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>()))
                 }
-                _ => fail("42809", "ANY and ALL need an operator that yields a boolean"),
+                _ => fail("42809", "ANY and ALL require an operator that yields a boolean"),
             }
         })
     }

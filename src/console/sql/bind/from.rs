@@ -118,7 +118,7 @@ impl Binder<'_> {
         if matches!(kind, JoinKind::Right | JoinKind::Full)
             && right.outer_refs().iter().any(|id| left.has(*id))
         {
-            return fail("42P10", "a lateral source needs an INNER or LEFT join");
+            return fail("42P10", "a LATERAL reference requires an INNER or LEFT join");
         }
         let shared = match on {
             JoinOn::Using(names) => names.clone(),
@@ -176,7 +176,7 @@ fn take_column(scope: &mut Scope, name: &str) -> Result<Expr> {
     let missing = || {
         SqlError::new(
             "42703",
-            format!("column \"{name}\" of the USING clause is not on both sides"),
+            format!("column \"{name}\" specified in USING clause does not exist in both tables"),
         )
     };
     let expr = named(&scope.columns, name)?.ok_or_else(missing)?.expr.clone();

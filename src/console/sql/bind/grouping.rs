@@ -1,4 +1,4 @@
-//! `TRANSACTIONS_PER_SYNC BY`, and the rules for which columns a grouped query may read.
+//! `GROUP BY`, and the rules for which columns a grouped query may read.
 
 use super::Binder;
 use super::calls::group_key;

@@ -82,7 +82,7 @@ impl<'a> Binder<'a> {
             used: Vec::new(),
             scopes: Vec::new(),
             ctes: Vec::new(),
-            collected: Collected { forbidden_in: Some("this place"), ..Collected::default() },
+            collected: Collected { forbidden_in: Some("this context"), ..Collected::default() },
             volatile_calls: 0,
             next_id: 0,
             depth_left: depth_max,

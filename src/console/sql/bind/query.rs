@@ -107,7 +107,10 @@ impl Binder<'_> {
         if width > SQL_COLUMNS_MAX || rows.iter().any(|row| row.len() != width) {
             return fail(
                 "42601",
-                format!("VALUES lists must all be the same length, of at most {SQL_COLUMNS_MAX}"),
+                format!(
+                    "VALUES lists must all be the same length, with at most {SQL_COLUMNS_MAX} \
+                     entries"
+                ),
             );
         }
         let column = |index| {
@@ -262,7 +265,9 @@ impl Binder<'_> {
         self.scopes.extend(hidden.0);
         self.ctes.extend(hidden.1);
         if cte.is_used && self.volatile_calls > volatile_calls {
-            return unsupported("naming a WITH query twice that calls random() or its like");
+            return unsupported(
+                "multiple references to a WITH query that calls a volatile function",
+            );
         }
         Ok(bound)
     }
@@ -291,8 +296,8 @@ impl Binder<'_> {
         if !columns.iter().map(|column| column.ty).eq(types) {
             return fail(
                 "42804",
-                "the columns of a recursive query must have the types of its first part: cast \
-                 them there",
+                "the columns of a recursive query must have the types of its non-recursive term; \
+                 cast them in that term",
             );
         }
         let keys = if *all { None } else { Some(keys_of(&outputs)?) };

@@ -39,7 +39,7 @@ impl Relation {
         if alias.columns.len() > self.columns.len() {
             return fail(
                 "42P10",
-                format!("table \"{}\" has fewer columns than are named", alias.name),
+                format!("table \"{}\" has fewer columns than its alias specifies", alias.name),
             );
         }
         self.columns
@@ -141,7 +141,7 @@ impl Binder<'_> {
         };
         match found {
             Some(column) => Ok(column.expr.clone()),
-            None if self.relation(&name.parts).is_ok() => unsupported("a whole row as one value"),
+            None if self.relation(&name.parts).is_ok() => unsupported("whole-row values"),
             None if qualifiers.is_empty() => {
                 fail("42703", format!("column \"{name}\" does not exist"))
             }

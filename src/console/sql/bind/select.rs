@@ -169,8 +169,8 @@ impl Binder<'_> {
         Ok(outputs[index].expr.clone())
     }
 
-    /// Binds a `TRANSACTIONS_PER_SYNC BY` term. Here an input column takes precedence over an
-    /// output column of the same name.
+    /// Binds a `GROUP BY` term. Here an input column takes precedence over an output column of
+    /// the same name.
     fn group_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
         let is_input = |name: &str| {
             self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name))
@@ -250,7 +250,7 @@ impl Binder<'_> {
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
             return fail(
                 "42P10",
-                "the expressions of SELECT DISTINCT must match the first ones of ORDER BY",
+                "SELECT DISTINCT expressions must match initial ORDER BY expressions",
             );
         }
         let originals: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();

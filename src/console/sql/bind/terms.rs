@@ -78,9 +78,9 @@ impl Binder<'_> {
             Term::Field(record, field) => self.field(record, field),
             Term::Collate(term, name) if COLLATIONS.contains(&name.as_str()) => self.term(term),
             Term::Collate(_, name) => unsupported(format_args!(
-                "the collation \"{name}\": texts are ordered by their bytes"
+                "the collation \"{name}\"; text is always sorted by bytes"
             )),
-            Term::Row(_) | Term::Star(_) => unsupported("a whole row as one value"),
+            Term::Row(_) | Term::Star(_) => unsupported("whole-row values"),
             Term::Default => fail("42601", "DEFAULT is not allowed in this context"),
         }
     }

@@ -60,9 +60,9 @@ impl Change {
         }
         Err(SqlError::new(
             "428C9",
-            format!("column \"{}\" is GENERATED ALWAYS, and takes only DEFAULT", column.name),
+            format!("column \"{}\" is GENERATED ALWAYS and accepts only DEFAULT", column.name),
         )
-        .with_hint("An INSERT may say OVERRIDING SYSTEM VALUE."))
+        .with_hint("In an INSERT, use OVERRIDING SYSTEM VALUE to override."))
     }
 
     fn index_of(&self, name: &str) -> Result<usize> {
@@ -100,10 +100,7 @@ impl Binder<'_> {
             let Origin::Table(table) = scan.origin.clone() else {
                 return fail(
                     "42809",
-                    format!(
-                        "\"{}\" shows the daemon's state, and cannot be written to",
-                        write.table
-                    ),
+                    format!("cannot write to \"{}\" because it is a system relation", write.table),
                 );
             };
             if let Some(alias) = &write.alias {
@@ -216,7 +213,7 @@ impl Binder<'_> {
             };
         }
         change.check_accepts_value(index)?;
-        let expr = self.scalar_only("the values of a row", |binder| binder.term(term))?;
+        let expr = self.scalar_only("column values", |binder| binder.term(term))?;
         self.coerce_to_column(&defined.name, (column.ty, column.modifier), expr)
     }
 

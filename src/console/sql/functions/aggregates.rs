@@ -17,8 +17,7 @@ pub enum AggregateKind {
     Strings,
     Array,
     Json,
-    /// The arguments are the fraction and the expression that `WITHIN TRANSACTIONS_PER_SYNC` orders
-    /// by.
+    /// The arguments are the fraction and the expression that `WITHIN GROUP` orders by.
     Percentile {
         is_continuous: bool,
     },

@@ -5,7 +5,6 @@ use super::{Call, Entry, Rows, ok};
 use crate::error::Result;
 use crate::sql::errors::{division_by_zero, fail};
 use crate::sql::types::cast::checked_float;
-use crate::sql::types::interval::SqlInterval;
 use crate::sql::types::numeric::{Numeric, Rounding};
 use crate::sql::types::text_form::checked_integer;
 use crate::sql::types::{INT4, Value};

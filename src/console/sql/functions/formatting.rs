@@ -120,9 +120,7 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
             }
             Some(Field::Text(text)) if after_fm.is_none() => out += &text,
             _ => {
-                return unsupported(format_args!(
-                    "the pattern {spelling} of to_char as it is used here"
-                ));
+                return unsupported(format_args!("this use of the to_char pattern {spelling}"));
             }
         }
     }

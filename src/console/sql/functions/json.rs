@@ -119,10 +119,7 @@ fn object(call: &Call<'_>) -> Result<Value> {
     let (mut arguments, mut members) = (call.typed_values(), Vec::new());
     while let Some((name_type, name)) = arguments.next() {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
-            return fail(
-                "22023",
-                "the arguments must be pairs of a key that is not NULL and a value",
-            );
+            return fail("22023", "arguments must be key-value pairs, and keys must not be NULL");
         };
         let name = json::from_value(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };

@@ -97,7 +97,7 @@ fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
         return Ok(regex.clone());
     }
     if key.0.len() > SQL_PATTERN_BYTES_MAX {
-        return fail("2201B", "invalid regular expression: it is too long");
+        return fail("2201B", "invalid regular expression: pattern is too long");
     }
     let mut builder = RegexBuilder::new(&translate_regex(&key.0)?);
     let regex = builder.case_insensitive(ignores_case).dot_matches_new_line(true).build();
@@ -125,7 +125,7 @@ fn translate_regex(pattern: &str) -> Result<String> {
                 class_start = Some(out.len());
             }
             ('[', Some(_)) if matches!(chars.peek(), Some(':' | '.' | '=')) => {
-                return unsupported("named classes in patterns");
+                return unsupported("named character classes in regular expressions");
             }
             (']', Some(start)) if out.len() > start => {
                 out.push(c);
@@ -133,7 +133,7 @@ fn translate_regex(pattern: &str) -> Result<String> {
             }
             ('[' | ']' | '&' | '~', Some(_)) => out.extend(['\\', c]),
             ('-', Some(_)) if out.ends_with('-') => {
-                return unsupported("two hyphens in a class of a pattern");
+                return unsupported("consecutive hyphens in a character class");
             }
             ('{', None) if !chars.peek().is_some_and(char::is_ascii_digit) => out.push_str("\\{"),
             _ => out.push(c),
@@ -151,7 +151,7 @@ fn translate_escape(c: Option<char>) -> Result<String> {
             return unsupported(format_args!("\\{c} in regular expressions"));
         }
         Some(c) => regex::escape(&c.to_string()),
-        None => return fail("2201B", "invalid regular expression: it ends with a backslash"),
+        None => return fail("2201B", "invalid regular expression: pattern ends with a backslash"),
     })
 }
 
@@ -164,7 +164,8 @@ fn compile_for_extents(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>
         .any(|it| call[1].text().contains(it))
     {
         return unsupported(
-            "alternatives, repeated groups and lazy repeats where a match's extent counts",
+            "alternation, repeated groups and non-greedy quantifiers in substring and \
+             regexp_replace",
         );
     }
     compiled(call, ignores_case)
@@ -184,7 +185,8 @@ fn replace(call: &Call<'_>) -> Result<Value> {
         || (flags.contains('g') && regex.is_match(""))
     {
         return unsupported(
-            "flags of regexp_replace but g and i, and g with a pattern that matches nothing",
+            "regexp_replace flags other than g and i, or g with a pattern that matches the empty \
+             string",
         );
     }
     let (mut out, mut end) = (String::new(), 0);

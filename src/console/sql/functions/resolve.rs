@@ -150,8 +150,9 @@ fn unique_candidate(
         (true, _) => format!("operator {problem}: {}", types().join(&format!(" {name} "))),
         (false, _) => format!("function {name}({}) {problem}", types().join(", ")),
     };
-    Err(SqlError::new(code, message)
-        .with_hint("Add casts. docs/sql.md lists the functions that the console has."))
+    Err(SqlError::new(code, message).with_hint(
+        "You might need to add explicit type casts. See docs/sql.md for the supported functions.",
+    ))
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
         (None, _) => Err(catalog::missing_relation(&name)),
         _ => fail(
             "42P09",
-            format!("two columns have a sequence \"{name}\"; rename a table or a column"),
+            format!("sequence name \"{name}\" is ambiguous; rename one of the tables or columns"),
         ),
     }
 }

@@ -81,7 +81,7 @@ pub(super) fn check_size(bytes: usize) -> Result {
     if bytes > SQL_VALUE_BYTES_MAX {
         return fail(
             "54000",
-            format!("a computed value has more than {SQL_VALUE_BYTES_MAX} bytes"),
+            format!("computed value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
         );
     }
     Ok(())
@@ -235,7 +235,7 @@ fn format(call: &Call<'_>) -> Result<Value> {
             (Some('I'), Some((ty, value))) => quoted(&call.caller.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
             (Some('L'), Some((ty, value))) => literal(&call.caller.zone.print(ty, value)?),
-            _ => return unsupported("specifiers in format() but %s, %I and %L"),
+            _ => return unsupported("format() specifiers other than %s, %I and %L"),
         };
         check_size(out.len())?;
     }

@@ -275,7 +275,7 @@ fn bin(call: &Call<'_>) -> Result<Value> {
         );
     }
     if stride.length() <= 0 || is_infinite(origin) {
-        return fail("22008", "the stride must be greater than zero, and the origin finite");
+        return fail("22008", "stride must be greater than zero, and origin must be finite");
     }
     let start =
         i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());

@@ -182,7 +182,7 @@ impl State {
         if text.len() > SQL_VALUE_BYTES_MAX {
             return fail(
                 "54000",
-                format!("an aggregate's value has more than {SQL_VALUE_BYTES_MAX} bytes"),
+                format!("aggregate value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
             );
         }
         Ok(text.capacity() - before)

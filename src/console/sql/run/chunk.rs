@@ -93,7 +93,7 @@ impl Chunk {
     }
 
     fn require(&self, id: u32) -> Result<&(Column, ArrayRef)> {
-        self.find(id).ok_or_else(|| internal("an operator lacks a column"))
+        self.find(id).ok_or_else(|| internal("a column is missing from an operator's input"))
     }
 
     /// Appends columns. `value` receives this chunk, the index of the new column, and the row

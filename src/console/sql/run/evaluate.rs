@@ -80,7 +80,8 @@ impl<'a> Row<'a> {
                 return fail(
                     "54000",
                     format!(
-                        "the values of a call or a row have more than {SQL_VALUE_BYTES_MAX} bytes"
+                        "function arguments or row values exceed the limit of \
+                         {SQL_VALUE_BYTES_MAX} bytes"
                     ),
                 );
             }
@@ -98,9 +99,9 @@ impl<'a> Row<'a> {
     pub fn value(&self, expr: &Expr) -> Result<Value> {
         let args = &*expr.args;
         match &expr.op {
-            Op::Column(id) => {
-                self.column(*id)?.ok_or_else(|| internal("an expression lacks a column"))
-            }
+            Op::Column(id) => self
+                .column(*id)?
+                .ok_or_else(|| internal("a column is missing from an expression's input")),
             Op::Constant(value) => Ok(value.clone()),
             Op::Parameter(index) => {
                 Ok(self.env.execution.parameters.get(*index).cloned().unwrap_or_default())
@@ -169,7 +170,7 @@ impl<'a> Row<'a> {
             Body::Strict(run) | Body::NonStrict(run) | Body::Volatile(run) => {
                 run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })
             }
-            _ => Err(internal(format_args!("{} is no plain function", overload.name))),
+            _ => Err(internal(format_args!("{} is not a scalar function", overload.name))),
         }
     }
 

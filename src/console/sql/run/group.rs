@@ -1,4 +1,4 @@
-//! `TRANSACTIONS_PER_SYNC BY` and `DISTINCT`. DataFusion determines which group a row belongs to.
+//! `GROUP BY` and `DISTINCT`. DataFusion determines which group a row belongs to.
 
 use super::aggregate::State;
 use super::evaluate::Row;

@@ -41,14 +41,11 @@ impl Memory {
         SqlError::new(
             "53200",
             format!(
-                "out of memory: the statements that run now may hold {} MiB together",
+                "out of memory: the running statements exceed their shared limit of {} MiB",
                 self.bytes >> 20
             ),
         )
-        .with_hint(
-            "Sort, join or group fewer rows, add a LIMIT, or give the console more memory in the \
-             configuration.",
-        )
+        .with_hint("Sort, join or group fewer rows, add a LIMIT, or increase console.query_memory.")
     }
 }
 

@@ -24,7 +24,7 @@ impl Env {
             .transaction
             .get()
             .map(Arc::as_ref)
-            .ok_or_else(|| internal("a table is read without a transaction"))
+            .ok_or_else(|| internal("attempted to read a table outside a transaction"))
     }
 }
 
@@ -130,9 +130,9 @@ fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
             [0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect(),
         );
         let array = LargeStringArray::try_new(offsets, texts.text.into(), nulls);
-        return Ok(Arc::new(
-            array.map_err(|_| SqlError::new("22021", "a value of the table is not UTF-8"))?,
-        ));
+        return Ok(Arc::new(array.map_err(|_| {
+            SqlError::new("22021", "table contains a value that is not valid UTF-8")
+        })?));
     }
     let text = utf8(&texts.text)?;
     let value = |row: usize| {

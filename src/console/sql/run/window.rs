@@ -107,14 +107,14 @@ impl WindowEvaluator {
         state.current_value(call.kind, column.ty)
     }
 
-    fn evaluate(&self, rank: WindowFunction, index: usize) -> Result<Value> {
+    fn evaluate(&self, function: WindowFunction, index: usize) -> Result<Value> {
         let (args, start, size) =
             (&self.window.call.args, self.partition.start, self.partition.len());
         let argument = |position: usize, row: usize| {
             args.get(position).map_or(Ok(Value::Null), |arg| self.row(row).value(arg))
         };
         let first_at = |row: Option<usize>| row.map_or(Ok(Value::Null), |row| argument(0, row));
-        match rank {
+        match function {
             WindowFunction::RowNumber => Ok(((index - start + 1) as i64).into()),
             WindowFunction::Rank => Ok(((self.peers.start - start + 1) as i64).into()),
             WindowFunction::DenseRank => Ok(self.peer_groups.into()),

@@ -205,7 +205,7 @@ impl Parser<'_> {
         self.expect("[")?;
         let index = if self.is_at(":") { Term::Null } else { self.term()? };
         if self.is_at(":") || self.is_at("] [") {
-            return unsupported("slices of arrays, and arrays of several dimensions");
+            return unsupported("array slices and multidimensional subscripts");
         }
         self.expect("]")?;
         Ok(Term::Element(Box::new([left, index])))

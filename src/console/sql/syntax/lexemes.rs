@@ -39,7 +39,7 @@ fn value(text: &str, token: Token<'_>) -> Result<String> {
         (Class::Word, "b" | "x" | "n", [b'\'', ..]) => {
             unsupported(format_args!("constants like {}'…'", token.raw))
         }
-        (Class::Word, "u", [b'&', b'\'' | b'"', ..]) => unsupported("U& before quotes"),
+        (Class::Word, "u", [b'&', b'\'' | b'"', ..]) => unsupported("U& strings and identifiers"),
         (Class::Quoted, "", _) => {
             Err(syntax_error(text, token.start, "zero-length delimited identifier"))
         }

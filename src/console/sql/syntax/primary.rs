@@ -15,7 +15,7 @@ impl Parser<'_> {
             Some(Class::Text) => Ok(Term::String(self.take())),
             Some(Class::Parameter) => match self.take().parse::<u16>() {
                 Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
-                _ => fail("42P02", "parameters are $1 to $65535"),
+                _ => fail("42P02", "parameter number must be between 1 and 65535"),
             },
             Some(Class::Word) => self.keyword()?.map_or_else(|| self.named(), Ok),
             Some(Class::Quoted) => self.named(),
@@ -104,7 +104,9 @@ impl Parser<'_> {
             && matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
         {
             if text.trim().parse::<i32>().is_err() || self.peek(1) == "to" {
-                return unsupported("fields behind an interval, but for one behind a whole number");
+                return unsupported(
+                    "interval field qualifiers, except for a single field after an integer",
+                );
             }
             text = format!("{text} {}", self.take());
         }
@@ -180,7 +182,7 @@ impl Parser<'_> {
             return Ok(Some(0));
         }
         if with_peers || self.class(0) != Some(Class::Number) {
-            return unsupported("distances in a window's frame, but for numbers behind ROWS");
+            return unsupported("window frame offsets, except for integer constants with ROWS");
         }
         let rows = i64::from(self.integer()?);
         if self.eat("preceding") {
@@ -208,7 +210,7 @@ impl Parser<'_> {
             return Ok(Term::Array(Vec::new()));
         }
         if self.is_at("[ [") {
-            return unsupported("arrays of several dimensions");
+            return unsupported("multidimensional arrays");
         }
         let elements = self.list_after("[", Self::term)?;
         self.expect("]").map(|()| Term::Array(elements))

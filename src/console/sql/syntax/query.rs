@@ -173,7 +173,7 @@ impl Parser<'_> {
         Ok(select)
     }
 
-    /// Returns whether an `AS OF` clause comes next. `new` can also be an alias, in which case no
+    /// Returns whether an `AS OF` clause comes next. `of` can also be an alias, in which case no
     /// time follows.
     pub fn is_at_as_of(&self) -> bool {
         let is_time = match self.class(2) {

@@ -24,7 +24,9 @@ impl Parser<'_> {
         let has_list = self.is_at("(")
             && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
         if has_list || self.is_at("verbose") || COMMANDS.contains(&self.peek(0)) {
-            return unsupported("EXPLAIN with options, or of anything but queries and writes");
+            return unsupported(
+                "EXPLAIN with options, or of statements other than queries and writes",
+            );
         }
         Ok(true)
     }
@@ -67,7 +69,7 @@ impl Parser<'_> {
             "insert" => self.insert()?,
             "truncate" if self.is_at(",") => return unsupported("TRUNCATE of several tables"),
             "truncate" if self.is_at("restart identity") => {
-                return unsupported("RESTART IDENTITY; call setval");
+                return unsupported("RESTART IDENTITY; use setval instead");
             }
             "truncate" => Action::Truncate,
             _ => Action::Change {
@@ -107,7 +109,9 @@ impl Parser<'_> {
             return Ok(Conflict { columns, constraint, assignments: Vec::new(), filter: None });
         }
         if columns.is_empty() && constraint.is_none() {
-            return Err(self.error("ON CONFLICT DO UPDATE requires the key's columns or its name"));
+            return Err(self.error(
+                "ON CONFLICT DO UPDATE requires inference specification or constraint name",
+            ));
         }
         self.expect("do update")?;
         Ok(Conflict {
@@ -223,7 +227,7 @@ impl Parser<'_> {
             self.expect("by default").map(|()| Numbering::ByDefault)?
         };
         if self.is_at("as (") || self.is_at("as identity (") {
-            return unsupported("computed columns, and options of an identity column");
+            return unsupported("generated columns and identity column options");
         }
         self.expect("as identity").map(|()| numbering)
     }

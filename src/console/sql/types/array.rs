@@ -38,7 +38,7 @@ impl Array {
             INT2VECTOR | OIDVECTOR => {
                 (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect())
             }
-            BOXES => return unsupported("looking into an array of boxes"),
+            BOXES => return unsupported("accessing the elements of a box array"),
             _ => split(text)?,
         };
         Self::from_texts(ty, lower, &texts, parse)
@@ -127,7 +127,8 @@ pub fn too_large() -> SqlError {
     SqlError::new(
         "54000",
         format!(
-            "an array has more than {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"
+            "array exceeds the limit of {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} \
+             bytes"
         ),
     )
 }
@@ -140,6 +141,6 @@ fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     match array.dimensions[..] {
         [] => Ok((1, array.elements)),
         [(_, lower)] => Ok((lower.into(), array.elements)),
-        _ => unsupported("arrays of several dimensions, but for storing and showing them"),
+        _ => unsupported("multidimensional arrays, except for storage and output"),
     }
 }

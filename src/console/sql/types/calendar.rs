@@ -40,7 +40,7 @@ pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
             format!("date/time field value out of range: \"{}\"", excerpt(text)),
         ),
         _ => bad_input("22007", ty, text)
-            .with_hint("The console reads the ISO form: 2026-12-23 08:40:11.5+01:00."),
+            .with_hint("Use the ISO format: 2026-12-23 08:40:11.5+01:00."),
     };
     match ty {
         DATE => calendar::date(text).map_err(error),

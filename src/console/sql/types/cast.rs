@@ -89,7 +89,7 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
         Value::Text(text) if from == JSONB && to != JSON => from_jsonb(text, to),
         Value::Text(text) => match (from.element(), to.element()) {
             (Some(old), Some(new)) if old.is_reference() || new.is_reference() => {
-                unsupported(format_args!("{from} as {to}"))
+                unsupported(format_args!("casting {from} to {to}"))
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
@@ -172,7 +172,7 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
         }
         _ => {
             let rounded = (!number.is_nan()).then(|| number.round_ties_even() as i128);
-            checked_integer(to, rounded.and_then(|whole| whole.try_into().ok())).map(Value::Int)
+            checked_integer(to, rounded.and_then(|integer| integer.try_into().ok())).map(Value::Int)
         }
     }
 }

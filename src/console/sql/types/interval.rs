@@ -81,7 +81,7 @@ impl SqlInterval for Interval {
         Self::read(text).map_err(|error| match error {
             ParseError::Range => overflow("interval"),
             _ => bad_input("22007", "interval", text)
-                .with_hint("The console reads this form: 1 year 2 months 3 days 04:05:06."),
+                .with_hint("Use this format: 1 year 2 months 3 days 04:05:06."),
         })
     }
 }

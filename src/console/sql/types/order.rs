@@ -21,13 +21,9 @@ pub fn check(ty: Type, needs_order: bool) -> Result {
 }
 
 fn not_comparable(ty: Type) -> Result {
-    let what = if ty == FOREIGN {
-        "a type that the source has defined".to_owned()
-    } else {
-        format!("type {ty}")
-    };
+    let what = if ty == FOREIGN { "a user-defined type".to_owned() } else { format!("type {ty}") };
     Err(unsupported_error(format_args!("comparing, grouping or ordering by {what}"))
-        .with_hint("Cast the value to text to compare how it is printed."))
+        .with_hint("Cast the value to text to compare its text representation."))
 }
 
 /// Returns the type of a type's comparison keys, or `None` if its values are their own keys.

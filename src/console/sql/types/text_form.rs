@@ -48,7 +48,7 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         _ if ty.is_reference() => parse_integer(OID, text)?.into(),
         _ if ty.element().is_some() => array::canonical(ty, text, &parse)?,
         _ => {
-            return Err(unsupported_error(format_args!("reading values of type {ty}"))
+            return Err(unsupported_error(format_args!("input of type {ty}"))
                 .with_hint("Cast the column to text."));
         }
     })

@@ -32,8 +32,7 @@ impl Zone {
     pub fn named(name: &str) -> Result<Self> {
         if !name.contains('/') && !["utc", "gmt"].contains(&name.to_ascii_lowercase().as_str()) {
             return unsupported(
-                "abbreviations and offsets as time zones; write UTC, or a name such as \
-                 Europe/Berlin",
+                "abbreviations and offsets as time zones; use UTC or a name such as Europe/Berlin",
             );
         }
         let unknown =
