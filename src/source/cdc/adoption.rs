@@ -60,7 +60,7 @@ impl Adopter {
                 None => Err(self.client.errors().unreadable_tablet(
                     at,
                     tablet,
-                    "whose name no new stream can have",
+                    "its name is not valid for a new stream",
                 )),
             }
         };
@@ -139,12 +139,12 @@ impl Adopter {
             .await
             .map_err(|status| errors.status(&status, "ListTablets"))?
         {
-            None => Err(errors.unreadable_tablet(at, tablet, "no server lists")),
+            None => Err(errors.unreadable_tablet(at, tablet, "no server lists it")),
             Some(listed) if listed.all_tablets.is_empty() && !self.is_from_beginning => Err(errors
                 .unreadable_tablet(
                     at,
                     tablet,
-                    "whose rows the copy may lack, because `all_tablets` is empty",
+                    "the copy may lack its rows because `all_tablets` is empty",
                 )),
             Some(_) => Ok(()),
         }

@@ -47,9 +47,7 @@ impl CdcServer {
             self.client.clone().list_tablets(pb::ListTabletsRequest {}),
         )
         .await;
-        listed
-            .map_err(|_| Status::unavailable("ListTablets has no answer"))?
-            .map(Response::into_inner)
+        listed.map_err(|_| Status::unavailable("ListTablets timed out"))?.map(Response::into_inner)
     }
 }
 
@@ -140,8 +138,7 @@ impl TabletClient {
         let name = &self.entry.name;
         Err(SourceError::Retry(
             format!(
-                "stream {name}: {call} answers of history {history:?}, and the stream reads \
-                 {known:?}"
+                "stream {name}: {call} returned history {history:?}, but the stream reads {known:?}"
             )
             .into(),
         ))
@@ -205,7 +202,7 @@ impl TabletClient {
                             stream = self.entry.name,
                             from,
                             to = server.url,
-                            "the tablet is read at another server"
+                            "reading the tablet from another server"
                         );
                         *self.server.lock() = server;
                         return Ok(true);
@@ -215,7 +212,7 @@ impl TabletClient {
             }
             if let Some(url) = unreachable.filter(|_| has_moved) {
                 return Err(Status::unavailable(format!(
-                    "the tablet is not here, and {url} does not answer"
+                    "the tablet is not on this server, and {url} does not respond"
                 )));
             }
             if !has_moved || is_alone || started_at.elapsed() > UNRESPONSIVE_AFTER {

@@ -135,7 +135,7 @@ impl SourceSnapshot for CdcSnapshot {
         }
         let newest = older
             .pop()
-            .ok_or_else(|| errors.violation("GetRows", format!("it has no table {table:?}")))?;
+            .ok_or_else(|| errors.violation("GetRows", format!("table {table:?} is missing")))?;
         let request = Some(request(&self.client, self.time, table));
         Ok(Box::new(TableRows { client: Arc::clone(&self.client), request, tables, newest, older }))
     }
@@ -145,10 +145,7 @@ impl TableRows {
     fn row(&self, keyed: pb::KeyedRow) -> Result<(Key, Row), RecordError> {
         let row = required("rows.row", keyed.row)?;
         if !row.unchanged_columns.is_empty() {
-            return Err(RecordError::Violation(
-                "rows",
-                "a copied row leaves out columns".to_owned(),
-            ));
+            return Err(RecordError::Violation("rows", "a copied row omits columns".to_owned()));
         }
         Ok((key_of(&keyed.key), self.tables.get(&self.newest.name)?.row(&keyed.key, row)?.0))
     }
@@ -174,7 +171,7 @@ impl CopyReader for TableRows {
         let (bytes, errors) = (response.encoded_len(), self.client.errors());
         let (call, page) = (format!("GetRows of {}", request.table), response.next_page);
         if !page.is_empty() && page == request.page {
-            return Err(errors.violation(&call, "`next_page` names the page that was asked for"));
+            return Err(errors.violation(&call, "`next_page` repeats the requested page"));
         }
         self.request = (!page.is_empty()).then_some(pb::GetRowsRequest { page, ..request });
         let rows: Result<_, _> = response.rows.into_iter().map(|keyed| self.row(keyed)).collect();

@@ -119,7 +119,7 @@ impl CdcDecoder {
         let upto = op_id("upto", response.upto)
             .map_err(|error| errors.record(batch.upto, error.into(), None))?;
         if upto < batch.upto {
-            let error = format!("`upto` is {upto}, below {}, which was reached", batch.upto);
+            let error = format!("`upto` is {upto}, but {} was already reached", batch.upto);
             return Err(errors.record(batch.upto, RecordError::Violation("order", error), None));
         }
         batch.upto = upto;
@@ -129,13 +129,13 @@ impl CdcDecoder {
 
     fn check_position(&self, after: OpId, last: OpId, at: OpId) -> Result<(), String> {
         if at <= after {
-            return Err(format!("the record lies at or below {after}, the position asked for"));
+            return Err(format!("the record is not after the requested position {after}"));
         }
         if at == last {
             return Err("two records have this position".to_owned());
         }
         if at < last {
-            return Err(format!("the positions go back from {last}"));
+            return Err(format!("the position moves backward from {last}"));
         }
         if self.has_ended {
             return Err("the record follows a Split record, which ends a stream".to_owned());
@@ -146,7 +146,8 @@ impl CdcDecoder {
     fn check_time(&self, time: HybridTime) -> Result<(), RecordError> {
         if time > self.max_time {
             let error = format!(
-                "its time {time} lies more than {CDC_AHEAD_SECONDS_MAX} s after `sent_at_micros`"
+                "the record's time {time} is more than {CDC_AHEAD_SECONDS_MAX} s after \
+                 `sent_at_micros`"
             );
             return Err(RecordError::Violation("limits", error));
         }
@@ -174,11 +175,7 @@ impl CdcDecoder {
             Some(PbRecord::SafeTime(safe)) => {
                 let time = HybridTime::from_u64(safe.hybrid_time);
                 if time == HybridTime::MAX {
-                    return Err(Malformed::new(
-                        "safe_time.hybrid_time",
-                        "promises that nothing ever comes",
-                    )
-                    .into());
+                    return Err(Malformed::new("safe_time.hybrid_time", "is out of range").into());
                 }
                 self.check_time(time)?;
                 self.terms.safe_time = self.terms.safe_time.max(time);
@@ -227,11 +224,9 @@ impl CdcDecoder {
         }
         let time = HybridTime::from_u64(commit.commit_hybrid_time);
         if time == HybridTime::MIN || time == HybridTime::MAX {
-            return Err(Malformed::new(
-                "commit.commit_hybrid_time",
-                "is no time that something commits at",
-            )
-            .into());
+            return Err(
+                Malformed::new("commit.commit_hybrid_time", "is not a valid commit time").into()
+            );
         }
         self.check_time(time)?;
         let mut tablets = commit.involved;
@@ -239,7 +234,7 @@ impl CdcDecoder {
         if let Some(duplicate) = tablets.windows(2).find(|pair| pair[0].tablet == pair[1].tablet) {
             return Err(Malformed::new(
                 "commit.involved",
-                format!("names tablet {:?} twice", duplicate[0].tablet),
+                format!("lists tablet {:?} twice", duplicate[0].tablet),
             )
             .into());
         }
@@ -253,8 +248,9 @@ impl CdcDecoder {
 
     fn write(&self, at: OpId, write: pb::Write, bytes: usize) -> Result<Write, RecordError> {
         if bytes > CDC_RECORD_BYTES_MAX {
-            let error =
-                format!("the record has {bytes} bytes, at most {CDC_RECORD_BYTES_MAX} are taken");
+            let error = format!(
+                "the record's size of {bytes} bytes exceeds the limit of {CDC_RECORD_BYTES_MAX}"
+            );
             return Err(RecordError::Violation("limits", error));
         }
         let table = self.tables.get(&write.table)?;
@@ -270,8 +266,8 @@ impl CdcDecoder {
                 return Err(Malformed::new("write.key", "must be empty for a truncate").into());
             }
             pb::write::Operation::Truncate(_) if self.terms.is_child => {
-                let error = "a child's truncate would leave its parent's rows: it must come as deletes, \
-                     or as a Recopy record";
+                let error = "truncating a child tablet would leave its parent's rows; send \
+                             deletes or a Recopy record instead";
                 return Err(RecordError::Violation("rows", error.to_owned()));
             }
             pb::write::Operation::Truncate(pb::Truncate {}) => WriteOp::Truncate,
@@ -291,7 +287,8 @@ fn transaction(
         bytes => Err(Malformed::new(
             field,
             format!(
-                "has an id of {bytes} bytes, at most {SOURCE_TRANSACTION_ID_BYTES_MAX} are taken"
+                "has an id of {bytes} bytes, which exceeds the limit of \
+                 {SOURCE_TRANSACTION_ID_BYTES_MAX}"
             ),
         )),
     }

@@ -62,15 +62,14 @@ impl ServiceErrors {
     ) -> SourceError {
         let (what, remedy) = match cause {
             RecordError::Catalog(error) => return error,
-            RecordError::Unknown(what) => (
-                format!("sends {what} of no kind that this version of untorn knows in {call}"),
-                "run a newer untorn",
-            ),
+            RecordError::Unknown(what) => {
+                (format!("sent {what} of an unknown kind in {call}"), "upgrade untorn")
+            }
             RecordError::Violation(rule, cause) => {
                 let rule =
                     if rule.is_empty() { String::new() } else { format!(" (rule {rule:?})") };
                 (
-                    format!("breaks the protocol in {call}: {cause}{rule}"),
+                    format!("violated the protocol in {call}: {cause}{rule}"),
                     "fix the service and run `untorn retry`",
                 )
             }
@@ -79,7 +78,7 @@ impl ServiceErrors {
             format!(", {}", dispute_remedies(&self.name, transaction))
         });
         let problem =
-            Problem::from(format!("{} {what}; nothing of that answer was taken", self.subject()));
+            Problem::from(format!("{} {what}; the response was discarded", self.subject()));
         let problem = of.into_iter().fold(problem, Problem::with_transaction);
         SourceError::Stop(problem.with_remedy(format!("{remedy}{remedies}")))
     }
@@ -88,21 +87,21 @@ impl ServiceErrors {
     pub(super) fn history_mismatch(&self, error: &str) -> SourceError {
         let message = format!(
             "{} {error} (rule \"history\"). It failed over to a server that was behind, was \
-             restored, or is another store; nothing of that history was taken",
+             restored, or is another store; nothing from that history was accepted",
             self.subject()
         );
-        stop(message, format!("bring the former server back, or {}", self.recopy_remedy()))
+        stop(message, format!("restore the previous server, or {}", self.recopy_remedy()))
     }
 
     /// A record names a tablet that cannot be read.
     pub(super) fn unreadable_tablet(&self, at: OpId, unread: &str, why: &str) -> SourceError {
         let message = format!(
-            "{} names tablet {unread:?} at {at}, which no [[source.tablets]] entry reads and \
-             {why}; nothing of that answer was taken",
+            "{} refers to tablet {unread:?} at {at}, but that tablet has no [[source.tablets]] \
+             entry, and {why}; the response was discarded",
             self.subject()
         );
-        let remedy = "let ListTablets name it, or add an entry for it and start again. If the name is \
-             wrong, correct the record";
+        let remedy = "make ListTablets return it, or add an entry for it and restart untorn. If \
+                      the name is wrong, correct the record";
         stop(message, format!("{remedy}, or {}", self.recopy_remedy()))
     }
 
@@ -112,17 +111,18 @@ impl ServiceErrors {
             "{} was not listed when the source was copied, so the replica lacks its rows",
             self.subject()
         );
-        stop(message, format!("name it in `all_tablets`, then {}", self.recopy_remedy()))
+        stop(message, format!("list it in `all_tablets`, then {}", self.recopy_remedy()))
     }
 
     pub(super) fn no_copies(&self) -> SourceError {
-        let remedy = "let it serve Subscribe and GetRows, or start over: stop untorn, empty data_dir and \
-             those of the tablet servers, and let the service send every row from 0.0 on";
-        stop(format!("{} serves no copies", self.subject()), remedy.to_owned())
+        let remedy = "implement Subscribe and GetRows in the service, or reinitialize: stop \
+                      untorn, empty data_dir and the tablet servers' data directories, and have \
+                      the service send every row from position 0.0";
+        stop(format!("{} does not support copying", self.subject()), remedy.to_owned())
     }
 
     fn recopy_remedy(&self) -> String {
-        format!("copy the source again: `untorn recopy --server {}`", self.name)
+        format!("recopy the source: `untorn recopy --server {}`", self.name)
     }
 
     /// A call failed with a gRPC status.
@@ -142,8 +142,8 @@ impl ServiceErrors {
                 let lost =
                     if call.starts_with("GetRows") { "the copy's time" } else { "the checkpoint" };
                 let message = format!(
-                    "stream {name}: {lost} is gone from tablet {tablet:?} of the CDC service at \
-                     {url} ({call}: {text})"
+                    "stream {name}: {lost} is no longer available in tablet {tablet:?} of the CDC \
+                     service at {url} ({call}: {text})"
                 );
                 SourceError::Stop(
                     Problem::new(Kind::CheckpointLost, message).with_remedy(self.recopy_remedy()),
@@ -152,32 +152,36 @@ impl ServiceErrors {
             Code::NotFound => stop(
                 format!(
                     "stream {name}: the CDC service at {url} has no tablet {tablet:?} ({text}), \
-                     and no other address has"
+                     nor does any other address"
                 ),
                 format!(
                     "add its server to `url` of a [[source.tablets]] entry, or correct `tablet`. \
-                     If the tablet is gone, {}",
+                     If the tablet no longer exists, {}",
                     self.recopy_remedy()
                 ),
             ),
             Code::FailedPrecondition => SourceError::Stop(
-                format!("stream {name}: the CDC service at {url} refuses: {text}").into(),
+                format!("stream {name}: the CDC service at {url} rejected the request: {text}")
+                    .into(),
             ),
             Code::Unimplemented if call.starts_with("GetRows") => self.no_copies(),
             Code::InvalidArgument | Code::Unimplemented => stop(
-                format!("stream {name}: the server at {url} refuses {call} ({})", describe(status)),
-                "check that `url` is the address of a CDC service that knows this version of the \
-                 protocol"
+                format!(
+                    "stream {name}: the server at {url} rejected {call} ({})",
+                    describe(status)
+                ),
+                "check that `url` is the address of a CDC service that supports this version of \
+                 the protocol"
                     .to_owned(),
             ),
             _ => {
                 let message = format!(
-                    "stream {name}: the CDC service at {url} does not answer {call} ({})",
+                    "stream {name}: the CDC service at {url} does not respond to {call} ({})",
                     describe(status)
                 );
                 SourceError::Retry(match is_certificate_error(status) {
                     true => Problem::new(Kind::SourceCertificate, message).with_remedy(
-                        "check `tls.ca`, and that the server's certificate has the URL's host",
+                        "check `tls.ca`, and that the server's certificate matches the URL's host",
                     ),
                     false => Problem::new(Kind::SourceUnavailable, message),
                 })

@@ -34,14 +34,15 @@ impl Identity {
         }
         if history.len() > CDC_NAME_BYTES_MAX {
             return Err(format!(
-                "names a history of {} bytes, and {CDC_NAME_BYTES_MAX} are taken",
+                "reported a history name of {} bytes, which exceeds the limit of \
+                 {CDC_NAME_BYTES_MAX}",
                 history.len()
             ));
         }
         if !self.history.is_empty() && shared.is_none_or(|shared| shared < stored) {
             let shares = shared.map_or_else(String::new, |shared| format!(" after {shared}"));
             return Err(format!(
-                "has another history{shares}: {history:?}, and the replica has read {:?} up to \
+                "has a different history{shares}: {history:?}, but the replica has read {:?} up to \
                  {stored}",
                 self.history
             ));
@@ -66,8 +67,12 @@ mod tests {
     fn another_history_is_followed_only_if_it_has_all_stored_records() {
         let at = |index| OpId::new(1, index);
         let mut identity = Identity::parse("untorn-1");
-        assert_eq!(identity.follow("", None, at(5)), Ok(false), "a service that names none");
-        assert_eq!(identity.follow("first one", None, at(5)), Ok(true), "it learns to");
+        assert_eq!(identity.follow("", None, at(5)), Ok(false), "a service without histories");
+        assert_eq!(
+            identity.follow("first one", None, at(5)),
+            Ok(true),
+            "the first reported history"
+        );
         assert_eq!(Identity::parse(&identity.to_string()), identity);
         for (history, shared) in [("second", None), ("second", Some(at(4))), ("", None)] {
             assert!(

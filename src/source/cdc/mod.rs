@@ -120,13 +120,13 @@ impl CdcSource {
         if since == HybridTime::MAX || since == HybridTime::MIN && start.index > 0 {
             return Err(errors.violation(
                 "Subscribe",
-                format!("`since` is {since}, and the log is to be read after {start}"),
+                format!("`since` is {since}, which is invalid for `start` {start}"),
             ));
         }
         let mut identity = Identity { reader, history: String::new() };
         identity
             .follow(&history, None, start)
-            .map_err(|error| errors.violation("Subscribe", format!("it {error}")))?;
+            .map_err(|error| errors.violation("Subscribe", format!("the service {error}")))?;
         Ok(Some(Subscription { start, since, identity: identity.to_string() }))
     }
 }
@@ -195,7 +195,7 @@ impl Probe for CdcSource {
     fn stall_reason(&self) -> Option<Problem> {
         let (seconds, errors) = (self.poll_timer.lock().overdue()?.as_secs(), self.client.errors());
         let message = format!(
-            "tablet {:?} of the CDC service at {} has not answered for {seconds} s",
+            "tablet {:?} of the CDC service at {} has not responded for {seconds} s",
             errors.tablet, errors.url
         );
         Some(Problem::new(Kind::SourceUnavailable, message))
@@ -230,7 +230,7 @@ impl Probe for CdcSource {
             for transaction in response.not_running.into_iter().map(SourceTransactionId::from) {
                 if !requested.contains(&transaction) {
                     let error = format!(
-                        "the answer names transaction {transaction}, which was not asked for"
+                        "the response lists transaction {transaction}, which was not requested"
                     );
                     return Err(errors.violation("CheckTransactions", error));
                 }

@@ -62,7 +62,7 @@ impl Stream for CdcStream {
         }
         let task_exited = || {
             Err(SourceError::Retry(
-                "the task that polls the CDC service has ended".to_owned().into(),
+                "the task that polls the CDC service has exited".to_owned().into(),
             ))
         };
         self.events

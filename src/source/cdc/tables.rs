@@ -52,7 +52,7 @@ impl AnnouncedTables {
         let known = self.known.get(&name).and_then(|table| table.versions.get(&version));
         if known.is_some_and(|layout| layout.columns != columns) {
             return Err(violation(format!(
-                "version {version} of table {name:?} has other columns than before"
+                "version {version} of table {name:?} was redefined with different columns"
             )));
         }
         let catalog_columns = columns.iter().cloned().map(Column::from).collect();
@@ -79,9 +79,8 @@ impl AnnouncedTables {
     }
 
     pub(super) fn get(&self, name: &str) -> Result<&KnownTable, RecordError> {
-        let unknown = || {
-            violation(format!("no Schema record of table {name:?} came before this Write record"))
-        };
+        let unknown =
+            || violation(format!("no Schema record of table {name:?} precedes this Write record"));
         self.known.get(name).ok_or_else(unknown)
     }
 }
@@ -97,13 +96,13 @@ impl KnownTable {
         let (name, version) = (&self.name, row.schema_version);
         let Some(layout) = self.versions.get(&version) else {
             return Err(violation(format!(
-                "no Schema record of version {version} of table {name:?} came before"
+                "no Schema record of version {version} of table {name:?} precedes this row"
             )));
         };
         if row.values.len() != layout.columns.len() {
             let (values, columns) = (row.values.len(), layout.columns.len());
             return Err(violation(format!(
-                "`row.values` has {values} values, table {name:?} has {columns} columns"
+                "`row.values` has {values} values, but table {name:?} has {columns} columns"
             )));
         }
         let old_key = std::mem::take(&mut row.old_key);
@@ -117,7 +116,7 @@ impl KnownTable {
             let row_key =
                 Key::from_columns(layout.keys.iter().map(|index| &row.values[*index][..]));
             return Err(violation(format!(
-                "the key {:?} of table {name:?} is not its row's own, {row_key:?}",
+                "the key {:?} of table {name:?} does not match the row's key {row_key:?}",
                 key_of(key)
             )));
         }
@@ -135,7 +134,7 @@ impl KnownTable {
     }
 
     fn wrong_key(&self, key: &[Bytes]) -> RecordError {
-        violation(format!("a key of {} columns is not that of table {:?}", key.len(), self.name))
+        violation(format!("a key of {} columns does not match table {:?}", key.len(), self.name))
     }
 }
 

@@ -97,14 +97,14 @@ impl CdcService for ScriptedService {
         &self,
         _: Request<pb::SubscribeRequest>,
     ) -> Result<Response<pb::SubscribeResponse>, Status> {
-        Err(Status::unimplemented("it knows the first version of the protocol"))
+        Err(Status::unimplemented("only the first version of the protocol is implemented"))
     }
 
     async fn get_rows(
         &self,
         _: Request<pb::GetRowsRequest>,
     ) -> Result<Response<pb::GetRowsResponse>, Status> {
-        Err(Status::unimplemented("it knows the first version of the protocol"))
+        Err(Status::unimplemented("only the first version of the protocol is implemented"))
     }
 
     async fn check_transactions(
@@ -112,7 +112,7 @@ impl CdcService for ScriptedService {
         _: Request<pb::CheckTransactionsRequest>,
     ) -> Result<Response<pb::CheckTransactionsResponse>, Status> {
         let response = self.check.lock().pop_front();
-        response.map(Response::new).ok_or_else(|| Status::unavailable("no more answers"))
+        response.map(Response::new).ok_or_else(|| Status::unavailable("no more responses"))
     }
 }
 
@@ -168,7 +168,7 @@ async fn read_until_error(source: &CdcSource) -> SourceError {
     let mut stream = open(source).await;
     loop {
         if let Err(error) = stream.next().await {
-            assert_eq!(stream.next().await, Err(error.clone()), "a stream that ended stays so");
+            assert_eq!(stream.next().await, Err(error.clone()), "a failed stream keeps failing");
             return error;
         }
     }
@@ -307,12 +307,12 @@ async fn records_arrive_as_they_were_sent() {
         time: HybridTime::from_u64(4096),
         involved,
     };
-    assert_eq!(batch.records[0].1, committed, "tablets by their streams' names");
+    assert_eq!(batch.records[0].1, committed, "tablets are mapped to stream names");
     assert_eq!(batch.records[2].1, Record::Split { children: vec!["shard-b".to_owned()] });
 
     let requests = service.requests.lock().clone();
     assert_eq!(requests[0].after, Some(AFTER.into()));
-    assert!(requests[0].need_schemas && !requests[1].need_schemas, "asked for once");
+    assert!(requests[0].need_schemas && !requests[1].need_schemas, "requested only once");
     assert_eq!(requests[1].after, Some(OpId::new(1, 11).into()));
 }
 
@@ -380,7 +380,7 @@ async fn a_reader_that_resumes_learns_the_schemas_in_force() {
     assert_eq!(next_batch(&mut stream).await.records, []);
     let records = next_batch(&mut stream).await.records;
     let indexes: Vec<u64> = records.iter().map(|(at, _)| at.index).collect();
-    assert_eq!(indexes, [6, 6, 7], "the schema takes the place of the record that follows");
+    assert_eq!(indexes, [6, 6, 7], "the schema takes the next record's position");
     assert!(matches!(&records[0].1, Record::Schema(schema) if schema.table == TableId(7)));
     assert!(matches!(&records[1].1, Record::Write { write, .. } if write.table == TableId(7)));
 }
@@ -404,27 +404,31 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
     };
     let cases: Vec<(&str, &str, Page)> = vec![
         (
-            "at 1.5: the record lies at or below 1.5",
+            "at 1.5: the record is not after the requested position 1.5",
             "a record at the checkpoint",
             page(vec![created(5)]),
         ),
-        ("at 0.9: the record lies at or below 1.5", "a record below the checkpoint", {
-            page(vec![pb::CdcRecord { at: Some(pb::OpId { term: 0, index: 9 }), ..created(9) }])
-        }),
+        (
+            "at 0.9: the record is not after the requested position 1.5",
+            "a record below the checkpoint",
+            {
+                page(vec![pb::CdcRecord { at: Some(pb::OpId { term: 0, index: 9 }), ..created(9) }])
+            },
+        ),
         (
             "at 1.7: two records have this position",
             "a repeated position",
             page(vec![created(7), created(7)]),
         ),
         (
-            "at 1.7: the positions go back from 1.8",
+            "at 1.7: the position moves backward from 1.8",
             "a position going back",
             page(vec![created(8), created(7)]),
         ),
-        ("at 1.7: `upto` is 1.6, below 1.7", "an upto below the last record", {
+        ("at 1.7: `upto` is 1.6, but 1.7 was", "an upto below the last record", {
             Page { upto: Some(pb::OpId { term: 1, index: 6 }), ..page(vec![created(7)]) }
         }),
-        ("at 1.5: `upto` is 0.0, below 1.5", "an empty page that goes back", {
+        ("at 1.5: `upto` is 0.0, but 1.5 was", "an empty page that goes back", {
             Page { upto: Some(pb::OpId::default()), ..page(vec![]) }
         }),
         ("field `upto` is missing", "no upto", Page { upto: None, ..page(vec![created(7)]) }),
@@ -434,12 +438,12 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             page(vec![pb::CdcRecord { at: None, ..created(6) }]),
         ),
         (
-            "of no kind that",
+            "of an unknown kind",
             "an unknown kind",
             page(vec![pb::CdcRecord { record: None, ..created(6) }]),
         ),
         (
-            "at most 33554432 are taken",
+            "exceeds the limit of 33554432",
             "an oversized record",
             page(vec![write(6, &[b"1"], Operation::Put(huge))]),
         ),
@@ -452,7 +456,7 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             put(pb::Row { schema_version: 9, ..row() }),
         ),
         (
-            "has 2 values, table",
+            "has 2 values, but table",
             "too few values",
             put(pb::Row { values: row().values[..2].to_vec(), ..row() }),
         ),
@@ -471,49 +475,51 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             "null and unchanged",
             put(pb::Row { unchanged_columns: vec![2], ..row() }),
         ),
-        ("a key of 2 columns is not that of", "an old key that is none", {
+        ("a key of 2 columns does not match", "an invalid old key", {
             put(pb::Row { old_key: vec![Bytes::new(), Bytes::new()], ..row() })
         }),
         (
-            "a key of 0 columns is not that of",
+            "a key of 0 columns does not match",
             "a put without a key",
             after_schema(write(7, &[], Operation::Put(row()))),
         ),
-        ("a key of 2 columns is not that of", "a delete of another key", {
+        ("a key of 2 columns does not match", "a delete of another key", {
             after_schema(write(7, &[b"4", b"2"], Operation::Delete(pb::Delete {})))
         }),
-        ("the key (042) of table \"public.accounts\" is not its row's own, (42)", "another key", {
-            after_schema(write(7, &[b"042"], Operation::Put(row())))
-        }),
+        (
+            "the key (042) of table \"public.accounts\" does not match the row's key (42)",
+            "another key",
+            { after_schema(write(7, &[b"042"], Operation::Put(row()))) },
+        ),
         ("must be empty for a truncate", "a truncate of a key", {
             after_schema(write(7, &[b"42"], Operation::Truncate(pb::Truncate {})))
         }),
-        ("has other columns than before", "a schema that contradicts itself", {
+        ("was redefined with different columns", "a schema that contradicts itself", {
             after_schema(at(7, PbRecord::Schema(other_columns)))
         }),
         ("has an empty id", "a transaction without an id", of(b"")),
         (
             "has an id of 1025 bytes",
-            "an endless id",
+            "an oversized id",
             of(&[b'x'; SOURCE_TRANSACTION_ID_BYTES_MAX + 1]),
         ),
-        ("`pending.transaction` is missing", "a record of no transaction", {
+        ("`pending.transaction` is missing", "a record without a transaction", {
             page(vec![at(6, PbRecord::Pending(pb::Pending { transaction: None }))])
         }),
         (
-            "names tablet \"t1\" twice",
+            "lists tablet \"t1\" twice",
             "a tablet involved twice",
             page(vec![commit(6, 9, &["t1", "t1"])]),
         ),
         ("follows a Split record", "a record after the end", page(vec![split("t2"), created(7)])),
         (
-            "is no time that something commits at",
+            "is not a valid commit time",
             "a commit without a time",
             page(vec![commit(6, 0, &["t1"])]),
         ),
         (
-            "promises that nothing ever comes",
-            "the end of all times",
+            "`safe_time.hybrid_time` is out of range",
+            "the maximum safe time",
             page(vec![safe_time(6, u64::MAX)]),
         ),
     ];
@@ -522,11 +528,8 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
         let text = stop_text(read_until_error(&source).await);
         assert!(text.contains(expected), "{what}: {text}");
         let remedy =
-            if expected.contains("no kind") { "run a newer untorn" } else { "fix the service" };
-        assert!(
-            text.contains(&format!("nothing of that answer was taken; {remedy}")),
-            "{what}: {text}"
-        );
+            if expected.contains("unknown kind") { "upgrade untorn" } else { "fix the service" };
+        assert!(text.contains(&format!("the response was discarded; {remedy}")), "{what}: {text}");
     }
 }
 
@@ -544,7 +547,7 @@ async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
     let (source, _) = scripted(vec![Ok(page(vec![commit(6, 9, &["t1", "t9"])]))]).await;
     let text = stop_text(read_until_error(&source).await);
     assert!(
-        text.contains("names tablet \"t9\" at 1.6") && text.contains("no server lists"),
+        text.contains("refers to tablet \"t9\" at 1.6") && text.contains("no server lists"),
         "{text}"
     );
 }
@@ -560,11 +563,11 @@ async fn a_good_page_before_a_bad_one_is_delivered_first() {
 #[tokio::test]
 async fn statuses_stop_or_are_tried_again() {
     let stops = [
-        (Code::OutOfRange, "the checkpoint is gone"),
+        (Code::OutOfRange, "the checkpoint is no longer available"),
         (Code::NotFound, "has no tablet \"t1\""),
-        (Code::InvalidArgument, "refuses GetCdcRecords after 1.5"),
-        (Code::Unimplemented, "refuses"),
-        (Code::DataLoss, "breaks the protocol"),
+        (Code::InvalidArgument, "rejected GetCdcRecords after 1.5"),
+        (Code::Unimplemented, "rejected"),
+        (Code::DataLoss, "violated the protocol"),
     ];
     for (code, expected) in stops {
         let (source, _) = scripted(vec![Err(Status::new(code, "because"))]).await;
@@ -630,7 +633,7 @@ async fn not_running_queries_the_service_and_validates_its_response() {
     assert_eq!(result, Ok((vec![SourceTransactionId::first(b"x2")], OpId::new(2, 9))));
     assert!(
         stop_text(source.not_running(requested.clone()).await.unwrap_err())
-            .contains("was not asked for")
+            .contains("was not requested")
     );
     assert!(
         stop_text(source.not_running(requested.clone()).await.unwrap_err())

@@ -31,7 +31,7 @@ impl PostgresSource {
         let found = found.map_err(|failure| failure.while_decoding(&server))?;
         history::difference(logged, found, overlap.start).map_or(Ok(()), |difference| {
             let message = format!(
-                "the server was restored or replaced, and has another history: {difference}"
+                "the server was restored or replaced, and has a different history: {difference}"
             );
             Err(SourceError::Stop(server.problem(Kind::SourceRewound, message)))
         })
@@ -75,7 +75,7 @@ impl PostgresSource {
             let consumed = resume.after.max(resume.stored).max(resume.relied_on);
             identity.check_continues(&kept, &history, consumed.term).map_err(stop)?;
             if identity.timeline != kept.timeline && kept.timeline != 0 {
-                tracing::info!(stream = self.target.name(), %identity, before = %kept, "another server took this one's place");
+                tracing::info!(stream = self.target.name(), %identity, before = %kept, "the source server failed over; the stream continues");
             }
             return Ok(Continuation {
                 encoded_identity: ServerIdentity { xmin: kept.xmin, ..identity.clone() }.encode(),

@@ -47,15 +47,15 @@ impl SourceFailure for Failure {
                 ),
             ),
             "3D000" => SourceError::Stop(
-                transient.with_remedy("correct the URL (a database that was renamed continues under its new name)"),
+                transient.with_remedy("correct the URL (if the database was renamed, specify its new name)"),
             ),
             "42501" => SourceError::Stop(server.problem(Kind::SourcePrivilege, message).with_remedy(
                 "the user needs REPLICATION (on Amazon RDS the role rds_replication), SELECT on \
-                 the published tables, and BYPASSRLS where they have row security",
+                 the published tables, and BYPASSRLS if they use row-level security",
             )),
             "53300" => SourceError::Retry(transient.with_remedy("raise max_connections or max_wal_senders")),
             "53400" if self.origin.routine == "ReplicationSlotCreate" => SourceError::Retry(transient.with_remedy(
-                "raise max_replication_slots, or drop a slot that nobody reads: SELECT slot_name \
+                "raise max_replication_slots, or drop an unused slot: SELECT slot_name \
                  FROM pg_replication_slots WHERE NOT active",
             )),
             "55006" => SourceError::Retry(unavailable(format!("the slot is in use: {message}"))),

@@ -52,7 +52,7 @@ mod tests {
         assert_eq!(
             history.lag(50, at(20)),
             Duration::ZERO,
-            "the server counts from a lower position"
+            "the server continues from a lower position"
         );
     }
 }

@@ -53,13 +53,13 @@ impl PostgresSource {
             if plugin == "pgoutput" && !two_phase && !force {
                 return stop(format!(
                     "slot {name:?} has no two-phase decoding, like the slots of Patroni and \
-                     Debezium; if nobody reads it, use --force"
+                     Debezium; if it is unused, use --force"
                 ));
             }
             if plugin != "pgoutput" || database != self.target.database() {
                 return stop(format!(
                     "slot {name:?} was not created by untorn for this database (plugin \
-                     {plugin:?}, database {database:?}); if nobody needs it: SELECT \
+                     {plugin:?}, database {database:?}); if it is not needed, run: SELECT \
                      pg_drop_replication_slot({});",
                     untorn_pg_client::literal(name)
                 ));
@@ -67,7 +67,8 @@ impl PostgresSource {
             match active_pid {
                 Some(pid) if !force => {
                     return stop(format!(
-                        "process {pid} reads slot {name:?}: stop untorn first, or use --force"
+                        "slot {name:?} is in use by process {pid}; stop untorn first, or use \
+                         --force"
                     ));
                 }
                 Some(pid) => {
@@ -94,7 +95,7 @@ impl PostgresSource {
             tokio::time::sleep(DROP_RETRY_INTERVAL).await;
         }
         stop(format!(
-            "slot {name:?} is in use again, because its reader reconnects; stop the reader first"
+            "slot {name:?} is in use again, because its reader reconnected; stop the reader first"
         ))
     }
 
@@ -112,7 +113,7 @@ impl PostgresSource {
             Err(error) => Err(error),
         };
         if let Err(error) = dropped {
-            tracing::warn!(%error, "an interrupted copy left its slot behind: untorn source drop removes it");
+            tracing::warn!(%error, "an interrupted copy left its slot behind; remove it with `untorn source drop`");
         }
     }
 

@@ -122,9 +122,10 @@ impl PostgresSource {
             .split_once(' ')
             .and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
         xids.ok_or_else(|| {
-            SourceError::Stop(
-                self.target.label().problem(Kind::SourceError, format!("{text:?} is no snapshot")),
-            )
+            SourceError::Stop(self.target.label().problem(
+                Kind::SourceError,
+                format!("the server returned an invalid snapshot: {text:?}"),
+            ))
         })
     }
 }

@@ -166,7 +166,7 @@ impl PostgresSource {
         };
         let result = tokio::time::timeout(CONNECT_TIMEOUT, run(&mut sql)).await;
         let result =
-            result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+            result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
         // Do not cache a standby's session: it outlives a promotion, and would then match any
         // primary.
         if result.is_ok() && identity.timeline != 0 {
@@ -187,8 +187,8 @@ impl PostgresSource {
             Some(followed) => Err(SourceError::Retry(self.target.label().problem(
                 Kind::SourceUnavailable,
                 format!(
-                    "another server answers than the one that is followed: {identity} instead of \
-                     {followed}"
+                    "connected to a different server than the stream follows: {identity} instead \
+                     of {followed}"
                 ),
             ))),
         }
@@ -275,8 +275,10 @@ impl Source for PostgresSource {
         self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await.map_err(
             |error| {
                 SourceError::Retry(
-                    format!("an earlier leader's sessions at the slot could not be ended: {error}")
-                        .into(),
+                    format!(
+                        "could not terminate a previous leader's sessions on the slot: {error}"
+                    )
+                    .into(),
                 )
             },
         )
@@ -292,7 +294,7 @@ impl Source for PostgresSource {
                     let label = self.target.label();
                     return Err(SourceError::Retry(label.problem(
                         Kind::SourceUnavailable,
-                        format!("another process is making slot {slot:?}"),
+                        format!("another process is creating slot {slot:?}"),
                     )));
                 }
             };
@@ -505,10 +507,10 @@ impl Probe for PostgresSource {
         // Two statements, because both calls lock the positions.
         let is_behind = self.lag() > Duration::ZERO;
         let warning = self.positions().standby_warning().filter(|_| is_behind)?;
-        let problem = self
-            .target
-            .label()
-            .problem(Kind::SourceWaitsForStandby, format!("it sends no changes: {warning}"));
+        let problem = self.target.label().problem(
+            Kind::SourceWaitsForStandby,
+            format!("the server is holding back changes: {warning}"),
+        );
         Some(problem.with_remedy(
             "start that standby, or remove its slot from synchronized_standby_slots and reload",
         ))
@@ -605,8 +607,8 @@ impl SourceTables for PostgresSource {
             format!("publication {publication:?} has stopped sending some kinds of changes");
         (self.target.label().problem(Kind::PublicationRestricted, message))
             .with_remedy(
-                "if that is intended, say so with `untorn skip --table '*'`; otherwise send them \
-                 again",
+                "if that is intended, confirm it with `untorn skip --table '*'`; otherwise \
+                 publish them again",
             )
             .with_sql(format!(
                 "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",

@@ -41,13 +41,13 @@ impl Wal for PostgresSource {
             Some((false, _)) => {
                 "archive_mode is off, so a backup cannot be recovered to a cut. Set archive_mode \
                  and archive_command; or use --no-archive-wait if another program, such as \
-                 pg_receivewal, keeps the WAL"
+                 pg_receivewal, archives the WAL"
                     .to_owned()
             }
             Some((_, false)) => format!(
-                "the role may not switch WAL files, so an idle server would never archive the \
-                 cut. Set archive_timeout, or run in that database:\nGRANT EXECUTE ON FUNCTION \
-                 pg_catalog.pg_switch_wal() TO {};",
+                "the user lacks the privilege to switch WAL files, so an idle server would never \
+                 archive the cut. Set archive_timeout, or run in that database:\nGRANT EXECUTE ON \
+                 FUNCTION pg_catalog.pg_switch_wal() TO {};",
                 quote(self.target.user())
             ),
             _ => return Ok(()),
@@ -81,7 +81,7 @@ impl Wal for PostgresSource {
             if Instant::now() >= deadline {
                 let cause = failing.map_or_else(
                     || "check archive_command, or raise --timeout".to_owned(),
-                    |file| format!("archiving fails at {file}, and the server's log says why"),
+                    |file| format!("archiving {file} failed; see the server's log"),
                 );
                 return Err(failed(format!("WAL file {needed} was not archived in time; {cause}")));
             }
@@ -151,5 +151,5 @@ async fn archiver_status(sql: &mut Sql, position: u64) -> Result<ArchiverStatus,
 }
 
 fn no_wal_position() -> Failure {
-    Failure::connection("the server does not say where its WAL is")
+    Failure::connection("the server did not report its WAL position")
 }

@@ -42,12 +42,12 @@ impl CitusMember {
                 let shards = format!("the shards of {table} in Citus group {group} ({address})");
                 errors.push(match &providers[..] {
                     [] => (
-                        format!("no source server brings {shards}"),
+                        format!("no source server provides {shards}"),
                         "add that node, with the same tables; it needs Citus's metadata \
                          (start_metadata_sync_to_all_nodes)",
                     ),
                     several => {
-                        (format!("{} all bring {shards}", several.join(", ")), "keep one of them")
+                        (format!("{} all provide {shards}", several.join(", ")), "keep one of them")
                     }
                 });
             }
@@ -70,8 +70,8 @@ pub(super) async fn check(
     }
     let Some(node) = CitusNode::load(sql).await? else { return Ok(None) };
     for table in &node.unlisted {
-        let message = "is taken for a shard that Citus makes or removes, and is not replicated; rename it \
-             if it is yours";
+        let message = "looks like a shard that Citus is creating or dropping, so it is not \
+                       replicated; rename it if it is an ordinary table";
         findings.warning(format!("table {} {message}", table.quoted()), "");
     }
     let groups_of = |table: &PublishedRelation| {
@@ -82,8 +82,8 @@ pub(super) async fn check(
         return Ok(None);
     }
     if sql.text("SHOW synchronous_commit").await?.as_deref() == Some("off") {
-        let cause = "synchronous_commit is off: a transaction that begins at this Citus node may be \
-             shown without its part here";
+        let cause = "synchronous_commit is off: a transaction that begins at this Citus node may \
+                     become visible without its changes on this node";
         findings
             .error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
     }

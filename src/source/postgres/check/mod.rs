@@ -86,7 +86,7 @@ impl PostgresSource {
             // The missing privilege is reported later, with the statement that grants it.
             Err(_) if !self.may_replicate().await => return false,
             Err(error) => {
-                findings.unlabeled_error(format!("{error} (a replication connection)"));
+                findings.unlabeled_error(format!("{error} (on a replication connection)"));
                 return true;
             }
         };
@@ -139,7 +139,7 @@ impl PostgresSource {
         if server.version < VERSION_MIN {
             findings.error(
                 format!(
-                    "the server's version is {}; PostgreSQL 15 or newer is needed",
+                    "server version {} is not supported; PostgreSQL 15 or newer is required",
                     server.version
                 ),
                 "",

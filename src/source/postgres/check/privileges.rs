@@ -27,14 +27,14 @@ pub(super) async fn check(
             Some(role) => format!("GRANT {} TO {};", quote(role), quote(user)),
             None => format!("ALTER ROLE {} REPLICATION;", quote(user)),
         };
-        findings.error(format!("user {user:?} may not replicate"), grant);
+        findings.error(format!("user {user:?} lacks the replication privilege"), grant);
     }
     let superuser = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
     if sql.text(superuser).await?.as_deref() == Some("t") {
         findings.warning(
             format!(
-                "user {user:?} is a superuser; one with REPLICATION, and SELECT on the published \
-                 tables, is enough"
+                "user {user:?} is a superuser; REPLICATION and SELECT on the published tables are \
+                 sufficient"
             ),
             "",
         );

@@ -20,7 +20,7 @@ pub(super) async fn check(
     };
     if !server.can_decode() {
         let text = format!(
-            "wal_level is {}, not logical (needs a restart of the server)",
+            "wal_level is {}, not logical (changing it requires a server restart)",
             server.wal_level
         );
         let (text, sql) = set(&text, "wal_level", "logical", false);
@@ -30,38 +30,40 @@ pub(super) async fn check(
     let senders = "SELECT count(*) >= current_setting('max_wal_senders')::int FROM \
          pg_catalog.pg_stat_replication";
     if !is_active && sql.text(senders).await?.as_deref() == Some("t") {
-        let text = "every one of max_wal_senders is in use (raising it needs a restart)";
+        let text =
+            "all max_wal_senders connections are in use (raising the limit requires a restart)";
         let (text, fix) = raise_limit(sql, server, text, "max_wal_senders").await?;
         findings.error(text, fix);
     }
     if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
-        let text = "max_prepared_transactions is 0: fine as long as no transaction spans several \
-             servers (needs a restart)";
+        let text = "max_prepared_transactions is 0, which is sufficient only if no transaction \
+                    spans several servers (changing it requires a restart)";
         let (text, sql) = set(text, "max_prepared_transactions", "100", false);
         findings.warning(text, sql);
     }
     let idle = "SELECT pg_catalog.current_setting('idle_replication_slot_timeout', true)";
     if let Some(timeout) = sql.text(idle).await?.filter(|timeout| timeout != "0") {
         let text = format!(
-            "idle_replication_slot_timeout is {timeout}: if untorn is away for longer, the slot \
-             is lost, and all is copied again"
+            "idle_replication_slot_timeout is {timeout}: if untorn is down for longer, the slot \
+             is invalidated and all tables are recopied"
         );
         let (text, sql) = set(&text, "idle_replication_slot_timeout", "0", true);
         findings.warning(text, sql);
     }
     if sql.text("SHOW max_slot_wal_keep_size").await?.as_deref() == Some("-1") {
-        let text = "max_slot_wal_keep_size is -1: while untorn is away, WAL grows until the server's \
-             disk is full. With a limit the slot is lost instead, and its tables are copied \
-             again (a PostgreSQL replica as a whole). Choose one below the disk's free space";
+        let text = "max_slot_wal_keep_size is -1: while untorn is down, WAL grows until the \
+                    server's disk is full. With a limit, the slot is invalidated instead, and its \
+                    tables are recopied (a PostgreSQL replica must be reinitialized). Choose a \
+                    limit below the disk's free space";
         let (text, sql) = set(text, "max_slot_wal_keep_size", "64GB", true);
         findings.warning(text, sql);
     }
     let synchronous = sql.text("SHOW synchronous_standby_names").await?.unwrap_or_default();
     if matches_untorn(&synchronous) {
         let text = format!(
-            "synchronous_standby_names is {synchronous:?}, which matches untorn, too. A commit \
-             may wait for untorn instead of a standby, and a failover could then lose it. Name \
-             the standbys there"
+            "synchronous_standby_names is {synchronous:?}, which also matches untorn. A commit \
+             may wait for untorn instead of a standby, and a failover could then lose it. List \
+             the standbys by name"
         );
         findings.warning(text, "");
     }

@@ -22,8 +22,8 @@ pub(super) async fn check(
                  pg_catalog.pg_replication_slots";
             if sql.text(full).await?.as_deref() == Some("t") {
                 let text = format!(
-                    "slot {slot:?} is missing and there is no room for it (raising the limit \
-                     needs a restart)"
+                    "slot {slot:?} is missing, and all replication slots are in use (raising the \
+                     limit requires a restart)"
                 );
                 let (text, fix) = raise_limit(sql, server, &text, "max_replication_slots").await?;
                 findings.error(text, fix);
@@ -69,8 +69,8 @@ fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Find
     }
     if found.database != target.database() {
         let text = format!(
-            "slot {name:?} belongs to database {:?}; name that one in the URL, if this one was \
-             renamed, or choose another name",
+            "slot {name:?} belongs to database {:?}; if the database was renamed, specify that \
+             name in the URL; otherwise choose another slot name",
             found.database
         );
         return findings.error(text, "");
@@ -78,23 +78,23 @@ fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Find
     if !found.two_phase {
         let text = format!(
             "slot {name:?} was not created by untorn: it has no two-phase decoding, like the \
-             slots of Patroni and Debezium. Choose another name; or, if nobody reads it, drop \
-             it, and untorn makes its own"
+             slots of Patroni and Debezium. Choose another name or, if the slot is unused, drop \
+             it so that untorn can create its own"
         );
         return findings.error(text, drop());
     }
     match found.wal_status.as_str() {
         "lost" => findings.error(
             format!(
-                "slot {name:?} is lost: {}. Drop it, and copy this source server again as \
-                 `untorn status` says",
+                "slot {name:?} is lost: {}. Drop it, and recopy this source server as `untorn \
+                 status` describes",
                 found.loss_reason()
             ),
             drop(),
         ),
         "unreserved" => findings.warning(
             format!(
-                "slot {name:?} is about to be lost: it holds more WAL than \
+                "slot {name:?} is about to be lost: it retains more WAL than \
                  max_slot_wal_keep_size; start untorn"
             ),
             "",
@@ -103,7 +103,10 @@ fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Find
     }
     if let Some(pid) = found.active_pid {
         findings.warning(
-            format!("slot {name:?} is being read by process {pid}, as it is while untorn runs"),
+            format!(
+                "slot {name:?} is being read by process {pid}, which is normal while untorn is \
+                 running"
+            ),
             "",
         );
     }

@@ -24,14 +24,13 @@ pub(super) async fn check_publication(
             "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",
             quote(publication)
         );
-        findings
-            .warning(format!("publication {publication:?} leaves out some kinds of changes"), set);
+        findings.warning(format!("publication {publication:?} omits some kinds of changes"), set);
     }
     let query = "SELECT FROM pg_catalog.pg_publication p WHERE pubname = $1 AND NOT puballtables
          AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_tables t WHERE t.pubname = p.pubname)";
     if !sql.query(query, &[&publication]).await?.is_empty() {
         let add = format!("ALTER PUBLICATION {} ADD TABLES IN SCHEMA public;", quote(publication));
-        findings.warning(format!("publication {publication:?} publishes no table"), add);
+        findings.warning(format!("publication {publication:?} publishes no tables"), add);
     }
     Ok(())
 }
@@ -48,7 +47,7 @@ pub(super) fn apply_rules(
         .map(|table| (table.relation.namespace.as_str(), table.relation.name.as_str()))
         .collect();
     for (key, rule) in rules.unused(&names) {
-        findings.warning(format!("`{key}` has {rule:?}, which fits no published table"), "");
+        findings.warning(format!("`{key}` has {rule:?}, which matches no published table"), "");
     }
     if let Err(clash) = relation::retain_replicated(published, rules) {
         findings.error(clash, "");
@@ -112,15 +111,13 @@ async fn check_identity(
             "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
         let (cause, fix) = (&problem.message, problem.sql.clone().unwrap_or_default());
         if sql.query(changes, &[&publication]).await?.is_empty() {
-            let text = format!(
-                "table {name} has no key that is sent: {cause}; identical rows are kept as often \
-                 as they come"
-            );
+            let text =
+                format!("table {name} has no published key: {cause}; duplicate rows are kept");
             findings.warning(text, "");
         } else {
             let text = format!(
-                "the first UPDATE or DELETE of table {name} stops the stream, as nothing tells \
-                 which row it means: {cause}"
+                "the first UPDATE or DELETE of table {name} will stop the stream, because its row \
+                 cannot be identified: {cause}"
             );
             findings.error(text, fix);
         }
@@ -131,7 +128,7 @@ async fn check_identity(
     {
         let text = format!(
             "table {name} has REPLICA IDENTITY FULL and generated columns that are not \
-             published: the server refuses its updates and deletes"
+             published: the server rejects its updates and deletes"
         );
         let key = format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT;");
         findings.warning(text, if keyless { suggest_key(sql, table).await? } else { key });
@@ -141,19 +138,19 @@ async fn check_identity(
         b'f' if keyless => findings.warning(
             format!(
                 "table {name} has no primary key: its rows are matched by all columns, so it is \
-                 copied again when a column of it is dropped, renamed or retyped"
+                 recopied when a column is dropped, renamed or changes type"
             ),
             suggest_key(sql, table).await?,
         ),
         b'n' => findings.warning(
             format!(
-                "table {name} has REPLICA IDENTITY NOTHING: the server refuses its updates and \
+                "table {name} has REPLICA IDENTITY NOTHING: the server rejects its updates and \
                  deletes"
             ),
             format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT;"),
         ),
         _ if keyless => findings.warning(
-            format!("table {name} has no primary key: the server refuses its updates and deletes"),
+            format!("table {name} has no primary key: the server rejects its updates and deletes"),
             format!(
                 "{}\nALTER TABLE {name} REPLICA IDENTITY FULL; -- or this, where rows may be \
                  identical",

@@ -409,8 +409,9 @@ impl TransactionAssembler {
 
     /// Returns the transaction that a change belongs to.
     fn transaction(&mut self, layout: &TableLayout) -> Result<&mut OpenTransaction, String> {
-        self.active_transaction()
-            .ok_or_else(|| format!("a change of {} outside a transaction", layout.schema.name))
+        self.active_transaction().ok_or_else(|| {
+            format!("received a change of {} outside a transaction", layout.schema.name)
+        })
     }
 
     fn active_transaction(&mut self) -> Option<&mut OpenTransaction> {
@@ -610,7 +611,7 @@ impl TransactionAssembler {
     }
 
     fn take_current(&mut self, what: &str) -> Result<OpenTransaction, String> {
-        self.current.take().ok_or_else(|| format!("{what} without a transaction"))
+        self.current.take().ok_or_else(|| format!("received {what} without a transaction"))
     }
 
     /// Removes a streamed transaction and merges its relations into the connection's, because the
@@ -619,7 +620,7 @@ impl TransactionAssembler {
         let mut transaction = self
             .streamed
             .remove(&xid)
-            .ok_or_else(|| format!("{what} of transaction {xid}, which never began"))?;
+            .ok_or_else(|| format!("received {what} of transaction {xid}, which never began"))?;
         // Another transaction may have received a newer description of the relation since.
         for (relation, known) in transaction.relations.drain() {
             let current = self.relations.entry(relation).or_insert_with(|| known.clone());
@@ -637,7 +638,7 @@ impl TransactionAssembler {
             .and_then(|t| t.relations.get(&relation));
         let known = own.or_else(|| self.relations.get(&relation));
         let known = known.ok_or_else(|| {
-            format!("a change of relation {relation}, whose columns were never sent")
+            format!("received a change of relation {relation}, whose columns were never sent")
         })?;
         Ok(known.layout.clone())
     }

@@ -22,8 +22,8 @@ pub fn is_unencodable(failure: &Failure) -> bool {
 }
 
 /// The remedy for text that neither the server nor this module can convert to UTF-8.
-pub const ENCODING_REMEDY: &str = "a text of this database has a character that UTF-8 lacks: \
-     correct that row, or leave its table out";
+pub const ENCODING_REMEDY: &str = "a value in this database contains a character with no UTF-8 \
+    equivalent: correct that row, or exclude its table";
 
 impl Charset {
     /// Loads the server's character set. Returns `None` unless text is to be read unconverted and

@@ -71,8 +71,8 @@ mod tests {
         tracker.acknowledge(OpId::end_of_term(20));
         assert_eq!(tracker.confirmable(), Some(20));
         tracker.acknowledge(OpId::end_of_term(30));
-        assert_eq!(tracker.confirmable(), Some(30), "the log does not hold the keepalive at 40");
-        assert_eq!(tracker.processed(), Some(OpId::end_of_term(40)), "but everything up to there");
+        assert_eq!(tracker.confirmable(), Some(30), "the keepalive at 40 is not logged");
+        assert_eq!(tracker.processed(), Some(OpId::end_of_term(40)), "nothing is in flight");
         tracker.acknowledge(OpId::new(30, 2));
         assert_eq!(tracker.acknowledged(), OpId::end_of_term(30));
     }

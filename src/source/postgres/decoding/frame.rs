@@ -112,9 +112,9 @@ impl Decoder {
                 }
                 Ok(Frame::Message { sent_at, wal_at, sub_xid, message })
             }
-            Some(b'w') => Err(format!("a data frame of {} bytes", frame.len())),
-            Some(tag) => Err(format!("a frame of the unknown kind {:?}", char::from(*tag))),
-            None => Err("an empty frame".into()),
+            Some(b'w') => Err(format!("a data frame of {} bytes is too short", frame.len())),
+            Some(tag) => Err(format!("unknown frame type {:?}", char::from(*tag))),
+            None => Err("received an empty frame".into()),
         }
     }
 }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_within_a_block_carries_its_sub_transaction() {
+    fn a_change_within_a_block_carries_its_subtransaction() {
         let mut decoder = Decoder::new();
         decoder.decode(data(&[b'S', 0, 0, 0, 9, 1])).unwrap();
         let insert = [b'I', 0, 0, 0, 11, 0, 0, 0, 5, b'N', 0, 1, b't', 0, 0, 0, 1, b'x'];

@@ -56,7 +56,7 @@ impl GidPattern {
         })?;
         if !regex.capture_names().any(|name| name == Some("txn")) {
             return Err(format!(
-                "{text:?} has no group named `txn`: write for example '^(?<txn>.+)_[0-9]+$'"
+                "{text:?} has no group named `txn`; use a pattern such as '^(?<txn>.+)_[0-9]+$'"
             ));
         }
         Ok(Self(Some(regex)))
@@ -140,7 +140,7 @@ mod tests {
             assert_eq!(of(&format!("{global}_{two}")), global);
         }
         assert_ne!(of("131077_Zw==_YQ=="), of("131078_Zw==_YQ=="), "another manager's format");
-        assert_eq!(of("my_own_gid"), "my_own_gid", "what no driver wrote stays whole");
+        assert_eq!(of("my_own_gid"), "my_own_gid", "a gid in another format is used entirely");
     }
 
     #[test]

@@ -81,16 +81,16 @@ impl GidWatch {
         let [(one, first), (other, second)] = recent.similar.as_ref()?;
         if is_sqlalchemy_gid(first) {
             return Some(format!(
-                "the gids {first:?} of {one} and {second:?} of {other} are SQLAlchemy's, which \
-                 generates one for each connection. untorn cannot join them, so a transaction \
-                 over several servers is shown in parts; give its connections one gid: \
-                 connection.begin_twophase(xid)"
+                "the gids {first:?} of {one} and {second:?} of {other} come from SQLAlchemy, \
+                 which generates one for each connection. untorn cannot group them, so a \
+                 transaction that spans servers becomes visible in parts; give its connections \
+                 the same gid: connection.begin_twophase(xid)"
             ));
         }
         Some(format!(
-            "the gids {first:?} of {one} and {second:?} of {other} differ in one number only, \
-             and no gid appears on two servers. If they name one transaction, it is shown in \
-             parts; set source.gid_pattern to the part that they share"
+            "the gids {first:?} of {one} and {second:?} of {other} differ in one number only, and \
+             no gid appears on two servers. If they belong to one transaction, it becomes visible \
+             in parts; set source.gid_pattern to the part that they share"
         ))
     }
 }

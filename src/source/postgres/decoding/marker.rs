@@ -35,7 +35,7 @@ pub(super) fn marker(prefix: &str, content: &[u8]) -> Option<Marker> {
 
 fn parse(text: &str) -> Result<Marker, String> {
     let json: MarkerJson = serde_json::from_str(text)
-        .map_err(|_| r#"is not like {"id": "t-42", "part": 1, "of": 2}"#)?;
+        .map_err(|_| r#"is not of the form {"id": "t-42", "part": 1, "of": 2}"#)?;
     let id = match json.id {
         Value::String(id) if (1..=MARKER_ID_BYTES_MAX).contains(&id.len()) => id,
         Value::Number(id) if !id.is_f64() => id.to_string(),
@@ -79,8 +79,8 @@ mod tests {
     #[test]
     fn an_invalid_marker_reports_the_reason() {
         for (content, why) in [
-            ("t-42 1/2", "is not like"),
-            (r#"{"id": "a", "part": 1}"#, "is not like"),
+            ("t-42 1/2", "is not of the form"),
+            (r#"{"id": "a", "part": 1}"#, "is not of the form"),
             (r#"{"id": null, "part": 1, "of": 2}"#, "needs an \"id\""),
             (r#"{"id": 123456789012345678901234567890, "part": 1, "of": 2}"#, "needs an \"id\""),
             (r#"{"id": "a", "part": -1, "of": 2}"#, "from 1 to 1024"),

@@ -114,7 +114,7 @@ impl TableLayout {
             (ReplicaIdentity::Full, _) => Ok(()),
             (_, Some(unreadable)) => {
                 let message = format!(
-                    "nothing tells which row an UPDATE or DELETE means: {}",
+                    "could not identify the row of an UPDATE or DELETE: {}",
                     unreadable.message
                 );
                 Err(UnreadableChange {
@@ -122,10 +122,10 @@ impl TableLayout {
                     is_row_specific: false,
                 })
             }
-            (_, None) => Err(
-                "an UPDATE or DELETE of a table without a key, which does not carry the old row"
-                    .into(),
-            ),
+            (_, None) => {
+                Err("an UPDATE or DELETE of a table without a key does not include the old row"
+                    .into())
+            }
         }
     }
 
@@ -152,7 +152,7 @@ impl TableLayout {
         if self.is_keyless() {
             self.check_old_rows()?;
             let old = self.cells(
-                old.ok_or("an UPDATE of a table without a key, which does not carry the old row")?,
+                old.ok_or("an UPDATE of a table without a key does not include the old row")?,
                 None,
             )?;
             let cells = self.cells(new, Some(&old))?;
@@ -237,8 +237,7 @@ impl TableLayout {
                 Ok(old.filter(|_| known).map_or(Cell::Unchanged, |old| old[index].clone()))
             }
             other => {
-                Err(format!("column {:?} came in the unknown form {other}", columns[index].name)
-                    .into())
+                Err(format!("column {:?} has unknown format {other}", columns[index].name).into())
             }
         };
         tuple.columns.into_iter().enumerate().map(cell).collect()
@@ -260,8 +259,8 @@ impl TableLayout {
                 .first()
                 .map(|text| String::from_utf8_lossy(&text[..text.len().min(KEY_BYTES_QUOTED)]));
             return Err(UnreadableChange::row_specific(format!(
-                "the key of the row ({}…) takes {} bytes, and the limit is {KEY_BYTES_MAX}: \
-                 shorten it",
+                "the key of the row ({}…) has {} bytes, which exceeds the limit of \
+                 {KEY_BYTES_MAX}; shorten it",
                 begin.unwrap_or_default(),
                 key.0.len()
             )));
@@ -280,9 +279,9 @@ fn too_long_message(layout: &TableLayout, tuple: &TupleData, index: usize) -> St
     let column = layout.schema.columns.get(index).map_or("", |column| &column.name);
     let bytes = tuple.columns.get(index).map_or(0, |value| value.clone().into_bytes().len());
     format!(
-        "column {column:?} of the row ({}) takes {bytes} bytes, which PostgreSQL cannot write as \
-         text (the limit is {ROW_VALUE_BYTES_MAX}): delete the row at the source, or make the \
-         value shorter",
+        "column {column:?} of the row ({}) has {bytes} bytes, which PostgreSQL cannot output as \
+         text (the limit is {ROW_VALUE_BYTES_MAX}); delete the row at the source, or shorten the \
+         value",
         key.join(", ")
     )
 }
@@ -363,7 +362,7 @@ mod tests {
         assert_eq!(
             (old, at, cells(&op)),
             (None, key("1"), "1 b ~".into()),
-            "NULLs of the old key are no values"
+            "the old key's NULLs are not copied"
         );
     }
 
@@ -389,7 +388,7 @@ mod tests {
                 .unwrap_err()
                 .cause
                 .message
-                .contains("0 columns")
+                .contains("found 0")
         );
         assert!(
             layout.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL")

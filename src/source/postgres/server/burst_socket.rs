@@ -208,10 +208,10 @@ mod tests {
         for number in 0..5_000_u32 {
             assert_eq!(bursts.read_u32().await.unwrap(), number);
         }
-        assert!(bursts.is_deregistered(), "the first pause of the server was enough");
+        assert!(bursts.is_deregistered(), "the server's first pause deregisters it");
         bursts.write_u8(7).await.unwrap();
         sent.await.unwrap();
-        assert_eq!(bursts.read(&mut [0]).await.unwrap(), 0, "the end is seen");
+        assert_eq!(bursts.read(&mut [0]).await.unwrap(), 0, "end of file is detected");
         assert!(bursts.is_deregistered());
     }
 
@@ -228,7 +228,7 @@ mod tests {
             tokio::time::sleep(BURST_PAUSE * 5).await;
             server.write_u8(1).await.unwrap();
         });
-        assert_eq!(bursts.read_u8().await.unwrap(), 1, "what comes wakes the reader again");
+        assert_eq!(bursts.read_u8().await.unwrap(), 1, "new data wakes the reader again");
         assert!(!bursts.is_deregistered());
         later.await.unwrap();
     }
@@ -238,8 +238,8 @@ mod tests {
         let ago = |millis| Instant::now() - Duration::from_millis(millis);
         let mut load = Load { since: ago(10), bytes: 1 << 30, is_high: false };
         assert!(load.is_high());
-        assert!(load.is_high(), "until it is judged again");
+        assert!(load.is_high(), "until the next evaluation");
         load.since = ago(10);
-        assert!(!load.is_high(), "nothing came");
+        assert!(!load.is_high(), "no data arrived");
     }
 }

@@ -74,11 +74,14 @@ pub async fn setup_errors(
         Vec::from_iter(unknown_version(&citus_version(sql).await?.unwrap_or_default()));
     causes.extend(tables.iter().filter_map(|table| table.missing_shard()));
     if gids.transaction("citus_0_1_2_3") != gids.transaction("citus_0_1_2_4") {
-        causes.push("source.gid_pattern does not join the gids of Citus; remove it".into());
+        causes.push(
+            "source.gid_pattern does not group Citus's gids by transaction; remove it".into(),
+        );
     }
     if !sql.query(OTHER_DECODER, &[]).await?.is_empty() {
-        let cause = "citus.enable_change_data_capture hides which parts make a transaction; turn it off \
-             and restart the server, or grant the user SET ON PARAMETER dynamic_library_path";
+        let cause = "citus.enable_change_data_capture hides which branches belong to a \
+                     transaction; turn it off and restart the server, or grant the user SET ON \
+                     PARAMETER dynamic_library_path";
         causes.push(cause.into());
     }
     let mut errors: Vec<_> = causes.into_iter().map(|cause| (cause, String::new())).collect();
@@ -92,8 +95,8 @@ fn unknown_version(version: &str) -> Option<String> {
     let (oldest, newest) = VERSIONS.into_inner();
     major.is_none_or(|major| !VERSIONS.contains(&major)).then(|| {
         format!(
-            "its Citus is of version {version}, and this untorn knows {oldest} to {newest}; \
-             upgrade the older of the two, or exclude the distributed tables"
+            "Citus {version} is not supported: this version of untorn supports {oldest} to \
+             {newest}; upgrade Citus or untorn, or exclude the distributed tables"
         )
     })
 }
@@ -114,7 +117,8 @@ async fn unpublished(
         None => return Ok(None),
     };
     let cause = format!(
-        "publication {publication:?} lacks changes of Citus's shards, placements or transactions"
+        "publication {publication:?} does not publish all changes to Citus's shards, placements \
+         or transactions"
     );
     let alter = format!("ALTER PUBLICATION {} {change}", quote(publication));
     // Citus does not propagate this statement for its own tables to other nodes.

@@ -56,8 +56,9 @@ impl ConsistencyWatch {
             return Ok(());
         }
         let message = format!(
-            "the server passes over what committed after {}: it lacks the slot's snapshot in \
-             pg_logical/snapshots, as it does after a failover to a slot that was only copied",
+            "the server would skip transactions that committed after {}: the slot's snapshot is \
+             missing from pg_logical/snapshots, which happens after a failover to a slot that was \
+             only copied",
             lsn(self.received)
         );
         Err(Failure::new(STREAM_GAP, message))
@@ -119,7 +120,7 @@ mod tests {
             "found consistent point at 0/2A8",
             "There are no running transactions.",
         ];
-        assert!(is_consistent(&[], 0x900), "a server that says nothing is believed");
+        assert!(is_consistent(&[], 0x900), "a server that sends no notices is trusted");
         assert!(is_consistent(&[begins, saved], 0x900) && is_consistent(&[begins, waits], 0x200));
         assert!(
             !is_consistent(&[begins], 0x201)

@@ -124,19 +124,20 @@ impl ServerIdentity {
     /// It cannot. The problem has the reason, the risk and a remedy.
     pub fn check_continues(&self, logged: &Self, history: &str, after: u64) -> Result<(), Problem> {
         if self.system != logged.system {
-            let problem =
-                Problem::from(format!("another server answers: {self} instead of {logged}"));
+            let problem = Problem::from(format!(
+                "connected to a different server: {self} instead of {logged}"
+            ));
             return Err(problem
                 .with_remedy("correct the URL, or remove this source server and add it again"));
         }
         if !self.is_same_database(logged) {
             let message = format!(
-                "another database answers: {:?} (number {}) instead of {:?} (number {})",
+                "connected to a different database: {:?} (OID {}) instead of {:?} (OID {})",
                 self.database, self.database_oid, logged.database, logged.database_oid
             );
             return Err(Problem::new(Kind::SlotLost, message).with_remedy(format!(
-                "if that one was renamed, name it in the URL as it is called now: SELECT datname \
-                 FROM pg_database WHERE oid = {}",
+                "if the original database was renamed, specify its new name in the URL: SELECT \
+                 datname FROM pg_database WHERE oid = {}",
                 logged.database_oid
             )));
         }
@@ -145,29 +146,28 @@ impl ServerIdentity {
         }
         if logged.timeline > self.timeline {
             let message = format!(
-                "an old primary answers: it is on timeline {}, and timeline {} was followed \
-                 already",
+                "connected to an old primary: it is on timeline {}, but the stream has already \
+                 followed timeline {}",
                 self.timeline, logged.timeline
             );
             return Err(Problem::new(Kind::SlotLost, message).with_remedy(
-                "name the new primary in the URL, and do not let the old one take writes",
+                "specify the new primary in the URL, and do not let the old one accept writes",
             ));
         }
         let Some(fork) = fork_position(history, logged.timeline) else {
             let message = format!(
-                "the server is on timeline {}, which does not come from timeline {} that was \
-                 followed",
+                "the server is on timeline {}, which does not descend from timeline {}, the one \
+                 that the stream followed",
                 self.timeline, logged.timeline
             );
-            return Err(
-                Problem::new(Kind::SlotLost, message).with_remedy("name the server that does")
-            );
+            return Err(Problem::new(Kind::SlotLost, message)
+                .with_remedy("specify a server on that timeline or on a descendant of it"));
         };
         if after > fork {
             let message = format!(
                 "the server was restored to an earlier point, or a standby was promoted that had \
-                 not received everything: timeline {} begins at {}, and the replica was taken up \
-                 to {}. What committed in between is not on this server",
+                 not received everything: timeline {} begins at {}, but the replica has changes \
+                 up to {}. The transactions in between are missing on this server",
                 self.timeline,
                 lsn(fork),
                 lsn(after)
@@ -253,7 +253,7 @@ mod tests {
             .check_continues(&numbered(5, "shop"), "", 1)
             .unwrap_err()
             .to_string();
-        assert!(other.contains("\"shop\" (number 6) instead of \"shop\" (number 5)"), "{other}");
+        assert!(other.contains("\"shop\" (OID 6) instead of \"shop\" (OID 5)"), "{other}");
         assert!(
             numbered(5, "a/b@c").is_same_server(&on(7)) && !numbered(5, "b").is_same_server(&on(7)),
             "an older log has the name only"
@@ -268,11 +268,11 @@ mod tests {
         assert_eq!(
             on(3).check_continues(&on(0), HISTORY, 1),
             Ok(()),
-            "nothing is known of an older log"
+            "an older log has no timeline"
         );
         let lost = on(3).check_continues(&on(1), HISTORY, 0x300_0149).unwrap_err().to_string();
         assert!(
-            lost.contains("begins at 0/3000148, and the replica was taken up to 0/3000149"),
+            lost.contains("begins at 0/3000148, but the replica has changes up to 0/3000149"),
             "{lost}"
         );
         assert!(
@@ -280,14 +280,14 @@ mod tests {
                 .check_continues(&on(2), "", 0)
                 .unwrap_err()
                 .to_string()
-                .starts_with("an old primary answers")
+                .starts_with("connected to an old primary")
         );
         assert!(
             on(9)
                 .check_continues(&on(4), HISTORY, 0)
                 .unwrap_err()
                 .to_string()
-                .contains("does not come from timeline 4")
+                .contains("does not descend from timeline 4")
         );
         let other = ServerIdentity { system: "75".into(), ..on(1) };
         assert!(
@@ -295,7 +295,7 @@ mod tests {
                 .check_continues(&on(1), "", 0)
                 .unwrap_err()
                 .to_string()
-                .starts_with("another server answers: 75@1/a/b@c instead of 74")
+                .starts_with("connected to a different server: 75@1/a/b@c instead of 74")
         );
     }
 }

@@ -60,7 +60,7 @@ pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -
     match found {
         Some(found) if found == logged => None,
         Some(found) if found.end > logged.end.max(slot_at) => Some(format!(
-            "it has {}, where it had none when that position was read",
+            "it has {}, which did not exist when that position was read",
             describe(found)
         )),
         _ => {

@@ -76,21 +76,21 @@ impl Slot {
     pub fn loss_reason(&self) -> String {
         let why = match self.invalidation_reason.as_str() {
             "idle_timeout" => {
-                "nobody read it for idle_replication_slot_timeout; raise that setting"
+                "it was inactive for longer than idle_replication_slot_timeout; raise that setting"
             }
             "rows_removed" => {
-                "rows of the catalog that it needs were removed while its server was a standby; \
-                 set hot_standby_feedback = on at standbys"
+                "catalog rows that it needs were removed while its server was a standby; \
+                 set hot_standby_feedback = on on the standbys"
             }
-            "wal_level_insufficient" => "wal_level was lowered for a while; leave it as it is",
+            "wal_level_insufficient" => "wal_level was lowered temporarily; do not lower it",
             "" if self.conflicting => {
-                "what it needs was removed while its server was a standby; set \
-                 hot_standby_feedback = on at standbys, and leave wal_level as it is"
+                "data that it needs was removed while its server was a standby; set \
+                 hot_standby_feedback = on on the standbys, and do not lower wal_level"
             }
             "" | "wal_removed" => {
-                "it held more WAL than max_slot_wal_keep_size; raise that setting"
+                "it retained more WAL than max_slot_wal_keep_size; raise that setting"
             }
-            other => return format!("the server says {other}"),
+            other => return format!("the server reports {other}"),
         };
         why.to_owned()
     }
@@ -219,7 +219,7 @@ impl ServerInfo {
         let error = |message: String| server.problem(Kind::SourceError, message);
         Err(SourceError::Stop(if self.version < VERSION_MIN {
             error(format!(
-                "the server's version is {}; PostgreSQL 15 or newer is needed",
+                "server version {} is not supported; PostgreSQL 15 or newer is required",
                 self.version
             ))
         } else if self.is_standby {
@@ -248,10 +248,10 @@ impl ServerInfo {
         let lost = |message: String| server.problem(Kind::SlotLost, message);
         Err(SourceError::Stop(match &self.slot {
             None => lost(format!(
-                "slot {name:?} is gone, and its unread changes are lost. {PATRONI_HINT}"
+                "slot {name:?} no longer exists, and its unread changes are lost. {PATRONI_HINT}"
             )),
             Some(slot) if slot.wal_status == "lost" => lost(format!(
-                "slot {name:?} is lost, and its unread changes are gone: {}",
+                "slot {name:?} is lost, along with its unread changes: {}",
                 slot.loss_reason()
             )),
             Some(slot) if slot.plugin != "pgoutput" => {
@@ -260,8 +260,8 @@ impl ServerInfo {
                 server.problem(Kind::SlotForeign, message).with_remedy("choose another name")
             }
             Some(slot) if !slot.two_phase => lost(format!(
-                "slot {name:?} is another one than untorn made, without two-phase; that one is \
-                 gone, and its unread changes are lost. {PATRONI_HINT}"
+                "slot {name:?} was replaced by one without two-phase decoding, and the original's \
+                 unread changes are lost. {PATRONI_HINT}"
             )),
             Some(Slot { active_pid: Some(pid), .. }) => {
                 let message = format!("slot {name:?} is in use by process {pid}");
@@ -270,39 +270,39 @@ impl ServerInfo {
             Some(_) if self.flushed < after => server.problem(
                 Kind::SourceRewound,
                 format!(
-                    "the server has flushed its WAL up to {} only, below {}, which was taken \
-                     from it: it has lost transactions, or it is another server",
+                    "the server has flushed its WAL only up to {}, but {} was already read from \
+                     it: it has lost transactions, or is a different server",
                     lsn(self.flushed),
                     lsn(after)
                 ),
             ),
             Some(Slot { confirmed, .. }) if *confirmed > after => lost(format!(
-                "slot {name:?} was confirmed up to {}, but this data folder knows only what came \
-                 up to {}. The folder is older than the slot, like a restored backup, and the \
-                 server cannot send the missing changes again",
+                "slot {name:?} was confirmed up to {}, but this data directory has changes only \
+                 up to {}. The directory is older than the slot, like a restored backup, and the \
+                 server cannot resend the missing changes",
                 lsn(*confirmed),
                 lsn(after)
             ))
-            .with_remedy("bring the newest data folder back"),
+            .with_remedy("restore the newest data directory"),
             Some(_) => return Ok(()),
         }))
     }
 }
 
 /// The hint for a missing slot: Patroni drops slots that it does not know.
-pub const PATRONI_HINT: &str = "Patroni, if it runs this server, drops slots that it does not \
-     know, and makes others in their place: name this one in its ignore_slots or slots";
+pub const PATRONI_HINT: &str = "If Patroni manages this server, it drops or replaces unknown \
+                                slots: list this one in its ignore_slots or slots";
 
 /// The error message for a server that is a standby.
-pub const STANDBY_MESSAGE: &str = "the server is a standby; name the primary in the URL, or \
-     both: untorn reads from the one that takes writes \
-     (postgres://USER@PRIMARY,STANDBY/DATABASE)";
+pub const STANDBY_MESSAGE: &str = "the server is a standby; specify the primary in the URL, or \
+    both: untorn reads from the one that accepts writes \
+    (postgres://USER@PRIMARY,STANDBY/DATABASE)";
 
 /// Returns the problem for a missing publication.
 #[must_use]
 pub fn no_publication(server: &Server, publication: &str) -> Problem {
     (server
         .problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist")))
-    .with_remedy("create it as it was, for instance for all tables")
+    .with_remedy("recreate it with its previous definition, for example for all tables")
     .with_sql(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)))
 }

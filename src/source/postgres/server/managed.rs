@@ -46,7 +46,7 @@ const SERVICES: [ManagedService; 8] = [
     service(
         "supabase_admin",
         "Supabase",
-        "its dashboard, or by `supabase postgres-config update`",
+        "the dashboard, or with `supabase postgres-config update`",
         "wal_level = logical",
     ),
     service("avnadmin", "Aiven", "the service's advanced configuration", "wal_level = logical"),
@@ -92,7 +92,7 @@ pub fn how_to_set(
             } else {
                 format!("{setting} = {value}")
             };
-            (format!("; {name} has it in {settings_location}: {what}"), String::new())
+            (format!("; on {name}, set it in {settings_location}: {what}"), String::new())
         }
         None => {
             let quoted = value.parse::<u64>().is_err();
@@ -120,12 +120,12 @@ mod tests {
         let hint = |role: &str, setting, value| {
             let service = SERVICES.iter().find(|service| service.role == role);
             let (hint, sql) = how_to_set(service, setting, value);
-            assert_eq!(sql, "", "{role} takes no ALTER SYSTEM");
+            assert_eq!(sql, "", "{role} does not support ALTER SYSTEM");
             hint
         };
-        let rds = "; Amazon RDS has it in the parameter group: rds.logical_replication = 1";
+        let rds = "; on Amazon RDS, set it in the parameter group: rds.logical_replication = 1";
         assert_eq!(hint("rds_superuser", "wal_level", "logical"), rds);
-        let flags = "; Cloud SQL has it in the instance's flags: max_wal_senders = 20";
+        let flags = "; on Cloud SQL, set it in the instance's flags: max_wal_senders = 20";
         assert_eq!(hint("cloudsqlsuperuser", "max_wal_senders", "20"), flags);
     }
 }

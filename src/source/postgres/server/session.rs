@@ -78,8 +78,8 @@ async fn open_replication(
 /// message.
 fn pooler_error(detail: &str) -> Failure {
     let message = format!(
-        "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the \
-         like), and changes can only be read from the server itself: write its own \
+        "the URL points to a connection pooler (such as PgBouncer, Supavisor, pgcat or RDS \
+         Proxy), but changes can only be read from the server itself: specify the server's \
          address{detail}"
     );
     Failure::new("08P01", message)

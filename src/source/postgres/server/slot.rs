@@ -73,7 +73,8 @@ pub async fn create(
             return Err(SourceError::Stop(label.problem(
                 Kind::SlotForeign,
                 format!(
-                    "slot {slot:?} belongs to something else (plugin {:?}); choose another name",
+                    "slot {slot:?} belongs to another application (plugin {:?}); choose another \
+                     name",
                     old.plugin
                 ),
             )));
@@ -84,7 +85,7 @@ pub async fn create(
         if sql.query(drop, &[&slot, &lsn(successor_lsn)]).await.map_err(to_error)?.is_empty() {
             return Err(SourceError::Retry(label.problem(
                 Kind::SourceUnavailable,
-                format!("another process has made slot {slot:?} meanwhile"),
+                format!("another process created slot {slot:?} concurrently"),
             )));
         }
     }
@@ -151,7 +152,7 @@ async fn create_as(
     let start = parse_lsn(start).ok_or_else(|| {
         SourceError::Stop(label.problem(
             Kind::SourceError,
-            format!("slot {slot:?} starts at {start:?}, which is no position"),
+            format!("slot {slot:?} starts at {start:?}, which is not a valid LSN"),
         ))
     })?;
     // The session's next command invalidates the snapshot, so import it while the session is idle.
@@ -264,7 +265,7 @@ async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
     };
     blocking.extend(running.iter().map(describe));
     Ok(if blocking.is_empty() {
-        "a transaction that has ended by now".into()
+        "a transaction that has since ended".into()
     } else {
         blocking.join(", ")
     })
@@ -289,8 +290,8 @@ impl SlotReadOptions {
     #[must_use]
     pub fn on_failure(&self, failure: &Failure, target: &Target) -> SourceError {
         if !self.in_binary && is_unencodable(failure) && target.enable_raw_text() {
-            let cause =
-                "a text has a character that UTF-8 lacks, and texts are read as they are stored";
+            let cause = "a value contains a character with no UTF-8 equivalent; retrying in the \
+                         database's encoding";
             return SourceError::Retry(
                 target
                     .label()
@@ -301,7 +302,7 @@ impl SlotReadOptions {
             return failure.while_decoding(&target.label());
         }
         self.has_long_value.store(true, Ordering::Relaxed);
-        let cause = "a value is too long to be written as text, and is read in another form";
+        let cause = "a value is too long for the text format; retrying in binary format";
         SourceError::Retry(
             target
                 .label()

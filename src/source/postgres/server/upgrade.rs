@@ -128,7 +128,7 @@ impl UpgradeError {
         tablet: &str,
         slot: &str,
     ) -> Problem {
-        let message = format!("another server answers: {current} instead of {logged}");
+        let message = format!("connected to a different server: {current} instead of {logged}");
         let recopy = command("recopy --server", tablet);
         match self {
             Self::DifferentServer => Problem::from(message)
@@ -139,17 +139,17 @@ impl UpgradeError {
             )
             .with_remedy(format!(
                 "correct the URL if it is wrong. If the server was upgraded by pg_upgrade, which \
-                 leaves slots behind before PostgreSQL 17, and nothing was written since: run \
-                 SELECT pg_create_logical_replication_slot({}, 'pgoutput', false, true); there, \
-                 then untorn retry",
+                 does not migrate slots from versions before PostgreSQL 17, and nothing was \
+                 written since, run SELECT pg_create_logical_replication_slot({}, 'pgoutput', \
+                 false, true); there, then untorn retry",
                 literal(slot)
             )),
             Self::Unproven => Problem::from(format!(
-                "{message}. It looks like the same one after pg_upgrade, and has slot {slot:?}. \
-                 But this data folder may lack a commit from before the upgrade"
+                "{message}. It appears to be the same server after pg_upgrade and has slot \
+                 {slot:?}, but this data directory may lack a commit from before the upgrade"
             ))
             .with_remedy(format!(
-                "if it is the newest folder and not a backup, run untorn retry; otherwise \
+                "if it is the newest directory and not a backup, run untorn retry; otherwise \
                  `{recopy}`"
             )),
         }
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(
             check(&old, Some(&slot), SOME_SINCE, alone),
             Err(UpgradeError::Unproven),
-            "an older data folder, perhaps"
+            "the data directory may be outdated"
         );
         assert_eq!(
             check(&old, Some(&slot), SOME_SINCE, Evidence { has_read_old_server: true, ..alone }),

@@ -243,8 +243,8 @@ impl ReplicationSession {
             match self.message().await? {
                 Message::AuthenticationOk if login.binding == BindingMode::Require && !is_bound => {
                     return Err(login_error(
-                        "the login is not bound to the server's certificate, as \
-                         channel_binding=require asks",
+                        "the login is not bound to the server's certificate, which \
+                         channel_binding=require demands",
                     ));
                 }
                 Message::AuthenticationOk => {}
@@ -253,7 +253,8 @@ impl ReplicationSession {
                     if login.binding == BindingMode::Require =>
                 {
                     return Err(login_error(
-                        "the server asks for a way to log in that channel_binding=require excludes",
+                        "the server requested an authentication method that \
+                         channel_binding=require excludes",
                     ));
                 }
                 Message::AuthenticationCleartextPassword => {
@@ -276,16 +277,16 @@ impl ReplicationSession {
                     scram = Some(started);
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let scram = scram
-                        .as_mut()
-                        .ok_or_else(|| Failure::connection("SASL goes on before it began"))?;
+                    let scram = scram.as_mut().ok_or_else(|| {
+                        Failure::connection("unexpected SASL continuation message")
+                    })?;
                     scram.update(body.data())?;
                     frontend::sasl_response(scram.message(), &mut out)?;
                 }
                 Message::AuthenticationSaslFinal(body) => {
                     let scram = scram
                         .as_mut()
-                        .ok_or_else(|| Failure::connection("SASL ends before it began"))?;
+                        .ok_or_else(|| Failure::connection("unexpected SASL final message"))?;
                     scram.finish(body.data()).map_err(|e| login_error(&e.to_string()))?;
                 }
                 Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
@@ -294,7 +295,7 @@ impl ReplicationSession {
                 Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
                 _ => {
                     return Err(Failure::connection(
-                        "the server asks for a way to log in that is not known",
+                        "the server requested an unsupported authentication method",
                     ));
                 }
             }
@@ -318,11 +319,11 @@ impl ReplicationSession {
                 Ok((SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point)))
             }
             _ if login.binding == BindingMode::Require => Err(login_error(
-                "the login cannot be bound to the server's certificate, as \
-                 channel_binding=require asks",
+                "the login cannot be bound to the server's certificate, which \
+                 channel_binding=require demands",
             )),
             _ if !offered.contains(&SCRAM_SHA_256) => Err(Failure::connection(
-                "the server asks for a way to log in other than SCRAM-SHA-256",
+                "the server requested a SASL mechanism other than SCRAM-SHA-256",
             )),
             Some(_) => Ok((SCRAM_SHA_256, ChannelBinding::unrequested())),
             None => Ok((SCRAM_SHA_256, ChannelBinding::unsupported())),
@@ -355,7 +356,7 @@ impl ReplicationSession {
         let (tag, length) =
             (header[0], u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize);
         if !(4..=FRAME_BYTES_MAX).contains(&length) {
-            return Err(Failure::connection(format!("a frame that says it has {length} bytes")));
+            return Err(Failure::connection(format!("invalid frame length {length}")));
         }
         if self.input.len() <= length {
             // Also reserve space for the last read, which would otherwise double the buffer.
@@ -396,7 +397,7 @@ fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
     framed.extend_from_slice(body);
     match Message::parse(&mut framed) {
         Ok(Some(Message::ErrorResponse(body))) => Ok(server_message_from(body.fields())),
-        _ => Err(Failure::connection("the server sent an error or notice that cannot be read")),
+        _ => Err(Failure::connection("the server sent a malformed error or notice")),
     }
 }
 

@@ -78,7 +78,7 @@ impl SlotProgress {
         );
         let rows = timeout(CONNECT_TIMEOUT, sql.rows(&query)).await;
         let rows =
-            rows.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")))?;
+            rows.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")))?;
         let text = |column: usize| rows.first()?.get(column)?.as_deref();
         let parse = || {
             let [flushed, confirmed, restart] =
@@ -222,7 +222,7 @@ impl Connection {
         let label = self.target.label();
         Err(SourceError::Retry(label.problem(
             Kind::SourceUnavailable,
-            format!("another server answers than at the beginning: {identity}"),
+            format!("connected to a different server while catching up: {identity}"),
         )))
     }
 }
@@ -320,10 +320,10 @@ impl BlockReader<'_> {
             self.confirm_stored().await;
             let Connection { session, groups, .. } = &mut *self.connection;
             let rows = tokio::select! {
-                () = groups.closed() => Err(Failure::connection("nobody listens any more")),
+                () = groups.closed() => Err(Failure::connection("the stream was closed")),
                 rows = session.rows() => rows,
                 () = sleep_until(self.confirm_at) => continue,
-                () = sleep_until(last_received_at + CONNECTION_DEAD_AFTER) => Err(Failure::connection("the server does not answer")),
+                () = sleep_until(last_received_at + CONNECTION_DEAD_AFTER) => Err(Failure::connection("the server does not respond")),
             };
             let rows = rows.map_err(|failure| self.connection.source_error(&failure))?;
             let ended = rows.is_empty();
@@ -338,13 +338,13 @@ impl BlockReader<'_> {
             let Ok(sent) = timeout_at(deadline, self.connection.groups.send(Ok(frames))).await
             else {
                 let stalled = Failure::connection(
-                    "a query for changes was given up while the applier stalls",
+                    "a query for changes was abandoned because the applier stalled",
                 );
                 return Err(self.connection.source_error(&stalled));
             };
             if ended || sent.is_err() {
                 let (wal, ms) = (block.upto - block.after, started_at.elapsed().as_millis());
-                tracing::debug!(wal, brought, ms, "a block was read");
+                tracing::debug!(wal, brought, ms, "read a block");
                 return Ok(brought);
             }
             last_received_at = Instant::now();
@@ -387,8 +387,8 @@ impl BlockReader<'_> {
             self.control.text(&self.connection.read_options.advance_query(confirmed)),
         )
         .await;
-        let released =
-            releasing.unwrap_or_else(|_| Err(Failure::connection("the slot does not move")));
+        let released = releasing
+            .unwrap_or_else(|_| Err(Failure::connection("timed out while advancing the slot")));
         released.map_err(|failure| self.connection.source_error(&failure))?;
         self.released_upto = confirmed;
         Ok(())
@@ -470,21 +470,21 @@ mod tests {
         assert_eq!(
             upto(&progress, 995 * mib, 8 * mib),
             Some(1000 * mib + 5),
-            "no farther than the log"
+            "a block ends at the flush position"
         );
         assert_eq!(
             upto(&progress, 990 * mib, 8 * mib),
             Some(1000 * mib + 5),
-            "with a rest too small for a block"
+            "a small remainder is included"
         );
-        assert_eq!(upto(&progress, 999 * mib, 8 * mib), None, "what is near is streamed");
+        assert_eq!(upto(&progress, 999 * mib, 8 * mib), None, "a small backlog is streamed");
         assert_eq!(
             upto(&progress, 500 * mib, 8 * mib),
             Some(540 * mib),
-            "what is read again makes it larger"
+            "rereading makes the block larger"
         );
         let progress = SlotProgress { flushed: 4000 * mib, ..progress };
         assert_eq!(upto(&progress, 2600 * mib, 8 * mib), Some(2850 * mib));
-        assert_eq!(upto(&progress, 2700 * mib, 8 * mib), None, "and at last the stream cheaper");
+        assert_eq!(upto(&progress, 2700 * mib, 8 * mib), None, "streaming is eventually cheaper");
     }
 }

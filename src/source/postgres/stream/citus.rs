@@ -22,10 +22,11 @@ use untorn_pg_client::{Failure, Sql};
 
 /// The message for a connection that ends because shards changed.
 pub const SHARDS_CHANGE: &str =
-    "a transaction changes the shards of Citus; the stream continues once that has ended";
+    "a transaction is changing Citus shards; the stream continues after it ends";
 
-const SHELL_WRITTEN: &str = "a change came under the name of a distributed table, not of a \
-     shard. If citus.enable_change_data_capture was on since the server started, restart it";
+const SHELL_WRITTEN: &str = "received a change for a distributed table instead of one of its \
+                             shards. If citus.enable_change_data_capture has been on at any time \
+                             since the server started, restart the server";
 
 /// Relations whose changes need special handling.
 #[derive(Clone, Copy)]
@@ -185,7 +186,7 @@ impl CitusStream {
         for relation in relations.extract_if(.., |relation| self.watched.contains_key(relation)) {
             if matches!(self.watched.get(&relation), Some(CitusRelation::Shard)) {
                 let truncated = UnreadableChange {
-                    cause: "a shard is truncated".into(),
+                    cause: "a shard was truncated".into(),
                     is_row_specific: true,
                 };
                 assembler.leave_out_change(relation, change, truncated)?;

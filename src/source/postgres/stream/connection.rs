@@ -306,7 +306,7 @@ impl Feed {
             // A proxy or firewall may keep a connection open after its other end has died.
             let seconds = CONNECTION_DEAD_AFTER.as_secs();
             let silent =
-                Failure::connection(format!("the server has not answered for {seconds} s"));
+                Failure::connection(format!("the server has not responded for {seconds} s"));
             return Err(self.connection.source_error(&silent));
         }
         let requested = positions.requested.load(Ordering::Relaxed);
@@ -319,7 +319,7 @@ impl Feed {
             let mib = (requested - received) >> 20;
             return Err(SourceError::Retry(target.label().problem(
                 Kind::SourceUnavailable,
-                format!("{mib} MiB behind: to be read in blocks"),
+                format!("{mib} MiB behind; reconnecting to read in blocks"),
             )));
         }
         if requested > self.pinged_for {

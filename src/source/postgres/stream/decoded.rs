@@ -181,9 +181,9 @@ impl PostgresStream {
         {
             let cause = cause.clone().at(&self.target.label()).with_table(table);
             let cause = match is_row_specific {
-                true => {
-                    cause.with_remedy("the table is copied again, which works once that is done")
-                }
+                true => cause.with_remedy(
+                    "the table is recopied automatically, which succeeds once the cause is fixed",
+                ),
                 false => cause.with_recopy(table),
             };
             self.catalog.leave_out(table, *end, (&cause, *is_row_specific)).await?;
@@ -281,7 +281,7 @@ impl PostgresStream {
             Some(Err(error)) => self.state.failed = Some(error),
             None => {
                 self.state.failed = Some(
-                    Failure::connection("nobody reads it any more")
+                    Failure::connection("the connection task has exited")
                         .to_source_error(&self.target.label()),
                 )
             }
@@ -304,8 +304,8 @@ impl PostgresStream {
         ::metrics::counter!(MARKER_FAULTS, CAUSE => MarkerError::Ignored.to_string())
             .increment(ignored);
         if !std::mem::replace(&mut self.state.has_logged_markers, true) {
-            let remedy = "write it by pg_logical_emit_message(true, …) in a transaction that ends with \
-                 COMMIT, not PREPARE";
+            let remedy = "write it with pg_logical_emit_message(true, …) in a transaction that \
+                          ends with COMMIT, not PREPARE";
             tracing::warn!(cause = %MarkerError::Ignored, "{}: a marker has no effect; {remedy}", self.target.label());
         }
     }
@@ -372,7 +372,7 @@ impl Stream for PostgresStream {
         {
             in_binary.store(false, Ordering::Relaxed);
             let cause =
-                "the value that was too long is passed, and the others are read as text again";
+                "the stream has passed the oversized value; switching back to the text format";
             self.state.failed.get_or_insert(SourceError::Retry(
                 self.target.label().problem(Kind::SourceUnavailable, cause),
             ));

@@ -101,7 +101,7 @@ impl SourceSnapshot for PostgresSnapshot {
         let Some(published) = found else {
             return Err(SourceError::Retry(label.problem(
                 Kind::SourceUnavailable,
-                format!("table {table} has left the publication"),
+                format!("table {table} is no longer in the publication"),
             )));
         };
         let mut sql = self.target.session().await?;
@@ -243,11 +243,8 @@ fn select(table: &PublishedRelation) -> String {
 /// Returns the transactions that are visible to a session.
 pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
     let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
-    let invalid = || {
-        Failure::connection(format!(
-            "the server describes its snapshot as {snapshot:?}, which says nothing"
-        ))
-    };
+    let invalid =
+        || Failure::connection(format!("the server returned an invalid snapshot: {snapshot:?}"));
     parse_snapshot(&snapshot).ok_or_else(invalid)
 }
 
@@ -344,8 +341,8 @@ impl TableReader {
         SourceError::Stop(label.problem(
             Kind::SourceError,
             format!(
-                "table {} holds a value that PostgreSQL cannot write as text, because that takes \
-             more than a gibibyte{found}; delete the row, or make the value shorter ({})",
+                "table {} contains a value that PostgreSQL cannot output as text, because it \
+                 would exceed 1 GiB{found}; delete the row, or shorten the value ({})",
                 relation.quoted(),
                 failure.message
             ),
@@ -359,7 +356,7 @@ impl TableReader {
         if self.target.enable_raw_text() {
             return SourceError::Retry(label.problem(
                 Kind::SourceUnavailable,
-                format!("table {table} is read as it is stored: {}", failure.message),
+                format!("retrying table {table} in the database's encoding: {}", failure.message),
             ));
         }
         SourceError::Stop(label.problem(
@@ -392,7 +389,7 @@ impl TableReader {
                 let cause = "was rewritten or replaced before its copy began";
                 return Err(SourceError::Retry(label.problem(
                     Kind::SourceUnavailable,
-                    format!("table {name} {cause}: a new snapshot is taken"),
+                    format!("table {name} {cause}; retrying with a new snapshot"),
                 )));
             }
         }
@@ -453,7 +450,7 @@ impl CopyReader for TableReader {
                 let to_error = |e| {
                     SourceError::Stop(label.problem(
                         Kind::SourceError,
-                        format!("copying {}: {e}", self.layout.schema.name),
+                        format!("could not copy {}: {e}", self.layout.schema.name),
                     ))
                 };
                 page.push(row.map_err(to_error)?);

@@ -54,14 +54,16 @@ impl Privileges {
         }
         if !grants.is_empty() {
             let text = format!(
-                "user {:?} may not read table {name}, so it cannot be copied",
+                "user {:?} lacks the privilege to read table {name}, so it cannot be copied",
                 target.user()
             );
             missing.push((text, grants.join("\n")));
         }
         if self.rows_hidden {
-            let text =
-                format!("row security hides rows of table {name} from user {:?}", target.user());
+            let text = format!(
+                "row-level security hides rows of table {name} from user {:?}",
+                target.user()
+            );
             missing.push((text, format!("ALTER ROLE {user} BYPASSRLS;")));
         }
         missing

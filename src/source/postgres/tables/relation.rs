@@ -450,7 +450,7 @@ pub fn retain_replicated(
         let Some(name) = rules.name_of(&relation.namespace, &relation.name) else { return false };
         if let Some(other) = names.insert(name.clone(), relation.quoted()) {
             clash.get_or_insert(format!(
-                "tables {other} and {} are both to be called {name}",
+                "tables {other} and {} would both be named {name}",
                 relation.quoted()
             ));
         }

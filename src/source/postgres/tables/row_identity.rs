@@ -120,10 +120,13 @@ impl TableKeys {
             .map(|name| quote(name))
             .collect();
         let cause = match &unsent[..] {
-            [] => "its partitions do not all log one key of the whole table, nor whole rows"
-                .to_owned(),
-            [one] => format!("column {one} of its key is not sent"),
-            several => format!("columns {} of its key are not sent", several.join(", ")),
+            [] => {
+                "its partitions' replica identities are neither a common key of the table nor all \
+                 FULL"
+                    .to_owned()
+            }
+            [one] => format!("column {one} of its key is not published"),
+            several => format!("columns {} of its key are not published", several.join(", ")),
         };
         let mut altered = vec![&self.quoted];
         altered.extend(&self.not_full);

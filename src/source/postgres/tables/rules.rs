@@ -26,7 +26,9 @@ impl PatternPart {
         match text.split_once('*') {
             _ if text.is_empty() => Err("has an empty part".into()),
             None => Ok(Self::Exact(text.to_owned())),
-            Some((_, after)) if after.contains('*') => Err("has two `*` in one part".into()),
+            Some((_, after)) if after.contains('*') => {
+                Err("has more than one `*` in a part".into())
+            }
             Some((before, after)) => Ok(Self::Wildcard(before.to_owned(), after.to_owned())),
         }
     }
@@ -221,7 +223,7 @@ mod tests {
         assert_eq!(
             TableRules::default().name_of("untorn", "progress"),
             None,
-            "another replica's own"
+            "another replica's internal table"
         );
         assert_eq!(TableRules::default().name_of("untorn", "relations"), None);
     }

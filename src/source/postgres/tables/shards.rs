@@ -134,8 +134,8 @@ impl DistributedTable {
     pub fn missing_shard(&self) -> Option<String> {
         let (shard, table) = (self.missing?, self.shell.quoted());
         Some(format!(
-            "shard {shard} of table {table} is missing: it is not here, and pg_dist_placement \
-             names no other node; restore it, or exclude the table"
+            "shard {shard} of table {table} is missing: it is not on this node, and \
+             pg_dist_placement lists no other; restore it, or exclude the table"
         ))
     }
 
@@ -150,8 +150,8 @@ impl DistributedTable {
             );
             if sql.text(&format!("SELECT EXISTS ({rows})")).await?.as_deref() == Some("t") {
                 return Ok(Some(format!(
-                    "shard {shard} holds rows that belong into another shard, so two shards may \
-                     hold one row; remove them from it. This lists them: {rows};"
+                    "shard {shard} contains rows that belong in another shard, so a row may exist \
+                     in both; remove them from it. To list them, run: {rows};"
                 )));
             }
         }

@@ -45,13 +45,13 @@ pub async fn absences(
         let added = (!is_covered)
             .then(|| format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
         let message = format!(
-            "table {quoted} has left publication {publication:?}, so its changes are not \
+            "table {quoted} is no longer in publication {publication:?}, so its changes are not \
              replicated"
         );
         let problem = server
             .problem(Kind::TableUnpublished, message)
             .with_remedy(format!(
-                "if that is intended, say so with `{}`; otherwise publish it",
+                "if that is intended, confirm it with `{}`; otherwise publish it",
                 command("skip --table", &name)
             ))
             .with_sql(logged.into_iter().chain(added).collect::<Vec<_>>().join("\n"))

@@ -374,7 +374,7 @@ fn a_streamed_transaction_is_staged_and_adopted_at_its_end() {
     assert_eq!(
         order,
         [1, 2, 3, 4, 5],
-        "a later write of a key wins, whichever sub-transaction made it"
+        "a later write of a key wins, whichever subtransaction made it"
     );
 }
 
@@ -573,16 +573,16 @@ fn a_newer_layout_survives_the_commit_of_an_older_transaction() {
 fn keepalive_positions_are_ordered_and_never_decrease() {
     let mut harness = Harness::new();
     harness.assembler.keepalive(50, HybridTime::MIN);
-    assert_eq!(harness.output(), [""; 0], "the stream is further");
+    assert_eq!(harness.output(), [""; 0], "the stream is already past it");
     harness.assembler.keepalive(120, HybridTime::MIN);
     harness.assembler.keepalive(0, HybridTime::MIN);
     harness.assembler.keepalive(110, HybridTime::MIN);
     assert_eq!(harness.output(), ["head 120"]);
-    assert_eq!(harness.upto, OpId::end_of_term(100), "nothing to resume behind");
+    assert_eq!(harness.upto, OpId::end_of_term(100), "the checkpoint does not move");
     harness.send([begin(7, 190), insert("1")]);
     harness.assembler.keepalive(180, HybridTime::MIN);
     harness.send([commit(200)]);
-    assert!(!harness.output().contains(&"head 180".into()), "the commit behind it says more");
+    assert!(!harness.output().contains(&"head 180".into()), "the later commit supersedes it");
 }
 
 #[test]
@@ -683,7 +683,7 @@ fn unreplicable_changes_are_reported_at_the_end_of_their_transaction() {
         panic!("{left_out:?}")
     };
     assert_eq!((table.as_str(), *end), ("public.accounts", OpId::end_of_term(200)));
-    assert!(cause.message.contains("public.accounts: 0 columns"), "{cause}");
+    assert!(cause.message.contains("public.accounts: expected 2 columns, found 0"), "{cause}");
     // Nothing is reported for a transaction that was already processed or was rolled back.
     assert_eq!(harness.assembler.left_out(&commit(100)), []);
     let mut harness = Harness::new();
@@ -761,7 +761,7 @@ proptest! {
         let uninterrupted = Harness::new().send(messages(0, history.len())).output();
 
         let mut first = Harness::new();
-        let mut told = first.send(messages(0, cut)).output();
+        let mut output = first.send(messages(0, cut)).output();
         let open = first.assembler.branches.iter().map(|(gid, open)| OpenBranch {
             transaction: open.transaction.clone(),
             label: Some(gid.clone()),
@@ -772,7 +772,7 @@ proptest! {
         let open_branches = open.collect();
         let resume = Resume { stream: SourceTabletId(3), after: first.upto, open_branches, ..Resume::default() };
         let mut second = Harness::resume(&resume);
-        told.extend(second.send(messages(again, history.len())).output());
-        prop_assert_eq!(told, uninterrupted);
+        output.extend(second.send(messages(again, history.len())).output());
+        prop_assert_eq!(output, uninterrupted);
     }
 }
