@@ -1,7 +1,7 @@
 //! Authentication and role assignment: by client certificate, by password, or open to everyone if
 //! neither is configured.
 
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use pgwire::api::auth::sasl::scram::{SCRAM_ITERATIONS, ScramSecret, gen_salted_password};
 use sha2::{Digest, Sha256};
 use std::net::SocketAddr;
@@ -121,7 +121,7 @@ impl Authenticator {
     ) -> Result<Peer> {
         if !is_valid {
             let error = SqlError::new(
-                "28P01",
+                SqlState::INVALID_PASSWORD,
                 format!("password authentication failed for user \"{user}\""),
             );
             return Err(record_refusal(peer, user, error));
@@ -154,8 +154,11 @@ impl Authenticator {
 }
 
 fn no_role_error(peer: &Peer) -> SqlError {
-    SqlError::new("28000", format!("{peer} has not been granted a role"))
-        .with_hint("Grant one in [[console.access]].")
+    SqlError::new(
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+        format!("{peer} has not been granted a role"),
+    )
+    .with_hint("Grant one in [[console.access]].")
 }
 
 fn record_refusal(peer: &Peer, user: &str, error: SqlError) -> SqlError {

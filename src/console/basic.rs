@@ -2,7 +2,7 @@
 //! pools and health probes use, and entire views.
 
 use super::engine::{Access, Context, Description, Engine, Field, Prepared, QueryResult, View};
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::settings::SERVER_VERSION;
 use super::statement::lexer::Class;
 use super::statement::parser::Parser;
@@ -39,7 +39,7 @@ impl Engine for BasicEngine {
     ) -> Result<Arc<dyn Prepared>> {
         let (fields, source) = select(statement, &**context).map_err(|_| {
             SqlError::new(
-                "0A000",
+                SqlState::FEATURE_NOT_SUPPORTED,
                 "this statement requires the feature `sql`, which this build of untorn does not \
                  include",
             )

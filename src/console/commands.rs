@@ -2,7 +2,7 @@
 //! `COMMIT`; their results are recorded in a journal.
 
 use super::daemon::{Daemon, wrong_state};
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::statement::Command;
 use crate::limits::CONSOLE_COMMANDS_KEPT;
 use parking_lot::Mutex;
@@ -131,7 +131,7 @@ fn trim_summary(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed)
 
 async fn recopy(daemon: &Daemon, server: Option<&str>, table: Option<&str>) -> Result<String> {
     let copies = daemon.inspect.recopy(server, table).await.map_err(|error| match error {
-        RecopyError::Refused(reason) => SqlError::new("22023", reason),
+        RecopyError::Refused(reason) => SqlError::new(SqlState::INVALID_PARAMETER_VALUE, reason),
         RecopyError::NotLeader(reason) => wrong_state(reason),
     })?;
     let copies: Vec<_> =

@@ -2,7 +2,7 @@
 
 use super::commands::Journal;
 use super::database::Database;
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use std::sync::Arc;
 use untorn_applier::Inspector;
 use untorn_daemon::admin::Inspect;
@@ -36,5 +36,5 @@ impl Daemon {
 
 /// Returns the error for a daemon that is not in the state that a statement requires.
 pub fn wrong_state(reason: impl ToString) -> SqlError {
-    SqlError::new("55000", reason.to_string())
+    SqlError::new(SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE, reason.to_string())
 }

@@ -2,7 +2,7 @@
 //! itself: queries, and writes to local tables.
 
 use super::database::{Database, Transaction, Values};
-use super::error::Result;
+use super::error::{Result, SqlError};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -46,8 +46,7 @@ pub struct QueryResult {
     pub rows: BoxStream<'static, Result<Vec<Values>>>,
     /// The command tag. `None` means `SELECT` with the row count.
     pub tag: Option<String>,
-    /// The SQLSTATE and message of each notice.
-    pub notices: Vec<(&'static str, String)>,
+    pub notices: Vec<SqlError>,
 }
 
 /// A view in the schema `untorn`, which presents the daemon's state as a table.

@@ -1,10 +1,11 @@
 //! Errors in the form that PostgreSQL clients expect.
 
+pub use tokio_postgres::error::SqlState;
+
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct SqlError {
-    /// The SQLSTATE.
-    pub code: &'static str,
+    pub code: SqlState,
     pub message: String,
     pub detail: Option<String>,
     /// How to fix the error.
@@ -21,7 +22,7 @@ impl SqlError {
     /// Returns the error for a prepared statement whose result columns have changed.
     #[must_use]
     pub fn stale() -> Self {
-        Self::new("0A000", STALE).with_hint("Prepare the statement again.")
+        Self::new(SqlState::FEATURE_NOT_SUPPORTED, STALE).with_hint("Prepare the statement again.")
     }
 
     /// Returns the PostgreSQL routine that raises this error, if drivers depend on it: asyncpg and
@@ -32,8 +33,14 @@ impl SqlError {
     }
 
     #[must_use]
-    pub fn new(code: &'static str, message: impl Into<String>) -> Self {
+    pub fn new(code: SqlState, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), detail: None, hint: None, position: None }
+    }
+
+    /// Returns a notice, which reports no failure.
+    #[must_use]
+    pub fn notice(message: impl Into<String>) -> Self {
+        Self::new(SqlState::SUCCESSFUL_COMPLETION, message)
     }
 
     #[must_use]

@@ -36,7 +36,7 @@ pub use listen::Listeners;
 
 use daemon::Daemon;
 use engine::{Engine, View};
-use error::{Result, SqlError};
+use error::{Result, SqlError, SqlState};
 use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -78,8 +78,12 @@ impl Console {
     }
 
     fn view(&self, name: &str) -> Result<Arc<dyn View>> {
-        let missing =
-            || SqlError::new("42P01", format!("relation \"untorn.{name}\" does not exist"));
+        let missing = || {
+            SqlError::new(
+                SqlState::UNDEFINED_TABLE,
+                format!("relation \"untorn.{name}\" does not exist"),
+            )
+        };
         self.views.iter().find(|view| view.name() == name).cloned().ok_or_else(missing)
     }
 }

@@ -1,6 +1,6 @@
 //! The registry of open sessions, which lets one connection cancel another's statement.
 
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::session::Cancel;
 use crate::limits::CONSOLE_SESSIONS_MAX;
 use parking_lot::Mutex;
@@ -33,7 +33,7 @@ impl Registry {
             let message = format!(
                 "too many clients already: the console has {CONSOLE_SESSIONS_MAX} sessions"
             );
-            return Err(SqlError::new("53300", message)
+            return Err(SqlError::new(SqlState::TOO_MANY_CONNECTIONS, message)
                 .with_hint("Close unused sessions, or use a connection pool."));
         }
         let mut pid = sessions.last_pid % i32::MAX + 1;

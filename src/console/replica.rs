@@ -7,7 +7,7 @@ use super::database::{
     Change, Database, Page, Pages, RowChange, SEQUENCES, Savepoint, Table, TableColumn, TextColumn,
     Transaction, Update, Values,
 };
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, try_unfold};
@@ -34,24 +34,29 @@ pub fn database(inspect: &dyn Inspect) -> Result<Arc<dyn Database>> {
 impl From<LocalError> for SqlError {
     fn from(error: LocalError) -> Self {
         let code = match error.reason {
-            Reason::Conflict => "40001",
-            Reason::Aborted => "40000",
-            Reason::Expired => "25P04",
-            Reason::OutcomeUnknown => "40003",
-            Reason::AlreadyCommitted | Reason::UnknownTransaction => "25000",
-            Reason::UnknownTable => "42P01",
-            Reason::TableExists => "42P07",
-            Reason::Replicated => "25006",
-            Reason::DuplicateKey => "23505",
-            Reason::NullValue => "23502",
-            Reason::BadValue => "22P02",
-            Reason::OutOfRange => "22003",
-            Reason::TooLong => "22001",
-            Reason::TooLarge => "54000",
-            Reason::BadRequest => "0A000",
-            Reason::TimeNotKept => "72000",
-            Reason::Exhausted => "53000",
-            Reason::PostgresReplica | Reason::ClockOffset | Reason::Unavailable => "55000",
+            Reason::Conflict => SqlState::T_R_SERIALIZATION_FAILURE,
+            Reason::Aborted => SqlState::TRANSACTION_ROLLBACK,
+            // PostgreSQL 17's `transaction_timeout`, for which `SqlState` has no constant.
+            Reason::Expired => SqlState::from_code("25P04"),
+            Reason::OutcomeUnknown => SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN,
+            Reason::AlreadyCommitted | Reason::UnknownTransaction => {
+                SqlState::INVALID_TRANSACTION_STATE
+            }
+            Reason::UnknownTable => SqlState::UNDEFINED_TABLE,
+            Reason::TableExists => SqlState::DUPLICATE_TABLE,
+            Reason::Replicated => SqlState::READ_ONLY_SQL_TRANSACTION,
+            Reason::DuplicateKey => SqlState::UNIQUE_VIOLATION,
+            Reason::NullValue => SqlState::NOT_NULL_VIOLATION,
+            Reason::BadValue => SqlState::INVALID_TEXT_REPRESENTATION,
+            Reason::OutOfRange => SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
+            Reason::TooLong => SqlState::STRING_DATA_RIGHT_TRUNCATION,
+            Reason::TooLarge => SqlState::PROGRAM_LIMIT_EXCEEDED,
+            Reason::BadRequest => SqlState::FEATURE_NOT_SUPPORTED,
+            Reason::TimeNotKept => SqlState::SNAPSHOT_TOO_OLD,
+            Reason::Exhausted => SqlState::INSUFFICIENT_RESOURCES,
+            Reason::PostgresReplica | Reason::ClockOffset | Reason::Unavailable => {
+                SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE
+            }
         };
         Self::new(code, error.message)
     }
@@ -134,7 +139,7 @@ impl Database for Replica {
     async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result {
         if columns.iter().any(|column| column.name == HIDDEN_KEY) {
             return Err(SqlError::new(
-                "42701",
+                SqlState::DUPLICATE_COLUMN,
                 format!("column name \"{HIDDEN_KEY}\" conflicts with a system column name"),
             ));
         }
@@ -217,7 +222,7 @@ impl ReplicaTransaction {
                 .map(|column| (&column.name, &column.type_name));
             if !current.eq(table.columns.iter().map(|column| (&column.name, &column.type_name))) {
                 return Err(SqlError::new(
-                    "40001",
+                    SqlState::T_R_SERIALIZATION_FAILURE,
                     format!(
                         "the columns of {} were changed concurrently; run the statement again",
                         found.name()
@@ -338,7 +343,7 @@ impl Transaction for ReplicaTransaction {
         let changes = local_changes(table.writable()?, changes)?;
         let is_replaced = self.is_replaced.lock().await;
         if *is_replaced {
-            return Err(SqlError::new("57014", "the statement was canceled"));
+            return Err(SqlError::new(SqlState::QUERY_CANCELED, "the statement was canceled"));
         }
         self.has_written.fetch_or(!changes.is_empty(), Relaxed);
         Ok(self.transaction.write(&table, &changes).await?)

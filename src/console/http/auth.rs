@@ -2,7 +2,7 @@
 
 use super::json;
 use crate::Console;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::session::Login;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
@@ -46,7 +46,7 @@ impl Caller {
         };
         if !header_text(headers, header::ORIGIN).is_none_or(is_same_origin) {
             return Err(SqlError::new(
-                "42501",
+                SqlState::INSUFFICIENT_PRIVILEGE,
                 "cross-origin requests to the console are not allowed",
             ));
         }
@@ -59,7 +59,7 @@ impl Caller {
             && !host.is_none_or(is_localhost)
         {
             return Err(SqlError::new(
-                "42501",
+                SqlState::INSUFFICIENT_PRIVILEGE,
                 "a console without passwords or certificates accepts only requests for localhost",
             )
             .with_hint("Use the host name localhost or 127.0.0.1, or set console.users_file."));
@@ -75,7 +75,7 @@ impl Caller {
             }
             (true, None) => {
                 return Err(SqlError::new(
-                    "28P01",
+                    SqlState::INVALID_PASSWORD,
                     "the console requires a user name and password",
                 ));
             }
@@ -106,10 +106,12 @@ pub fn credentials(headers: &HeaderMap) -> Option<Credentials> {
 /// Builds the response to a request that was rejected before any statement ran.
 pub fn error_response(error: &SqlError) -> Response {
     let status = match error.code {
-        "28P01" => StatusCode::UNAUTHORIZED,
-        "28000" | "42501" => StatusCode::FORBIDDEN,
-        "53300" => StatusCode::SERVICE_UNAVAILABLE,
-        "54000" => StatusCode::PAYLOAD_TOO_LARGE,
+        SqlState::INVALID_PASSWORD => StatusCode::UNAUTHORIZED,
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION | SqlState::INSUFFICIENT_PRIVILEGE => {
+            StatusCode::FORBIDDEN
+        }
+        SqlState::TOO_MANY_CONNECTIONS => StatusCode::SERVICE_UNAVAILABLE,
+        SqlState::PROGRAM_LIMIT_EXCEEDED => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
     };
     let challenge = (status == StatusCode::UNAUTHORIZED)

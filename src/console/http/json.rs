@@ -43,7 +43,7 @@ pub fn error(error: &SqlError) -> Value {
     let SqlError { code, message, detail, hint, position } = error;
     let fields = [
         ("message", json!(message)),
-        ("code", json!(code)),
+        ("code", json!(code.code())),
         ("detail", json!(detail)),
         ("hint", json!(hint)),
         ("position", json!(position)),

@@ -3,7 +3,7 @@
 use super::auth::{self, Caller};
 use super::json::{self, Columns};
 use super::request::{Request, malformed};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_RESPONSE_BYTES_MAX, CONSOLE_STALL_TIMEOUT};
 use crate::session::{Client, Protocol, Reply, Session};
 use async_trait::async_trait;
@@ -30,7 +30,7 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
         .map_err(|_| malformed("timed out reading the body"))?;
     let too_long = |_| {
         SqlError::new(
-            "54000",
+            SqlState::PROGRAM_LIMIT_EXCEEDED,
             format!(
                 "request is incomplete or exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes"
             ),
@@ -54,7 +54,10 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String
         let _ = sender.send(format!("{{\"results\":[{}]}}\n", results.finished));
     });
     response.await.map_err(|_| {
-        SqlError::new("XX000", "the request ended without a response; see the daemon's log")
+        SqlError::new(
+            SqlState::INTERNAL_ERROR,
+            "the request ended without a response; see the daemon's log",
+        )
     })
 }
 
@@ -120,7 +123,7 @@ impl Client for Results {
         }
         let message =
             format!("response exceeds the limit of {} MiB", CONSOLE_RESPONSE_BYTES_MAX >> 20);
-        Err(SqlError::new("54000", message)
+        Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
             .with_hint("Select fewer rows, or stream them with /ws."))
     }
 }

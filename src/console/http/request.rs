@@ -1,7 +1,7 @@
 //! A client's JSON request.
 
 use crate::database::Values;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::session::{Client, Session};
 use crate::values::utf8;
 use serde::Deserialize;
@@ -87,6 +87,6 @@ fn text(value: &Value) -> String {
 }
 
 pub(super) fn malformed(reason: impl std::fmt::Display) -> SqlError {
-    SqlError::new("08P01", format!("invalid request: {reason}"))
+    SqlError::new(SqlState::PROTOCOL_VIOLATION, format!("invalid request: {reason}"))
         .with_hint(r#"Send {"query": "…"} or {"queries": [{"query": "…", "params": […]}]}."#)
 }

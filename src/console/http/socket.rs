@@ -3,7 +3,7 @@
 use super::auth::{self, Caller, Credentials};
 use super::json::{self, Columns};
 use super::request::{Request, malformed};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{
     CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN_TIMEOUT,
     CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT,
@@ -234,7 +234,7 @@ impl Client for Output {
                 Ok(Ok(()))
             );
         if self.is_broken {
-            Err(SqlError::new("08006", "could not send data to client"))
+            Err(SqlError::new(SqlState::CONNECTION_FAILURE, "could not send data to client"))
         } else {
             Ok(())
         }

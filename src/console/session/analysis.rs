@@ -4,7 +4,7 @@ use super::machine::{Event, Kind};
 use super::{Client, Session, subscribe};
 use crate::database::{Table, Values};
 use crate::engine::{Access, Context, Field, Prepared};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::{Query, Statement};
 use crate::values::types::{self, Type, field};
 use crate::{settings, views};
@@ -211,7 +211,7 @@ fn analyze_prepared(statement: Statement, prepared: Arc<dyn Prepared>) -> Analys
 fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
     if inner.fields.is_none() {
         return Err(SqlError::new(
-            "0A000",
+            SqlState::FEATURE_NOT_SUPPORTED,
             "DECLARE and COPY require a statement that returns rows",
         ));
     }
@@ -220,7 +220,8 @@ fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysi
 }
 
 fn oids(names: &[String]) -> Result<Vec<u32>> {
-    let missing = |name| SqlError::new("42704", format!("type \"{name}\" does not exist"));
+    let missing =
+        |name| SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{name}\" does not exist"));
     names
         .iter()
         .map(|name| types::named(name).map(|ty| ty.oid()).ok_or_else(|| missing(name)))

@@ -3,7 +3,7 @@
 use crate::Console;
 use crate::database::{Database, Transaction};
 use crate::engine::{Context, View};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::settings::{Changes, Settings};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
@@ -78,16 +78,19 @@ impl Shared {
         let (name, value) = settings.validate(name, value)?;
         let too_late = match (&*name, &*value) {
             _ if settings.get(&name) == value => None,
-            ("read_point", _) if has_read => {
-                Some(("25001", "read_point must be set before a transaction reads a table"))
-            }
+            ("read_point", _) if has_read => Some((
+                SqlState::ACTIVE_SQL_TRANSACTION,
+                "read_point must be set before a transaction reads a table",
+            )),
             _ if !has_queried => None,
-            ("transaction_read_only", "off") => {
-                Some(("25000", "transaction read-write mode must be set before any query"))
-            }
-            ("transaction_isolation", _) => {
-                Some(("25001", "SET TRANSACTION ISOLATION LEVEL must be called before any query"))
-            }
+            ("transaction_read_only", "off") => Some((
+                SqlState::INVALID_TRANSACTION_STATE,
+                "transaction read-write mode must be set before any query",
+            )),
+            ("transaction_isolation", _) => Some((
+                SqlState::ACTIVE_SQL_TRANSACTION,
+                "SET TRANSACTION ISOLATION LEVEL must be called before any query",
+            )),
             _ => None,
         };
         if let Some((code, message)) = too_late {
@@ -119,7 +122,8 @@ impl Shared {
             "permission denied: {action} requires the role {}, but {user} has {role_name}",
             needed.as_str()
         );
-        Err(SqlError::new("42501", message).with_hint("Grant it in [[console.access]]."))
+        Err(SqlError::new(SqlState::INSUFFICIENT_PRIVILEGE, message)
+            .with_hint("Grant it in [[console.access]]."))
     }
 }
 
@@ -170,12 +174,10 @@ impl Context for Shared {
         if let Some(current) = &*transaction {
             return Ok(Arc::clone(current));
         }
-        let at = self
-            .settings
-            .lock()
-            .get("read_point")
-            .parse()
-            .map_err(|message: String| SqlError::new("22023", message))?;
+        let at =
+            self.settings.lock().get("read_point").parse().map_err(|message: String| {
+                SqlError::new(SqlState::INVALID_PARAMETER_VALUE, message)
+            })?;
         Ok(Arc::clone(transaction.insert(self.database()?.begin(at)?)))
     }
 }

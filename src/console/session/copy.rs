@@ -6,7 +6,7 @@ use super::rows::{SendLimit, Sink};
 use super::{Client, Protocol, Reply, Session};
 use crate::database::Values;
 use crate::engine::Prepared;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_COPY_BATCH;
 use crate::statement::{CopyFormat, CopyFrom, Query};
 use crate::values::Formats;
@@ -116,7 +116,7 @@ impl Session {
         batch.bytes = 0;
         match self.insert(batch, &values).await {
             // None of the batch was written. Retry row by row to find the invalid one.
-            Err(error) if ["22", "23"].iter().any(|class| error.code.starts_with(class)) => {
+            Err(error) if is_caused_by_row(&error) => {
                 for row in values.chunks(batch.width) {
                     let detail = Some(format!("COPY, row {}.", batch.written + 1));
                     self.insert(batch, row).await.map_err(|error| SqlError { detail, ..error })?;
@@ -161,10 +161,18 @@ impl Session {
     }
 }
 
+/// Returns whether an error is a data exception (class 22) or a constraint violation (class 23).
+fn is_caused_by_row(error: &SqlError) -> bool {
+    ["22", "23"].iter().any(|class| error.code.code().starts_with(class))
+}
+
 fn check_protocol(client: &dyn Client) -> Result {
     if client.protocol() != Protocol::Postgres {
-        return Err(SqlError::new("0A000", "COPY is not supported over HTTP or WebSocket")
-            .with_hint("Use SELECT or INSERT."));
+        return Err(SqlError::new(
+            SqlState::FEATURE_NOT_SUPPORTED,
+            "COPY is not supported over HTTP or WebSocket",
+        )
+        .with_hint("Use SELECT or INSERT."));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use super::portal::{Portal, Progress};
 use super::rows::{SendLimit, Sink, Wait};
 use super::{Client, Demand, Reply, Session};
 use crate::database::Values;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::Fetch;
 use crate::values::Formats;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ impl Session {
     ) -> Result<String> {
         if self.state.status == Status::Started {
             return Err(SqlError::new(
-                "25P01",
+                SqlState::NO_ACTIVE_SQL_TRANSACTION,
                 "DECLARE CURSOR can only be used in transaction blocks",
             )
             .with_hint("Run BEGIN first."));
@@ -57,13 +57,16 @@ impl Session {
         let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.analysis.fields)
         else {
             return Err(SqlError::new(
-                "55000",
+                SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("portal \"{}\" has no rows to fetch", fetch.cursor),
             ));
         };
         if fetch.count == 0 && rows.is_on_row && !fetch.is_move {
-            return Err(SqlError::new("55000", "cursor can only scan forward")
-                .with_hint("FETCH 0 would fetch the current row again."));
+            return Err(SqlError::new(
+                SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "cursor can only scan forward",
+            )
+            .with_hint("FETCH 0 would fetch the current row again."));
         }
         let encoder = self.row_encoder(fields, formats)?;
         if demand.with_fields && !fetch.is_move {

@@ -6,7 +6,7 @@ use super::portal::{Portal, Progress};
 use super::{Client, Demand, Reply, Session};
 use crate::database::Values;
 use crate::engine::Field;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_RETAINED_BYTES_MAX;
 use crate::statement::{self, Statement};
 use crate::values::{Formats, binary, utf8};
@@ -26,7 +26,7 @@ impl Session {
         let mut statements = statement::parse(text)?;
         if statements.len() > 1 {
             return Err(SqlError::new(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 "cannot insert multiple commands into a prepared statement",
             ));
         }
@@ -57,7 +57,7 @@ impl Session {
                 results.0.len(),
                 fields.len()
             );
-            return Err(SqlError::new("08P01", message));
+            return Err(SqlError::new(SqlState::PROTOCOL_VIOLATION, message));
         }
         self.store_portal(portal, Portal::new(analysis, parameters, results)?)
     }
@@ -125,7 +125,7 @@ pub(super) fn to_text_format(
              parameters",
             formats.0.len().max(1)
         );
-        return Err(SqlError::new("08P01", message));
+        return Err(SqlError::new(SqlState::PROTOCOL_VIOLATION, message));
     }
     let mut bytes = 0;
     for (index, (value, oid)) in values.iter_mut().zip(types).enumerate() {
@@ -145,7 +145,7 @@ pub(super) fn to_text_format(
         bytes += value.len();
         if bytes > CONSOLE_RETAINED_BYTES_MAX {
             return Err(SqlError::new(
-                "54000",
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
                 format!(
                     "parameters exceed the limit of {} MiB of text",
                     CONSOLE_RETAINED_BYTES_MAX >> 20

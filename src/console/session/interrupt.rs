@@ -1,6 +1,6 @@
 //! Interruption of a statement by a cancel request, its timeout, or daemon shutdown.
 
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_ORPHAN_TIMEOUT;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -57,13 +57,15 @@ impl Interrupts {
     pub async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         // A timer fires only when the runtime polls it, which rows that are always ready could
         // delay.
-        let timed_out = || SqlError::new("57014", "canceling statement due to statement timeout");
+        let timed_out = || {
+            SqlError::new(SqlState::QUERY_CANCELED, "canceling statement due to statement timeout")
+        };
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Err(timed_out());
         }
         tokio::select! {
             biased;
-            () = self.cancel.wait() => Err(SqlError::new("57014", "canceling statement due to user request")),
+            () = self.cancel.wait() => Err(SqlError::new(SqlState::QUERY_CANCELED, "canceling statement due to user request")),
             () = self.stopping.cancelled() => Err(shutdown_error()),
             result = work => result,
             () = until(self.deadline) => Err(timed_out()),
@@ -79,5 +81,5 @@ pub(super) async fn until(deadline: Option<Instant>) {
 }
 
 pub(super) fn shutdown_error() -> SqlError {
-    SqlError::new("57P01", "terminating connection because untorn is stopping")
+    SqlError::new(SqlState::ADMIN_SHUTDOWN, "terminating connection because untorn is stopping")
 }

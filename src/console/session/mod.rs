@@ -22,7 +22,7 @@ pub use interrupt::Cancel;
 pub use run::Demand;
 
 use super::Console;
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::registry::Registration;
 use super::statement::{self, Assignment, Statement};
 use super::values::Formats;
@@ -76,7 +76,7 @@ impl Session {
             match shared.lock_settings().set_initial(name, value) {
                 // Drivers send settings that some PostgreSQL version knows, and cannot be
                 // configured not to.
-                Err(error) if error.code == "42704" => unknown.push(error),
+                Err(error) if error.code == SqlState::UNDEFINED_OBJECT => unknown.push(error),
                 result => result?,
             }
         }
@@ -124,9 +124,13 @@ impl Session {
             && !self.state.has_queried
             && !self.shared.has_transaction()
         {
-            ("idle_session_timeout", "57P05", "idle-session")
+            ("idle_session_timeout", SqlState::IDLE_SESSION_TIMEOUT, "idle-session")
         } else {
-            ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
+            (
+                "idle_in_transaction_session_timeout",
+                SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
+                "idle-in-transaction",
+            )
         };
         let (deadline, stopping) = (self.deadline(setting), self.interrupts.stopping.clone());
         async move {
@@ -143,9 +147,10 @@ impl Session {
     /// pool would keep it although it rejects everything.
     pub fn check_still_leader(&self) -> Result {
         match self.was_leader.then(|| self.shared.console.daemon.require_leader()) {
-            Some(Err(elsewhere)) => {
-                Err(SqlError::new("57P01", format!("terminating connection: {elsewhere}")))
-            }
+            Some(Err(elsewhere)) => Err(SqlError::new(
+                SqlState::ADMIN_SHUTDOWN,
+                format!("terminating connection: {elsewhere}"),
+            )),
             _ => Ok(()),
         }
     }

@@ -6,7 +6,7 @@ use super::analysis::{self, Analysis, Subject};
 use super::machine::Status;
 use super::rows::Rows;
 use crate::database::Values;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX, CONSOLE_RETAINED_BYTES_MAX};
 use crate::statement::Statement;
 use crate::values::Formats;
@@ -52,11 +52,11 @@ impl Portal {
                 "wrong number of parameters for prepared statement \"{name}\": expected {needed}, \
                  found {given}"
             );
-            return Err(SqlError::new("42601", message));
+            return Err(SqlError::new(SqlState::SYNTAX_ERROR, message));
         }
         if matches!(inner.statement, Statement::Execute { .. }) {
             return Err(SqlError::new(
-                "0A000",
+                SqlState::FEATURE_NOT_SUPPORTED,
                 format!("prepared statement \"{name}\" is itself an EXECUTE"),
             ));
         }
@@ -65,7 +65,7 @@ impl Portal {
 
     pub fn without_parameters(analysis: Arc<Analysis>, formats: Formats) -> Result<Self> {
         if !analysis.parameters.is_empty() {
-            return Err(SqlError::new("42P02", "there is no parameter $1"));
+            return Err(SqlError::new(SqlState::UNDEFINED_PARAMETER, "there is no parameter $1"));
         }
         Self::new(analysis, Values::new(), formats)
     }
@@ -78,8 +78,12 @@ impl Portal {
 
 impl Session {
     pub(super) fn statement(&self, name: &str) -> Result<Arc<Analysis>> {
-        let missing =
-            || SqlError::new("26000", format!("prepared statement \"{name}\" does not exist"));
+        let missing = || {
+            SqlError::new(
+                SqlState::UNDEFINED_PSTATEMENT,
+                format!("prepared statement \"{name}\" does not exist"),
+            )
+        };
         self.statements.get(name).cloned().ok_or_else(missing)
     }
 
@@ -87,7 +91,7 @@ impl Session {
         if !name.is_empty() {
             if self.statements.contains_key(name) {
                 return Err(SqlError::new(
-                    "42P05",
+                    SqlState::DUPLICATE_PSTATEMENT,
                     format!("prepared statement \"{name}\" already exists"),
                 ));
             }
@@ -109,14 +113,20 @@ impl Session {
     pub(super) fn take_portal(&mut self, name: &str, noun: &str) -> Result<Portal> {
         self.portals.remove(name).ok_or_else(|| match self.state.status {
             Status::Failed => super::machine::Refusal::Aborted.into(),
-            _ => SqlError::new("34000", format!("{noun} \"{name}\" does not exist")),
+            _ => SqlError::new(
+                SqlState::UNDEFINED_CURSOR,
+                format!("{noun} \"{name}\" does not exist"),
+            ),
         })
     }
 
     pub(super) fn store_portal(&mut self, name: &str, portal: Portal) -> Result {
         if !name.is_empty() {
             if self.portals.contains_key(name) {
-                return Err(SqlError::new("42P03", format!("cursor \"{name}\" already exists")));
+                return Err(SqlError::new(
+                    SqlState::DUPLICATE_CURSOR,
+                    format!("cursor \"{name}\" already exists"),
+                ));
             }
             let sizes = self.portals.iter().map(|(name, portal)| name.len() + portal.bytes());
             check_capacity(sizes, name.len() + portal.bytes(), CONSOLE_PORTALS_MAX, "cursors")?;
@@ -142,5 +152,6 @@ fn check_capacity(
         "session exceeds the limit of {max_count} {what} or {} MiB in total",
         CONSOLE_RETAINED_BYTES_MAX >> 20
     );
-    Err(SqlError::new("54000", message).with_hint("Release unused ones with DEALLOCATE or CLOSE."))
+    Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
+        .with_hint("Release unused ones with DEALLOCATE or CLOSE."))
 }

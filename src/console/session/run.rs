@@ -7,7 +7,7 @@ use super::rows::{Rows, SendLimit, Sink};
 use super::{Client, Protocol, Reply, Session, subscribe};
 use crate::database::Values;
 use crate::engine::{Field, Prepared, QueryResult};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::{Assignment, Statement};
 use crate::values::{Formats, RowEncoder};
 use crate::{settings, views};
@@ -55,7 +55,7 @@ impl Session {
         }
         let Progress::Open(rows) = &mut portal.progress else {
             return Err(SqlError::new(
-                "55000",
+                SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "portal has already completed and cannot be run again",
             ));
         };
@@ -98,8 +98,11 @@ impl Session {
             && client.protocol() == Protocol::Http
             && analysis.fields.is_some()
         {
-            return Err(SqlError::new("0A000", "SUBSCRIBE is not supported by POST /sql")
-                .with_hint("Use /ws."));
+            return Err(SqlError::new(
+                SqlState::FEATURE_NOT_SUPPORTED,
+                "SUBSCRIBE is not supported by POST /sql",
+            )
+            .with_hint("Use /ws."));
         }
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
@@ -183,7 +186,7 @@ impl Session {
             Status::Failed => Some(std::mem::take(&mut self.failed_modes)),
             _ => {
                 return Err(SqlError::new(
-                    "25P01",
+                    SqlState::NO_ACTIVE_SQL_TRANSACTION,
                     "AND CHAIN can only be used in transaction blocks",
                 ));
             }
@@ -231,7 +234,7 @@ impl Session {
             (Statement::Set { tag, assignments, is_local }, _) => {
                 if *is_local && self.state.status == Status::Started {
                     let warning = SqlError::new(
-                        "25P01",
+                        SqlState::NO_ACTIVE_SQL_TRANSACTION,
                         "SET LOCAL and SET TRANSACTION can only be used in transaction blocks",
                     );
                     self.notify("WARNING", &warning, client);
@@ -282,7 +285,7 @@ impl Session {
                     .run(result)
                     .await
                     .map_err(|error| query.adjust_position(error))?;
-                self.send_notices(notices, client);
+                self.send_notices(&notices, client);
                 Rows::from_query(rows, tag)
             }
             (Statement::Subscribe(options), Subject::Table(table)) => Rows::streaming(
@@ -298,17 +301,18 @@ impl Session {
             (Statement::Show(name), _) => {
                 Rows::from_vec(self.show_settings(name.as_deref())?, "SHOW")
             }
-            _ => return Err(SqlError::new("XX000", "statement does not return rows")),
+            _ => {
+                return Err(SqlError::new(
+                    SqlState::INTERNAL_ERROR,
+                    "statement does not return rows",
+                ));
+            }
         })
     }
 
-    pub(super) fn send_notices(
-        &self,
-        notices: Vec<(&'static str, String)>,
-        client: &mut dyn Client,
-    ) {
-        for (code, message) in notices {
-            self.notify("NOTICE", &SqlError::new(code, message), client);
+    pub(super) fn send_notices(&self, notices: &[SqlError], client: &mut dyn Client) {
+        for notice in notices {
+            self.notify("NOTICE", notice, client);
         }
     }
 

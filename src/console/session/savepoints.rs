@@ -3,7 +3,7 @@
 use super::machine::{Event, Operation, Status};
 use super::{Client, Session};
 use crate::database;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_SAVEPOINTS_MAX;
 use crate::settings::Changes;
 
@@ -63,7 +63,11 @@ impl Session {
 
     fn savepoint_index(&self, name: &str) -> Result<usize> {
         let index = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
-        index
-            .ok_or_else(|| SqlError::new("3B001", format!("savepoint \"{}\" does not exist", name)))
+        index.ok_or_else(|| {
+            SqlError::new(
+                SqlState::S_E_INVALID_SPECIFICATION,
+                format!("savepoint \"{}\" does not exist", name),
+            )
+        })
     }
 }

@@ -6,7 +6,7 @@ use super::portal::{Portal, Progress};
 use super::run::used_parameters;
 use super::{Client, Session};
 use crate::engine::Access;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::Statement;
 use futures::TryStreamExt;
 use std::sync::Arc;
@@ -49,11 +49,14 @@ impl Session {
         } else if analysis.kind == Kind::Write
             && self.shared.lock_settings().get("transaction_isolation").ends_with("serializable")
         {
-            return Err(SqlError::new("0A000", "cannot write in a serializable transaction")
-                .with_hint(
-                    "Writes support only snapshot isolation. Use BEGIN ISOLATION LEVEL REPEATABLE \
+            return Err(SqlError::new(
+                SqlState::FEATURE_NOT_SUPPORTED,
+                "cannot write in a serializable transaction",
+            )
+            .with_hint(
+                "Writes support only snapshot isolation. Use BEGIN ISOLATION LEVEL REPEATABLE \
                      READ.",
-                ));
+            ));
         }
         permitted
     }
@@ -105,7 +108,7 @@ impl Session {
         let (context, peer) = (self.context(), &self.shared.login.peer);
         let notices = match (&analysis.statement, &analysis.subject) {
             (Statement::Command(command), _) => {
-                vec![("00000", command.run(&self.shared.console.daemon, peer).await?)]
+                vec![SqlError::notice(command.run(&self.shared.console.daemon, peer).await?)]
             }
             (_, Subject::Prepared(prepared)) => {
                 let execution = async {
@@ -125,7 +128,7 @@ impl Session {
             }
             _ => Vec::new(),
         };
-        self.send_notices(notices, client);
+        self.send_notices(&notices, client);
         self.end(client).await
     }
 }

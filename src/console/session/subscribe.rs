@@ -3,7 +3,7 @@
 use super::rows::Batch;
 use crate::database::{RowChange, Table, Update, Values};
 use crate::engine::{Context, Field};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::lexer::{Class, Lexer};
 use crate::statement::{Subscribe, TableName};
 use crate::values::types::{self, Type, field};
@@ -33,8 +33,11 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
     schemas.iter().find_map(|schema| database.table(schema, &table_name.name)).ok_or_else(|| {
         let schema =
             table_name.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
-        SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", table_name.name))
-            .with_hint("SHOW TABLES lists the available tables.")
+        SqlError::new(
+            SqlState::UNDEFINED_TABLE,
+            format!("relation \"{schema}{}\" does not exist", table_name.name),
+        )
+        .with_hint("SHOW TABLES lists the available tables.")
     })
 }
 

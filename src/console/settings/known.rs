@@ -1,7 +1,7 @@
 //! All settings, and the values that each supports. Any other value is rejected.
 
 use super::read;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::values::Zone;
 use untorn_daemon::admin::scan::ScanAt;
 
@@ -127,7 +127,7 @@ impl Setting {
         let (value, expected) = match self.accepts {
             Nothing => {
                 return Err(SqlError::new(
-                    "55P02",
+                    SqlState::CANT_CHANGE_RUNTIME_PARAM,
                     format!("parameter \"{name}\" cannot be changed"),
                 ));
             }
@@ -155,8 +155,11 @@ impl Setting {
             Custom(read, expected) => (read(text), expected.into()),
         };
         value.ok_or_else(|| {
-            SqlError::new("22023", format!("invalid value for parameter \"{name}\": \"{text}\""))
-                .with_hint(format!("The console accepts {expected}."))
+            SqlError::new(
+                SqlState::INVALID_PARAMETER_VALUE,
+                format!("invalid value for parameter \"{name}\": \"{text}\""),
+            )
+            .with_hint(format!("The console accepts {expected}."))
         })
     }
 }

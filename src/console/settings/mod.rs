@@ -7,7 +7,7 @@ pub mod read;
 
 pub use known::SERVER_VERSION;
 
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::values::{Style, Zone};
 use crate::limits::{CONSOLE_SETTING_BYTES_MAX, CONSOLE_SETTINGS_MAX};
 use known::{MESSAGE_LEVELS, SETTINGS};
@@ -114,7 +114,7 @@ impl Settings {
     pub fn validate(&self, name: &str, value: Option<&str>) -> Result<(String, String)> {
         if name.len() + value.map_or(0, str::len) > CONSOLE_SETTING_BYTES_MAX {
             return Err(SqlError::new(
-                "54000",
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
                 format!("setting exceeds the limit of {CONSOLE_SETTING_BYTES_MAX} bytes"),
             ));
         }
@@ -137,7 +137,7 @@ impl Settings {
             self.initial.len() + self.committed.len() + self.uncommitted.len() + self.local.len();
         if count >= CONSOLE_SETTINGS_MAX && self.stored(&name).is_none() {
             return Err(SqlError::new(
-                "54000",
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
                 format!("session exceeds the limit of {CONSOLE_SETTINGS_MAX} settings"),
             ));
         }
@@ -239,8 +239,11 @@ impl Settings {
 
 #[must_use]
 pub fn unknown(name: &str) -> SqlError {
-    SqlError::new("42704", format!("unrecognized configuration parameter \"{name}\""))
-        .with_hint("SHOW ALL lists the available parameters.")
+    SqlError::new(
+        SqlState::UNDEFINED_OBJECT,
+        format!("unrecognized configuration parameter \"{name}\""),
+    )
+    .with_hint("SHOW ALL lists the available parameters.")
 }
 
 #[cfg(test)]
@@ -274,12 +277,12 @@ mod tests {
     fn unsupported_settings_and_values_are_rejected() {
         let settings = Settings::new("ada", true);
         let cases = [
-            ("DateStyle", "German", "22023"),
-            ("client_encoding", "LATIN1", "22023"),
-            ("TimeZone", "Mars/Olympus", "22023"),
-            ("statement_timeout", "-1", "22023"),
-            ("server_version", "9", "55P02"),
-            ("work_mem", "1GB", "42704"),
+            ("DateStyle", "German", SqlState::INVALID_PARAMETER_VALUE),
+            ("client_encoding", "LATIN1", SqlState::INVALID_PARAMETER_VALUE),
+            ("TimeZone", "Mars/Olympus", SqlState::INVALID_PARAMETER_VALUE),
+            ("statement_timeout", "-1", SqlState::INVALID_PARAMETER_VALUE),
+            ("server_version", "9", SqlState::CANT_CHANGE_RUNTIME_PARAM),
+            ("work_mem", "1GB", SqlState::UNDEFINED_OBJECT),
         ];
         for (name, value, code) in cases {
             assert_eq!(settings.validate(name, Some(value)).unwrap_err().code, code, "{name}");

@@ -9,14 +9,12 @@ use super::syntax::{ColumnDefinition, Definition, Name};
 use super::types::{INT2, INT4, INT8, modifier};
 use crate::database::{SEQUENCES, TableColumn};
 use crate::engine::{Access, Context, Description, Prepared, QueryResult};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_COLUMNS_MAX, SQL_DEPTH_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use std::sync::Arc;
-
-type Notices = Vec<(&'static str, String)>;
 
 pub struct PreparedDefinition {
     engine: SqlEngine,
@@ -79,21 +77,33 @@ fn table_columns(
     key: &[String],
 ) -> Result<Vec<TableColumn>> {
     if columns.len().max(key.len()) > SQL_COLUMNS_MAX {
-        return fail("54011", format!("tables can have at most {SQL_COLUMNS_MAX} columns"));
+        return fail(
+            SqlState::TOO_MANY_COLUMNS,
+            format!("tables can have at most {SQL_COLUMNS_MAX} columns"),
+        );
     }
     if let Some(name) = key.iter().find(|name| columns.iter().all(|column| column.name != **name)) {
-        return fail("42703", format!("column \"{name}\" named in key does not exist"));
+        return fail(
+            SqlState::UNDEFINED_COLUMN,
+            format!("column \"{name}\" named in key does not exist"),
+        );
     }
     let define = |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (
         usize,
         &ColumnDefinition,
     )| {
         if columns[..index].iter().any(|other| other.name == *name) {
-            return fail("42701", format!("column \"{name}\" specified more than once"));
+            return fail(
+                SqlState::DUPLICATE_COLUMN,
+                format!("column \"{name}\" specified more than once"),
+            );
         }
         let (ty, modifier) = modifier::resolve(type_name)?;
         if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
-            return fail("22023", "identity column type must be smallint, integer, or bigint");
+            return fail(
+                SqlState::INVALID_PARAMETER_VALUE,
+                "identity column type must be smallint, integer, or bigint",
+            );
         }
         Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(
             name,
@@ -120,22 +130,22 @@ async fn create(
     name: &Name,
     columns: Vec<TableColumn>,
     if_not_exists: bool,
-) -> Result<Notices> {
+) -> Result<Vec<SqlError>> {
     let database = context.database()?;
     let schema = database.local_schema();
     if name.qualifier().is_some_and(|named| named != schema) {
         return Err(SqlError::new(
-            "42501",
+            SqlState::INSUFFICIENT_PRIVILEGE,
             format!("cannot create \"{name}\": local tables must be in schema \"{schema}\""),
         )
         .with_hint("Omit the schema name."));
     }
     if name.last() == SEQUENCES {
-        return fail("42939", format!("the name \"{SEQUENCES}\" is reserved"));
+        return fail(SqlState::RESERVED_NAME, format!("the name \"{SEQUENCES}\" is reserved"));
     }
     match database.create_table(name.last(), columns).await {
-        Err(error) if error.code == "42P07" && if_not_exists => {
-            return Ok(vec![(
+        Err(error) if error.code == SqlState::DUPLICATE_TABLE && if_not_exists => {
+            return Ok(vec![SqlError::new(
                 error.code,
                 format!("relation \"{}\" already exists, skipping", name.last()),
             )]);
@@ -149,7 +159,7 @@ async fn create(
             found.schema()
         )
     };
-    Ok(shadowing.map(|found| ("00000", notice(found))).into_iter().collect())
+    Ok(shadowing.map(|found| SqlError::notice(notice(found))).into_iter().collect())
 }
 
 /// Drops the tables. All names are resolved before the first table is dropped.
@@ -158,7 +168,7 @@ async fn drop_all(
     sequences: &Sequences,
     names: &[Name],
     if_exists: bool,
-) -> Result<Notices> {
+) -> Result<Vec<SqlError>> {
     let (mut tables, mut notices) = (Vec::new(), Vec::new());
     for name in names {
         match catalog::find(context, name) {
@@ -166,15 +176,17 @@ async fn drop_all(
             Ok(Origin::Table(table)) => tables.push(table),
             Ok(_) => {
                 return fail(
-                    "42809",
+                    SqlState::WRONG_OBJECT_TYPE,
                     format!("cannot drop \"{name}\" because it is a system relation"),
                 );
             }
-            Err(error) if error.code != "42P01" => return Err(error),
+            Err(error) if error.code != SqlState::UNDEFINED_TABLE => return Err(error),
             Err(_) if if_exists => {
-                notices.push(("00000", format!("table \"{name}\" does not exist, skipping")))
+                notices.push(SqlError::notice(format!("table \"{name}\" does not exist, skipping")))
             }
-            Err(_) => return fail("42P01", format!("table \"{name}\" does not exist")),
+            Err(_) => {
+                return fail(SqlState::UNDEFINED_TABLE, format!("table \"{name}\" does not exist"));
+            }
         }
     }
     // Replicated tables go first, so that the database rejects them before anything is dropped.

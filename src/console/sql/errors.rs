@@ -1,18 +1,16 @@
 //! Errors that are raised throughout the engine.
 
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use std::fmt::Display;
 
-pub const TOO_COMPLEX: &str = "54001";
-
-pub fn fail<T>(code: &'static str, message: impl Into<String>) -> Result<T> {
+pub fn fail<T>(code: SqlState, message: impl Into<String>) -> Result<T> {
     Err(SqlError::new(code, message))
 }
 
 /// Returns the error for a feature that PostgreSQL has, but this engine cannot provide with
 /// identical results.
 pub fn unsupported_error(what: impl Display) -> SqlError {
-    SqlError::new("0A000", format!("the console does not support {what}"))
+    SqlError::new(SqlState::FEATURE_NOT_SUPPORTED, format!("the console does not support {what}"))
         .with_hint("See docs/sql.md for the supported features.")
 }
 
@@ -21,24 +19,27 @@ pub fn unsupported<T>(what: impl Display) -> Result<T> {
 }
 
 pub fn too_complex<T>() -> Result<T> {
-    Err(SqlError::new(TOO_COMPLEX, "statement is too long or nested too deeply")
-        .with_hint("Split it into several statements."))
+    Err(SqlError::new(
+        SqlState::STATEMENT_TOO_COMPLEX,
+        "statement is too long or nested too deeply",
+    )
+    .with_hint("Split it into several statements."))
 }
 
 pub fn out_of_range(what: impl Display) -> SqlError {
-    SqlError::new("22003", format!("{what} out of range"))
+    SqlError::new(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, format!("{what} out of range"))
 }
 
 pub fn division_by_zero<T>() -> Result<T> {
-    fail("22012", "division by zero")
+    fail(SqlState::DIVISION_BY_ZERO, "division by zero")
 }
 
-pub fn bad_input(code: &'static str, type_name: impl Display, text: &str) -> SqlError {
+pub fn bad_input(code: SqlState, type_name: impl Display, text: &str) -> SqlError {
     SqlError::new(code, format!("invalid input syntax for type {type_name}: \"{}\"", excerpt(text)))
 }
 
 pub fn internal(what: impl Display) -> SqlError {
-    SqlError::new("XX000", format!("the query engine failed: {what}"))
+    SqlError::new(SqlState::INTERNAL_ERROR, format!("the query engine failed: {what}"))
         .with_hint("Please report this statement.")
 }
 

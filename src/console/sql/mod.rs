@@ -26,10 +26,10 @@ mod types;
 mod worker;
 
 use super::engine::{Context, Engine, Prepared};
-use super::error::Result;
+use super::error::{Result, SqlState};
 use crate::limits::{SQL_DEPTH_MAX, SQL_SMALL_BYTES, SQL_SMALL_DEPTH};
 use async_trait::async_trait;
-use errors::TOO_COMPLEX;
+
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -43,7 +43,9 @@ pub struct SqlEngine {
 /// thread; otherwise returns `None`. `work` receives the maximum nesting depth.
 fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
     let outcome = (statement.len() <= SQL_SMALL_BYTES).then(|| work(SQL_SMALL_DEPTH));
-    outcome.filter(|outcome| !outcome.as_ref().is_err_and(|error| error.code == TOO_COMPLEX))
+    outcome.filter(|outcome| {
+        !outcome.as_ref().is_err_and(|error| error.code == SqlState::STATEMENT_TOO_COMPLEX)
+    })
 }
 
 impl SqlEngine {
@@ -65,7 +67,7 @@ impl Engine for SqlEngine {
             .unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX)))
         {
             // Errors other than syntax errors are reported when the statement's turn comes.
-            Err(error) if error.code != "42601" => Ok(()),
+            Err(error) if error.code != SqlState::SYNTAX_ERROR => Ok(()),
             outcome => outcome,
         }
     }

@@ -11,7 +11,7 @@ use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
 use crate::database::{Transaction, Values};
 use crate::engine::{Access, Context, Description, Prepared, QueryResult};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -47,16 +47,21 @@ fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
 fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
     let types = &compiled.description.parameters;
     if texts.len() < types.len() {
-        return fail("42P02", format!("there is no parameter ${}", types.len()));
+        return fail(
+            SqlState::UNDEFINED_PARAMETER,
+            format!("there is no parameter ${}", types.len()),
+        );
     }
     let mut bytes = 0;
     let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
-        _ if bytes > SQL_VALUE_BYTES_MAX => {
-            fail("54000", format!("parameters exceed the limit of {SQL_VALUE_BYTES_MAX} bytes"))
-        }
-        Some(text) if text.contains(&0) => {
-            fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00")
-        }
+        _ if bytes > SQL_VALUE_BYTES_MAX => fail(
+            SqlState::PROGRAM_LIMIT_EXCEEDED,
+            format!("parameters exceed the limit of {SQL_VALUE_BYTES_MAX} bytes"),
+        ),
+        Some(text) if text.contains(&0) => fail(
+            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+            "invalid byte sequence for encoding \"UTF8\": 0x00",
+        ),
         Some(text) => {
             compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes())
         }
@@ -163,7 +168,8 @@ impl Invocation {
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env.value(time)?.text().parse().map_err(|hint| {
-                    SqlError::new("22007", "invalid time in AS OF").with_hint(hint)
+                    SqlError::new(SqlState::INVALID_DATETIME_FORMAT, "invalid time in AS OF")
+                        .with_hint(hint)
                 })?;
                 Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }

@@ -7,7 +7,7 @@
 use super::errors::{fail, internal};
 use super::syntax::keywords::quoted;
 use crate::database::{Change, Database, SEQUENCES, Table, TableColumn};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_SEQUENCE_RESERVED;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -106,7 +106,7 @@ impl Sequence {
             };
             match transaction.write(&table, change.into_iter().collect()).await {
                 // The commit of a canceled statement is still in flight.
-                Err(error) if error.code == "40001" => {
+                Err(error) if error.code == SqlState::T_R_SERIALIZATION_FAILURE => {
                     tokio::time::sleep(std::time::Duration::from_millis(1)).await
                 }
                 result => {
@@ -132,7 +132,7 @@ async fn reservations(database: &dyn Database) -> Result<Arc<Table>> {
             .create_table(SEQUENCES, ["table_id", "column_index", "reserved"].map(column).into())
             .await
         {
-            Err(error) if error.code != "42P07" => return Err(error),
+            Err(error) if error.code != SqlState::DUPLICATE_TABLE => return Err(error),
             _ => {}
         }
     }
@@ -174,7 +174,7 @@ impl Sequences {
         }
         if reserved.issued >= reserved.last {
             return fail(
-                "2200H",
+                SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
                 format!(
                     "nextval: reached maximum value of sequence \"{}\" ({max_value})",
                     sequence.name()
@@ -196,7 +196,7 @@ impl Sequences {
         if !(1..=max_value).contains(&value) {
             let name = sequence.name();
             return fail(
-                "22003",
+                SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
                 format!(
                     "setval: value {value} is out of bounds for sequence \"{name}\" \
                      (1..{max_value})"

@@ -6,7 +6,7 @@
 //! that it had to wait for a CPU.
 
 use super::errors::{fail, internal};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_REST_MS, SQL_SLICE_MS, SQL_STACK_BYTES, SQL_THREADS_MAX, SQL_UNPACED_MS};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -47,10 +47,11 @@ fn builder() -> thread::Builder {
 }
 
 fn no_thread(reason: impl std::fmt::Display) -> SqlError {
-    SqlError::new("53000", format!("could not start a thread for the statement: {reason}"))
-        .with_hint(
-            "Retry when other statements have finished, or close unused cursors and portals.",
-        )
+    SqlError::new(
+        SqlState::INSUFFICIENT_RESOURCES,
+        format!("could not start a thread for the statement: {reason}"),
+    )
+    .with_hint("Retry when other statements have finished, or close unused cursors and portals.")
 }
 
 pub fn ended_early() -> SqlError {
@@ -119,7 +120,7 @@ impl Wake for Unparker {
 impl Worker {
     fn check(&self) -> Result {
         if self.is_canceled.load(Ordering::Acquire) {
-            fail("57014", "the statement was canceled")
+            fail(SqlState::QUERY_CANCELED, "the statement was canceled")
         } else {
             Ok(())
         }

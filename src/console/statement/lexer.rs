@@ -1,6 +1,6 @@
 //! The SQL lexer.
 
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use std::ops::RangeInclusive;
 
 /// The maximum length of an operator, as in PostgreSQL.
@@ -101,7 +101,7 @@ pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Opt
 pub fn syntax_error(text: &str, offset: usize, message: impl Into<String>) -> SqlError {
     SqlError {
         position: Some(text[..offset].chars().count() + 1),
-        ..SqlError::new("42601", message)
+        ..SqlError::new(SqlState::SYNTAX_ERROR, message)
     }
 }
 

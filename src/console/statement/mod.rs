@@ -11,7 +11,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_STATEMENT_BYTES_MAX, CONSOLE_STATEMENTS_MAX};
 use lexer::Lexer;
 use parser::Parser;
@@ -225,13 +225,14 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
 fn check_limits(bytes: usize, earlier: usize) -> Result {
     if bytes > CONSOLE_STATEMENT_BYTES_MAX {
         let message = format!("statement exceeds the limit of {CONSOLE_STATEMENT_BYTES_MAX} bytes");
-        return Err(SqlError::new("54000", message)
+        return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
             .with_hint("Send large values as parameters, and many rows in batches."));
     }
     if earlier >= CONSOLE_STATEMENTS_MAX {
         let message =
             format!("query string exceeds the limit of {CONSOLE_STATEMENTS_MAX} statements");
-        return Err(SqlError::new("54000", message).with_hint("Split it into smaller messages."));
+        return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
+            .with_hint("Split it into smaller messages."));
     }
     Ok(())
 }
@@ -281,7 +282,9 @@ fn statement(first: &str, query: Query) -> Result<Statement> {
     }
     match read(&mut parser) {
         Ok(statement) => parser.end().map(|()| statement),
-        Err(error) if error.code == "0A000" => Ok(Statement::Unsupported(error)),
+        Err(error) if error.code == SqlState::FEATURE_NOT_SUPPORTED => {
+            Ok(Statement::Unsupported(error))
+        }
         Err(error) => Err(error),
     }
 }
@@ -296,7 +299,8 @@ fn inner(query: Query) -> Result<Box<Statement>> {
 }
 
 fn unsupported(what: &str, hint: &str) -> SqlError {
-    SqlError::new("0A000", format!("{what} is not supported")).with_hint(hint)
+    SqlError::new(SqlState::FEATURE_NOT_SUPPORTED, format!("{what} is not supported"))
+        .with_hint(hint)
 }
 
 /// Quotes an identifier if it is not a plain lowercase name.

@@ -2,7 +2,7 @@
 
 use super::lexer::{Class, Lexer, Token};
 use super::{Query, TableName};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 
 pub struct Parser<'a> {
     text: &'a str,
@@ -59,7 +59,7 @@ impl<'a> Parser<'a> {
         };
         SqlError {
             position: Some(self.characters_before(at) + 1),
-            ..SqlError::new("42601", message)
+            ..SqlError::new(SqlState::SYNTAX_ERROR, message)
         }
     }
 

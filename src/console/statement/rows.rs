@@ -6,7 +6,7 @@ use super::{
     CopyFormat, CopyFrom, Fetch, Query, Quoting, Statement, Subscribe, TableName, inner,
     unsupported,
 };
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::settings::read;
 use untorn_pg_client::quote;
 
@@ -33,9 +33,9 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
         parser.eat_any(&["forward", "next"]);
     }
     let count = match parser.take(&[Class::Number]) {
-        Ok(number) => number
-            .parse()
-            .map_err(|_| SqlError::new("42601", format!("invalid row count: {number}")))?,
+        Ok(number) => number.parse().map_err(|_| {
+            SqlError::new(SqlState::SYNTAX_ERROR, format!("invalid row count: {number}"))
+        })?,
         Err(_) if parser.eat("all") => u64::MAX,
         Err(_) => 1,
     };
@@ -85,7 +85,7 @@ fn options(parser: &mut Parser<'_>) -> Result<Vec<(String, String)>> {
 }
 
 fn bad_option(name: &str, value: &str, usage: &str) -> SqlError {
-    SqlError::new("22023", format!("invalid option {name} = {value:?}"))
+    SqlError::new(SqlState::INVALID_PARAMETER_VALUE, format!("invalid option {name} = {value:?}"))
         .with_hint(format!("Use {usage}."))
 }
 

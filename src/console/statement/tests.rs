@@ -1,4 +1,5 @@
 use super::{Command, CopyFormat, Fetch, Query, Quoting, Statement, Subscribe, TableName, parse};
+use crate::error::SqlState;
 use crate::limits::CONSOLE_STATEMENT_BYTES_MAX;
 use proptest::prelude::{prop, proptest};
 use std::time::Duration;
@@ -96,9 +97,16 @@ fn errors_have_a_position() {
     ];
     for (text, position) in cases {
         let error = parse(text).unwrap_err();
-        assert_eq!((error.code, error.position), ("42601", Some(position)), "{text}");
+        assert_eq!(
+            (error.code, error.position),
+            (SqlState::SYNTAX_ERROR, Some(position)),
+            "{text}"
+        );
     }
-    assert_eq!(parse(&"a ".repeat(CONSOLE_STATEMENT_BYTES_MAX)).unwrap_err().code, "54000");
+    assert_eq!(
+        parse(&"a ".repeat(CONSOLE_STATEMENT_BYTES_MAX)).unwrap_err().code,
+        SqlState::PROGRAM_LIMIT_EXCEEDED
+    );
 }
 
 proptest! {

@@ -2,7 +2,7 @@
 
 use super::types::{self, Type};
 use super::{array, numeric, time, utf8};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use std::net::IpAddr;
 use untorn_core::pg_text::{float, scalar};
 use untorn_daemon::admin::status::Position;
@@ -85,8 +85,11 @@ pub fn supported_type(oid: u32) -> Result<Type> {
     let ty = Type::from_oid(oid);
     let name = ty.as_ref().map_or_else(|| oid.to_string(), |of| of.name().to_owned());
     ty.filter(|of| codec(types::element(of).unwrap_or(of)).is_some()).ok_or_else(|| {
-        SqlError::new("0A000", format!("binary format is not supported for type {name}"))
-            .with_hint("Use the text format, or cast the value to text.")
+        SqlError::new(
+            SqlState::FEATURE_NOT_SUPPORTED,
+            format!("binary format is not supported for type {name}"),
+        )
+        .with_hint("Use the text format, or cast the value to text.")
     })
 }
 
@@ -100,7 +103,10 @@ pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
         None => codec(ty).and_then(|(write, _)| write(text)),
     };
     bytes.ok_or_else(|| {
-        SqlError::new("22P02", format!("invalid value in a column of type {}", ty.name()))
+        SqlError::new(
+            SqlState::INVALID_TEXT_REPRESENTATION,
+            format!("invalid value in a column of type {}", ty.name()),
+        )
     })
 }
 
@@ -114,7 +120,10 @@ pub fn to_text(ty: &Type, bytes: &[u8]) -> Result<String> {
         None => codec(ty).and_then(|(_, read)| read(bytes)),
     };
     text.ok_or_else(|| {
-        SqlError::new("22P03", format!("incorrect binary data format for type {}", ty.name()))
+        SqlError::new(
+            SqlState::INVALID_BINARY_REPRESENTATION,
+            format!("incorrect binary data format for type {}", ty.name()),
+        )
     })
 }
 

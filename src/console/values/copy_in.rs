@@ -2,7 +2,7 @@
 
 use super::copy::SIGNATURE;
 use crate::database::Values;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
 use crate::statement::lexer::digits;
 use crate::statement::{CopyFormat, Quoting};
@@ -87,7 +87,10 @@ impl<'a> CopyReader<'a> {
     }
 
     fn malformed(&self, ahead: usize, what: &str) -> SqlError {
-        SqlError::new("22P04", format!("{what} at line {} of the COPY data", self.lines + ahead))
+        SqlError::new(
+            SqlState::BAD_COPY_FILE_FORMAT,
+            format!("{what} at line {} of the COPY data", self.lines + ahead),
+        )
     }
 
     fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {

@@ -16,7 +16,7 @@ pub use zone::Zone;
 
 use super::database::Values;
 use super::engine::Field;
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use bytes::Bytes;
 use types::Type;
 use untorn_core::pg_text::array::TextArray;
@@ -130,5 +130,10 @@ impl RowEncoder {
 /// Fails if the bytes are not UTF-8 or contain a zero byte, which PostgreSQL's text never does.
 pub fn utf8(bytes: &[u8]) -> Result<&str> {
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))
+    text.ok_or_else(|| {
+        SqlError::new(
+            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+            "invalid byte sequence for encoding \"UTF8\"",
+        )
+    })
 }

@@ -4,7 +4,7 @@ use super::{Columns, cell, flag, seconds};
 use crate::daemon::Daemon;
 use crate::database::Values;
 use crate::engine::Field;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::values::types::Type;
 use untorn_daemon::admin::explain::Explanation;
 
@@ -34,7 +34,11 @@ pub async fn explain(daemon: &Daemon, id: &str) -> Result<Vec<Values>> {
     daemon.require_leader()?;
     let found = daemon.inspect.explain(id).await;
     if found.is_empty() {
-        return Err(SqlError::new("42704", format!("transaction {id} does not exist")).with_hint(
+        return Err(SqlError::new(
+            SqlState::UNDEFINED_OBJECT,
+            format!("transaction {id} does not exist"),
+        )
+        .with_hint(
             "Specify untorn's ID, the source's ID, or stream:xid. Finished transactions are kept \
              only briefly.",
         ));

@@ -1,6 +1,6 @@
 //! Decodes a client's bytes into messages.
 
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
 use crate::values::utf8;
 use bytes::{Buf, BytesMut};
@@ -75,7 +75,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         if length > max_bytes {
             self.skip(length + 1).await?;
             let error = SqlError::new(
-                "54000",
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
                 format!("message of {length} bytes exceeds the limit of {max_bytes} bytes"),
             );
             return Ok(Some((kind, Err(error.with_hint("Split it into smaller messages.")))));
@@ -124,9 +124,11 @@ fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
         b'P' | b'B' => (0, 2),
         b'C' | b'D' => (1, 1),
         b'F' => {
-            return Err(
-                SqlError::new("0A000", "function calls are not supported").with_hint("Use SELECT.")
-            );
+            return Err(SqlError::new(
+                SqlState::FEATURE_NOT_SUPPORTED,
+                "function calls are not supported",
+            )
+            .with_hint("Use SELECT."));
         }
         _ => (0, 0),
     };
@@ -148,5 +150,5 @@ fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
 }
 
 pub fn protocol_violation(what: impl Into<String>) -> SqlError {
-    SqlError::new("08P01", what)
+    SqlError::new(SqlState::PROTOCOL_VIOLATION, what)
 }

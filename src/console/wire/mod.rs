@@ -7,7 +7,7 @@ mod output;
 mod startup;
 
 use super::Console;
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::session::{Cancel, Client, Demand, Session};
 use super::values::Formats;
 use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN_TIMEOUT};
@@ -63,16 +63,20 @@ async fn serve_connection(
     let serving = async {
         let packet = packet?;
         if console.authenticator.has_tls() && !is_encrypted {
-            return Err(SqlError::new("28000", "the console requires TLS")
-                .with_hint("Connect with sslmode=verify-full."));
+            return Err(SqlError::new(
+                SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+                "the console requires TLS",
+            )
+            .with_hint("Connect with sslmode=verify-full."));
         }
         let session = timeout(
             CONSOLE_LOGIN_TIMEOUT,
             Box::pin(startup::log_in(console, (peer, packet), &mut input, &mut output)),
         )
         .await;
-        let session = session
-            .map_err(|_| SqlError::new("57014", "canceling authentication due to timeout"))??;
+        let session = session.map_err(|_| {
+            SqlError::new(SqlState::QUERY_CANCELED, "canceling authentication due to timeout")
+        })??;
         MessageLoop { session, is_skipping: false, is_ready: true }
             .run(&mut input, &mut output)
             .await
@@ -231,7 +235,10 @@ fn bind(session: &mut Session, bind: Bind, output: &mut Output<impl Writer>) -> 
 
 fn formats(codes: &[i16]) -> Result<Formats> {
     match codes.iter().find(|code| !matches!(code, 0 | 1)) {
-        Some(code) => Err(SqlError::new("22023", format!("unsupported format code: {code}"))),
+        Some(code) => Err(SqlError::new(
+            SqlState::INVALID_PARAMETER_VALUE,
+            format!("unsupported format code: {code}"),
+        )),
         None => Ok(Formats(codes.iter().map(|code| *code == 1).collect())),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::input::{Frame, protocol_violation};
 use crate::engine::Field;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
 use crate::session::{Client, Protocol, Reply};
 use crate::values::{Formats, copy, types};
@@ -153,7 +153,7 @@ impl<W: Writer> Client for Output<W> {
         self.is_broken = self.is_broken
             || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
         if self.is_broken {
-            Err(SqlError::new("08006", "could not send data to client"))
+            Err(SqlError::new(SqlState::CONNECTION_FAILURE, "could not send data to client"))
         } else {
             Ok(())
         }
@@ -167,7 +167,10 @@ impl<W: Writer> Client for Output<W> {
             let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
             match next
                 .ok_or_else(|| {
-                    SqlError::new("08006", "could not receive the rest of the COPY data")
+                    SqlError::new(
+                        SqlState::CONNECTION_FAILURE,
+                        "could not receive the rest of the COPY data",
+                    )
                 })?
                 .1?
             {
@@ -175,7 +178,7 @@ impl<W: Writer> Client for Output<W> {
                 Sent::CopyDone(_) => return Ok(None),
                 Sent::CopyFail(fail) => {
                     return Err(SqlError::new(
-                        "57014",
+                        SqlState::QUERY_CANCELED,
                         format!("COPY from stdin failed: {:.200}", fail.message),
                     ));
                 }
@@ -192,7 +195,7 @@ fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
     let fields = [
         (b'S', Some(severity)),
         (b'V', Some(severity)),
-        (b'C', Some(error.code)),
+        (b'C', Some(error.code.code())),
         (b'M', Some(&*error.message)),
         (b'D', error.detail.as_deref()),
         (b'H', error.hint.as_deref()),

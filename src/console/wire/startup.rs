@@ -4,7 +4,7 @@ use super::input::{Input, protocol_violation};
 use super::output::{Output, Writer};
 use crate::Console;
 use crate::auth::{Authenticator, Connection};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_STARTUP_BYTES_MAX;
 use crate::session::{Client, Login, Reply, Session};
 use crate::values::utf8;
@@ -99,12 +99,19 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
         output.put(&NegotiateProtocolVersion::new(3 << 16, extensions));
     }
     let mut take = |name: &str| startup.parameters.remove(name).filter(|value| !value.is_empty());
-    let user = take("user")
-        .ok_or_else(|| SqlError::new("28000", "no user name specified in startup packet"))?;
+    let user = take("user").ok_or_else(|| {
+        SqlError::new(
+            SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+            "no user name specified in startup packet",
+        )
+    })?;
     let database = take("database").unwrap_or_else(|| user.clone());
     if take("replication").is_some_and(|value| crate::settings::read::flag(&value) != Some(false)) {
-        return Err(SqlError::new("0A000", "replication connections are not supported")
-            .with_hint("Use SUBSCRIBE."));
+        return Err(SqlError::new(
+            SqlState::FEATURE_NOT_SUPPORTED,
+            "replication connections are not supported",
+        )
+        .with_hint("Use SUBSCRIBE."));
     }
     let mut settings = options(&take("options").unwrap_or_default())?;
     settings.extend(startup.parameters);
@@ -127,7 +134,7 @@ fn startup(mut packet: BytesMut) -> Result<Startup> {
     let major = (&packet[4..]).get_u16();
     if major != 3 {
         return Err(SqlError::new(
-            "0A000",
+            SqlState::FEATURE_NOT_SUPPORTED,
             format!("unsupported frontend protocol {major}: the server supports 3"),
         ));
     }
@@ -156,7 +163,8 @@ fn options(text: &str) -> Result<Vec<(String, String)>> {
             .or_else(|| word.strip_prefix("--"))
             .and_then(|rest| rest.split_once('='));
         let invalid = || {
-            SqlError::new("42601", format!("invalid option {word}")).with_hint("Use -c name=value.")
+            SqlError::new(SqlState::SYNTAX_ERROR, format!("invalid option {word}"))
+                .with_hint("Use -c name=value.")
         };
         assignment
             .map(|(name, value)| (name.replace('-', "_"), value.to_owned()))

@@ -1,6 +1,6 @@
 //! The errors and warnings that the state machine reports to a client.
 
-use crate::error::SqlError;
+use crate::error::{SqlError, SqlState};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
@@ -24,37 +24,48 @@ impl From<Refusal> for SqlError {
         let (code, message, hint) = match refusal {
             Refusal::Aborted => {
                 return Self::new(
-                    "25P02",
+                    SqlState::IN_FAILED_SQL_TRANSACTION,
                     "current transaction is aborted, commands ignored until end of transaction \
                      block",
                 );
             }
             Refusal::NotStarted => {
-                return Self::new("XX000", "statement received outside a transaction");
+                return Self::new(
+                    SqlState::INTERNAL_ERROR,
+                    "statement received outside a transaction",
+                );
             }
             Refusal::InBlock => (
-                "25001",
+                SqlState::ACTIVE_SQL_TRANSACTION,
                 "this statement cannot be run inside a transaction block",
                 "Send it as a separate query, without BEGIN.",
             ),
-            Refusal::NoBlock => {
-                ("25P01", "savepoints can only be used in transaction blocks", "Run BEGIN first.")
-            }
+            Refusal::NoBlock => (
+                SqlState::NO_ACTIVE_SQL_TRANSACTION,
+                "savepoints can only be used in transaction blocks",
+                "Run BEGIN first.",
+            ),
             Refusal::ReadOnly => (
-                "25006",
+                SqlState::READ_ONLY_SQL_TRANSACTION,
                 "transaction in read-only mode",
                 "Start the transaction with BEGIN READ WRITE.",
             ),
-            Refusal::ReadAfterWrite => ("25000", "transaction in write-only mode", MIX),
-            Refusal::WriteAfterRead => ("25006", "transaction in read-only mode", MIX),
+            Refusal::ReadAfterWrite => {
+                (SqlState::INVALID_TRANSACTION_STATE, "transaction in write-only mode", MIX)
+            }
+            Refusal::WriteAfterRead => {
+                (SqlState::READ_ONLY_SQL_TRANSACTION, "transaction in read-only mode", MIX)
+            }
             Refusal::SingleStatement => (
-                "25000",
+                SqlState::INVALID_TRANSACTION_STATE,
                 "this transaction can only execute a single statement",
                 "CREATE, DROP and operator commands are deferred until COMMIT. Run each in a \
                  separate transaction.",
             ),
-            Refusal::SubscribeOnly => ("25000", SUBSCRIBE, SEPARATE),
-            Refusal::SubscribeAfterRead => ("25006", SUBSCRIBE, SEPARATE),
+            Refusal::SubscribeOnly => (SqlState::INVALID_TRANSACTION_STATE, SUBSCRIBE, SEPARATE),
+            Refusal::SubscribeAfterRead => {
+                (SqlState::READ_ONLY_SQL_TRANSACTION, SUBSCRIBE, SEPARATE)
+            }
         };
         Self::new(code, message).with_hint(hint)
     }
@@ -69,10 +80,14 @@ pub enum Warning {
 impl From<Warning> for SqlError {
     fn from(warning: Warning) -> Self {
         match warning {
-            Warning::InTransaction => {
-                Self::new("25001", "there is already a transaction in progress")
-            }
-            Warning::NoTransaction => Self::new("25P01", "there is no transaction in progress"),
+            Warning::InTransaction => Self::new(
+                SqlState::ACTIVE_SQL_TRANSACTION,
+                "there is already a transaction in progress",
+            ),
+            Warning::NoTransaction => Self::new(
+                SqlState::NO_ACTIVE_SQL_TRANSACTION,
+                "there is no transaction in progress",
+            ),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Binds calls of scalar, aggregate, window and set-returning functions.
 
 use super::{Binder, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, too_complex, unsupported};
 use crate::sql::expr::{Expr, Op};
 use crate::sql::functions::{AggregateKind, Body, Overload, is_known, resolve};
@@ -64,7 +64,7 @@ impl Binder<'_> {
     ) -> Result<(SetCall, Vec<Output>)> {
         let resolved = self.resolve_call(name, args)?;
         if matches!(resolved.overload.body, Body::Aggregate(_) | Body::Window(_)) {
-            return fail("42803", format!("{name} is not allowed in FROM"));
+            return fail(SqlState::GROUPING_ERROR, format!("{name} is not allowed in FROM"));
         }
         Ok(self.row_source(resolved))
     }
@@ -112,7 +112,7 @@ impl Binder<'_> {
             self.collected.windows.len() > before.1 || self.collected.sets.len() > before.2;
         match (resolved.overload.body, &call.over) {
             (Body::Aggregate(_) | Body::Window(_), Some(_)) if is_nested => {
-                fail("42P20", "window functions cannot be nested")
+                fail(SqlState::WINDOWING_ERROR, "window functions cannot be nested")
             }
             (Body::Aggregate(_) | Body::Window(_), Some(window)) => {
                 self.window_call(call, resolved, window)
@@ -120,13 +120,17 @@ impl Binder<'_> {
             (Body::Aggregate(_), None)
                 if is_nested || self.collected.aggregates.len() > before.0 =>
             {
-                fail("42803", "aggregate function calls cannot be nested")
+                fail(SqlState::GROUPING_ERROR, "aggregate function calls cannot be nested")
             }
             (Body::Aggregate(kind), None) => self.aggregate_call(call, resolved, kind),
-            (Body::Window(_), None) => {
-                fail("42809", format!("window function {} requires an OVER clause", call.name))
-            }
-            _ if !is_plain => fail("42809", format!("{} is not an aggregate function", call.name)),
+            (Body::Window(_), None) => fail(
+                SqlState::WRONG_OBJECT_TYPE,
+                format!("window function {} requires an OVER clause", call.name),
+            ),
+            _ if !is_plain => fail(
+                SqlState::WRONG_OBJECT_TYPE,
+                format!("{} is not an aggregate function", call.name),
+            ),
             (Body::Set(_), _) if self.collected.sets.len() > before.2 => {
                 unsupported("nested set-returning functions")
             }
@@ -161,14 +165,14 @@ impl Binder<'_> {
         }
     }
 
-    fn check_allowed(&self, code: &'static str, what: &str) -> Result {
+    fn check_allowed(&self, code: SqlState, what: &str) -> Result {
         self.collected
             .forbidden_in
             .map_or(Ok(()), |clause| fail(code, format!("{what} are not allowed in {clause}")))
     }
 
     fn set_in_list(&mut self, resolved: ResolvedCall) -> Result<Expr> {
-        self.check_allowed("0A000", "set-returning functions")?;
+        self.check_allowed(SqlState::FEATURE_NOT_SUPPORTED, "set-returning functions")?;
         let (call, outputs) = self.row_source(resolved);
         let name = call.overload.name;
         self.collected.sets.push(call);
@@ -215,7 +219,7 @@ impl Binder<'_> {
     ) -> Result<Aggregate> {
         if call.is_within_group != matches!(kind, AggregateKind::Percentile { .. }) {
             return fail(
-                "42809",
+                SqlState::WRONG_OBJECT_TYPE,
                 format!(
                     "invalid call of {}: WITHIN GROUP is required for percentiles and not allowed \
                      otherwise",
@@ -254,7 +258,7 @@ impl Binder<'_> {
         resolved: ResolvedCall,
         kind: AggregateKind,
     ) -> Result<Expr> {
-        self.check_allowed("42803", "aggregate functions")?;
+        self.check_allowed(SqlState::GROUPING_ERROR, "aggregate functions")?;
         let aggregate = self.aggregate(call, kind, resolved.args)?;
         let local = self.scopes.iter().rev().take(1).flat_map(|scope| {
             scope.relations.iter().flat_map(|relation| &relation.columns).chain(&scope.columns)
@@ -282,7 +286,7 @@ impl Binder<'_> {
         resolved: ResolvedCall,
         window: &syntax::Window,
     ) -> Result<Expr> {
-        self.check_allowed("42P20", "window functions")?;
+        self.check_allowed(SqlState::WINDOWING_ERROR, "window functions")?;
         if call.is_distinct || !call.order.is_empty() {
             return unsupported("DISTINCT or ORDER BY in a window function's arguments");
         }
@@ -314,7 +318,10 @@ impl Binder<'_> {
             let Some(index) =
                 self.collected.named_windows[..named].iter().position(|(name, _)| name == base)
             else {
-                return fail("42704", format!("window \"{base}\" does not exist"));
+                return fail(
+                    SqlState::UNDEFINED_OBJECT,
+                    format!("window \"{base}\" does not exist"),
+                );
             };
             let base = self.collected.named_windows[index].1.clone();
             self.nested(|binder| binder.add_window(bound, &base, index))?;

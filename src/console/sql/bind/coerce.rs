@@ -2,7 +2,7 @@
 //! are inferred.
 
 use super::Binder;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Expr, Op};
 use crate::sql::syntax::Term;
@@ -11,7 +11,10 @@ use crate::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
 
 pub fn common_type(construct: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
     common(types).or_else(|[first, second]| {
-        fail("42804", format!("{construct} types {first} and {second} cannot be matched"))
+        fail(
+            SqlState::DATATYPE_MISMATCH,
+            format!("{construct} types {first} and {second} cannot be matched"),
+        )
     })
 }
 
@@ -92,7 +95,7 @@ impl Binder<'_> {
     pub(super) fn argument_of(&mut self, construct: &str, term: &Term, ty: Type) -> Result<Expr> {
         let mismatch = |from| {
             SqlError::new(
-                "42804",
+                SqlState::DATATYPE_MISMATCH,
                 format!("argument of {construct} must be type {ty}, not type {from}"),
             )
         };
@@ -129,5 +132,5 @@ impl Binder<'_> {
 }
 
 fn no_cast(from: Type, to: Type) -> SqlError {
-    SqlError::new("42846", format!("cannot cast type {from} to {to}"))
+    SqlError::new(SqlState::CANNOT_COERCE, format!("cannot cast type {from} to {to}"))
 }

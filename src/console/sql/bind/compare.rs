@@ -2,7 +2,7 @@
 
 use super::Binder;
 use super::terms::{array_of, subquery};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Comparison, Expr, Op, SubqueryKind};
 use crate::sql::plan::{Node, Plan};
@@ -49,7 +49,7 @@ impl Binder<'_> {
         }
         let Some(ty) = comparison_type(left.ty, right.ty) else {
             return fail(
-                "42883",
+                SqlState::UNDEFINED_FUNCTION,
                 format!("operator does not exist: {} {operator} {}", left.ty, right.ty),
             );
         };
@@ -73,7 +73,7 @@ impl Binder<'_> {
 
     fn compare_rows(&mut self, operator: &str, left: &[Term], right: &[Term]) -> Result<Expr> {
         if left.len() != right.len() {
-            return fail("42601", "unequal number of entries in row expressions");
+            return fail(SqlState::SYNTAX_ERROR, "unequal number of entries in row expressions");
         }
         let Some(comparison) = Comparison::named(operator) else {
             return unsupported(format_args!("{operator} for rows"));
@@ -179,7 +179,7 @@ impl Binder<'_> {
             _ => array,
         };
         let Some(element) = array.ty.element() else {
-            return fail("42809", "ANY and ALL require an array or a subquery");
+            return fail(SqlState::WRONG_OBJECT_TYPE, "ANY and ALL require an array or a subquery");
         };
         if is_in && matches!(array.op, Op::Constant(_) | Op::Parameter(_)) {
             return self.in_fixed_array(value, array);
@@ -200,7 +200,10 @@ impl Binder<'_> {
                 test if test.ty == BOOL => {
                     Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>()))
                 }
-                _ => fail("42809", "ANY and ALL require an operator that yields a boolean"),
+                _ => fail(
+                    SqlState::WRONG_OBJECT_TYPE,
+                    "ANY and ALL require an operator that yields a boolean",
+                ),
             }
         })
     }

@@ -2,7 +2,7 @@
 
 use super::scope::{Relation, Scope, named};
 use super::{Binder, Output};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog;
 use crate::sql::errors::fail;
 use crate::sql::expr::{Column, Expr, Op};
@@ -118,7 +118,10 @@ impl Binder<'_> {
         if matches!(kind, JoinKind::Right | JoinKind::Full)
             && right.outer_refs().iter().any(|id| left.has(*id))
         {
-            return fail("42P10", "a LATERAL reference requires an INNER or LEFT join");
+            return fail(
+                SqlState::INVALID_COLUMN_REFERENCE,
+                "a LATERAL reference requires an INNER or LEFT join",
+            );
         }
         let shared = match on {
             JoinOn::Using(names) => names.clone(),
@@ -175,7 +178,7 @@ impl Binder<'_> {
 fn take_column(scope: &mut Scope, name: &str) -> Result<Expr> {
     let missing = || {
         SqlError::new(
-            "42703",
+            SqlState::UNDEFINED_COLUMN,
             format!("column \"{name}\" specified in USING clause does not exist in both tables"),
         )
     };

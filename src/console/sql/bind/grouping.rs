@@ -3,7 +3,7 @@
 use super::Binder;
 use super::calls::group_key;
 use super::scope::Scope;
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::fail;
 use crate::sql::expr::{Column, ColumnIds, Expr};
 use crate::sql::plan::{Node, Plan};
@@ -57,7 +57,7 @@ impl Grouping {
             Some(id) => {
                 let name = self.scope.describe(*id);
                 let rule = "must appear in the GROUP BY clause or be used in an aggregate function";
-                fail("42803", format!("column \"{name}\" {rule}"))
+                fail(SqlState::GROUPING_ERROR, format!("column \"{name}\" {rule}"))
             }
             None => Ok(()),
         }

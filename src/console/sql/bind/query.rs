@@ -4,7 +4,7 @@ use super::calls::{group_key, sort_key};
 use super::coerce::{common_modifier, common_type};
 use super::scope::Relation;
 use super::{Binder, Bound, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_COLUMNS_MAX;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr, Op};
@@ -106,7 +106,7 @@ impl Binder<'_> {
         let width = rows.first().map_or(0, Vec::len);
         if width > SQL_COLUMNS_MAX || rows.iter().any(|row| row.len() != width) {
             return fail(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 format!(
                     "VALUES lists must all be the same length, with at most {SQL_COLUMNS_MAX} \
                      entries"
@@ -141,7 +141,7 @@ impl Binder<'_> {
         let [left, right] = sides;
         if left.outputs.len() != right.outputs.len() {
             return fail(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 "each query of a UNION, INTERSECT or EXCEPT must have the same number of columns",
             );
         }
@@ -210,7 +210,7 @@ impl Binder<'_> {
         let mut names = std::collections::HashSet::new();
         if let Some(duplicate) = with.iter().find(|cte| !names.insert(&cte.alias.name)) {
             return fail(
-                "42712",
+                SqlState::DUPLICATE_ALIAS,
                 format!("WITH query name \"{}\" specified more than once", duplicate.alias.name),
             );
         }
@@ -295,7 +295,7 @@ impl Binder<'_> {
         let (plans, columns, outputs) = self.align([seed, step])?;
         if !columns.iter().map(|column| column.ty).eq(types) {
             return fail(
-                "42804",
+                SqlState::DATATYPE_MISMATCH,
                 "the columns of a recursive query must have the types of its non-recursive term; \
                  cast them in that term",
             );

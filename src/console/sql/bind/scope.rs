@@ -1,7 +1,7 @@
 //! Scopes: the names that are visible to an expression.
 
 use super::{Binder, Output};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr};
 use crate::sql::syntax::{Alias, Name};
@@ -38,7 +38,7 @@ impl Relation {
         let Some(alias) = alias else { return Ok(self) };
         if alias.columns.len() > self.columns.len() {
             return fail(
-                "42P10",
+                SqlState::INVALID_COLUMN_REFERENCE,
                 format!("table \"{}\" has fewer columns than its alias specifies", alias.name),
             );
         }
@@ -73,7 +73,7 @@ impl Scope {
                 && self.relations.iter().any(|old| old.name == new.name && !is_other_schema(old))
             {
                 return fail(
-                    "42712",
+                    SqlState::DUPLICATE_ALIAS,
                     format!("table name \"{}\" specified more than once", new.name),
                 );
             }
@@ -102,7 +102,7 @@ pub fn named<'a>(columns: &'a [Output], name: &str) -> Result<Option<&'a Output>
     let mut found = columns.iter().filter(|column| column.name == name);
     match found.next() {
         Some(first) if found.any(|other| other.expr != first.expr) => {
-            fail("42702", format!("column reference \"{name}\" is ambiguous"))
+            fail(SqlState::AMBIGUOUS_COLUMN, format!("column reference \"{name}\" is ambiguous"))
         }
         first => Ok(first),
     }
@@ -116,12 +116,15 @@ impl Binder<'_> {
             match (found.next(), found.next()) {
                 (Some(relation), None) => return Ok(relation),
                 (Some(_), Some(_)) => {
-                    return fail("42P09", format!("table reference \"{name}\" is ambiguous"));
+                    return fail(
+                        SqlState::AMBIGUOUS_ALIAS,
+                        format!("table reference \"{name}\" is ambiguous"),
+                    );
                 }
                 (None, _) => {}
             }
         }
-        fail("42P01", format!("missing FROM-clause entry for table \"{name}\""))
+        fail(SqlState::UNDEFINED_TABLE, format!("missing FROM-clause entry for table \"{name}\""))
     }
 
     pub(super) fn column_named(&self, name: &Name) -> Result<Expr> {
@@ -143,9 +146,9 @@ impl Binder<'_> {
             Some(column) => Ok(column.expr.clone()),
             None if self.relation(&name.parts).is_ok() => unsupported("whole-row values"),
             None if qualifiers.is_empty() => {
-                fail("42703", format!("column \"{name}\" does not exist"))
+                fail(SqlState::UNDEFINED_COLUMN, format!("column \"{name}\" does not exist"))
             }
-            None => fail("42703", format!("column {name} does not exist")),
+            None => fail(SqlState::UNDEFINED_COLUMN, format!("column {name} does not exist")),
         }
     }
 
@@ -159,7 +162,8 @@ impl Binder<'_> {
         }
         let scope = self.scopes.last().filter(|scope| !scope.relations.is_empty());
         let columns = scope.map(|scope| scope.columns.clone());
-        columns
-            .ok_or_else(|| SqlError::new("42601", "SELECT * with no tables specified is not valid"))
+        columns.ok_or_else(|| {
+            SqlError::new(SqlState::SYNTAX_ERROR, "SELECT * with no tables specified is not valid")
+        })
     }
 }

@@ -3,7 +3,7 @@
 use super::calls::{group_key, sort_key};
 use super::scope::{Scope, named};
 use super::{Binder, Bound, Collected, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_COLUMNS_MAX;
 use crate::sql::errors::fail;
 use crate::sql::expr::{Column, Expr, SubqueryKind};
@@ -40,7 +40,10 @@ fn name_of(term: &Term) -> Option<(&str, bool)> {
 }
 
 fn too_many_columns<T>() -> Result<T> {
-    fail("54011", format!("target lists can have at most {SQL_COLUMNS_MAX} entries"))
+    fail(
+        SqlState::TOO_MANY_COLUMNS,
+        format!("target lists can have at most {SQL_COLUMNS_MAX} entries"),
+    )
 }
 
 impl Binder<'_> {
@@ -107,7 +110,7 @@ impl Binder<'_> {
             .collect::<Result<_>>()?;
         if !(self.collected.windows.is_empty() && self.collected.sets.is_empty()) {
             return fail(
-                "42P20",
+                SqlState::WINDOWING_ERROR,
                 "window functions and set-returning functions are not allowed in HAVING",
             );
         }
@@ -149,10 +152,18 @@ impl Binder<'_> {
         let index = match term {
             Term::Number(digits) => match digits.parse::<usize>() {
                 Ok(position) if (1..=outputs.len()).contains(&position) => Some(position - 1),
-                _ => return fail("42P10", format!("position {digits} is not in select list")),
+                _ => {
+                    return fail(
+                        SqlState::INVALID_COLUMN_REFERENCE,
+                        format!("position {digits} is not in select list"),
+                    );
+                }
             },
             Term::String(_) | Term::Null => {
-                return fail("42601", "non-integer constant in ORDER BY or GROUP BY");
+                return fail(
+                    SqlState::SYNTAX_ERROR,
+                    "non-integer constant in ORDER BY or GROUP BY",
+                );
             }
             Term::Column(name)
                 if name.parts.len() == 1 && named(outputs, name.last())?.is_some() =>
@@ -187,7 +198,7 @@ impl Binder<'_> {
             &later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>(),
         ) {
             return fail(
-                "42803",
+                SqlState::GROUPING_ERROR,
                 "aggregate, window and set-returning functions are not allowed in GROUP BY",
             );
         }
@@ -249,7 +260,7 @@ impl Binder<'_> {
         let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
             return fail(
-                "42P10",
+                SqlState::INVALID_COLUMN_REFERENCE,
                 "SELECT DISTINCT expressions must match initial ORDER BY expressions",
             );
         }

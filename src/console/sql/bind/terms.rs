@@ -1,7 +1,7 @@
 //! Binds expressions.
 
 use super::{Binder, Bound, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Expr, Op, Subquery, SubqueryKind};
 use crate::sql::optimize::optimize;
@@ -81,7 +81,7 @@ impl Binder<'_> {
                 "the collation \"{name}\"; text is always sorted by bytes"
             )),
             Term::Row(_) | Term::Star(_) => unsupported("whole-row values"),
-            Term::Default => fail("42601", "DEFAULT is not allowed in this context"),
+            Term::Default => fail(SqlState::SYNTAX_ERROR, "DEFAULT is not allowed in this context"),
         }
     }
 
@@ -144,7 +144,7 @@ impl Binder<'_> {
 
     fn array(&mut self, elements: &[Term]) -> Result<Expr> {
         if elements.is_empty() {
-            return fail("42P18", "cannot determine type of empty array");
+            return fail(SqlState::INDETERMINATE_DATATYPE, "cannot determine type of empty array");
         }
         let elements = self.terms(elements)?;
         let array = self.unified("ARRAY", Op::Array, elements)?;
@@ -170,7 +170,7 @@ impl Binder<'_> {
     pub(super) fn one_column(&mut self, query: &Query) -> Result<(Plan, Output)> {
         let Bound { plan, outputs } = self.query(query)?;
         let Ok([output]) = <[_; 1]>::try_from(outputs) else {
-            return fail("42601", "subquery must return only one column");
+            return fail(SqlState::SYNTAX_ERROR, "subquery must return only one column");
         };
         Ok((plan, Output { expr: self.resolve_unknown(output.expr, TEXT)?, ..output }))
     }

@@ -3,7 +3,7 @@
 use super::scope::{Relation, Scope};
 use super::{Binder, Bound, Output};
 use crate::database::Table;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::Origin;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr, Op};
@@ -59,7 +59,7 @@ impl Change {
             return Ok(());
         }
         Err(SqlError::new(
-            "428C9",
+            SqlState::GENERATED_ALWAYS,
             format!("column \"{}\" is GENERATED ALWAYS and accepts only DEFAULT", column.name),
         )
         .with_hint("In an INSERT, use OVERRIDING SYSTEM VALUE to override."))
@@ -69,7 +69,7 @@ impl Change {
         let index = self.table.columns.iter().position(|column| column.name == name);
         index.ok_or_else(|| {
             SqlError::new(
-                "42703",
+                SqlState::UNDEFINED_COLUMN,
                 format!("column \"{name}\" of relation \"{}\" does not exist", self.table.name),
             )
         })
@@ -78,7 +78,7 @@ impl Change {
     fn indexes_of<'a>(
         &self,
         names: impl Iterator<Item = &'a String>,
-        code: &'static str,
+        code: SqlState,
     ) -> Result<Vec<usize>> {
         let mut indexes = Vec::new();
         for name in names {
@@ -99,7 +99,7 @@ impl Binder<'_> {
             let (scan, mut relation) = binder.scan(&write.table)?;
             let Origin::Table(table) = scan.origin.clone() else {
                 return fail(
-                    "42809",
+                    SqlState::WRONG_OBJECT_TYPE,
                     format!("cannot write to \"{}\" because it is a system relation", write.table),
                 );
             };
@@ -173,7 +173,7 @@ impl Binder<'_> {
     fn coerce_to_column(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
         self.coerce(expr, to, Coercion::Assignment, &|from| {
             SqlError::new(
-                "42804",
+                SqlState::DATATYPE_MISMATCH,
                 format!("column \"{name}\" is of type {} but expression is of type {from}", to.0),
             )
             .with_hint("You will need to rewrite or cast the expression.")
@@ -229,7 +229,8 @@ impl Binder<'_> {
             .filter(|_| !assignments.is_empty())
             .map(|it| (*it).into())
             .collect();
-        let indexes = change.indexes_of(assignments.iter().map(|(name, _)| name), "42601")?;
+        let indexes =
+            change.indexes_of(assignments.iter().map(|(name, _)| name), SqlState::SYNTAX_ERROR)?;
         for (index, (_, term)) in indexes.into_iter().zip(assignments) {
             row[index] = self.value_for(change, index, term)?;
         }
@@ -244,14 +245,14 @@ impl Binder<'_> {
     ) -> Result<Plan> {
         let indexes = match names {
             [] => (0..change.columns.len()).collect(),
-            _ => change.indexes_of(names.iter(), "42701")?,
+            _ => change.indexes_of(names.iter(), SqlState::DUPLICATE_COLUMN)?,
         };
         let check_width = |width: usize| match width == indexes.len()
             || (width < indexes.len() && names.is_empty())
         {
             true => Ok(()),
             false => fail(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 format!("INSERT has {width} expressions for {} target columns", indexes.len()),
             ),
         };
@@ -294,7 +295,7 @@ impl Binder<'_> {
         rows: &[Vec<Term>],
     ) -> Result<Bound> {
         if rows.iter().any(|row| row.len() != indexes.len()) {
-            return fail("42601", "VALUES lists must all be the same length");
+            return fail(SqlState::SYNTAX_ERROR, "VALUES lists must all be the same length");
         }
         let bind = |row: &Vec<Term>| {
             indexes.iter().zip(row).map(|(at, term)| self.value_for(change, *at, term)).collect()
@@ -315,11 +316,11 @@ impl Binder<'_> {
         let table = &change.table;
         let key: Vec<_> =
             (0..table.columns.len()).filter(|index| table.columns[*index].key).collect();
-        let mut named = change.indexes_of(conflict.columns.iter(), "42701")?;
+        let mut named = change.indexes_of(conflict.columns.iter(), SqlState::DUPLICATE_COLUMN)?;
         named.sort_unstable();
         if !named.is_empty() && named != key {
             return fail(
-                "42P10",
+                SqlState::INVALID_COLUMN_REFERENCE,
                 "there is no unique or exclusion constraint matching the ON CONFLICT specification",
             );
         }
@@ -329,7 +330,7 @@ impl Binder<'_> {
             .filter(|it| key.is_empty() || **it != format!("{}_pkey", table.name))
         {
             return fail(
-                "42704",
+                SqlState::UNDEFINED_OBJECT,
                 format!("constraint \"{name}\" for table \"{}\" does not exist", table.name),
             );
         }

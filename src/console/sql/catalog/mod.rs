@@ -14,7 +14,7 @@ use super::types::{
 };
 use crate::database::{Table, TableColumn};
 use crate::engine::{Context, View};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 pub use system::System;
@@ -132,7 +132,7 @@ pub fn search_path(context: &dyn Context) -> Vec<String> {
 }
 
 pub fn missing_relation(name: &Name) -> SqlError {
-    SqlError::new("42P01", format!("relation \"{name}\" does not exist"))
+    SqlError::new(SqlState::UNDEFINED_TABLE, format!("relation \"{name}\" does not exist"))
 }
 
 /// Resolves a relation name. The database is consulted only if necessary, because on a standby that
@@ -356,7 +356,8 @@ impl Catalog {
         if ty == REGTYPE {
             return Ok(modifier::resolve(&parse_type(text)?)?.0.0.into());
         }
-        let name = parse_name(text).or_else(|_| fail("42602", "invalid name syntax"))?;
+        let name =
+            parse_name(text).or_else(|_| fail(SqlState::INVALID_NAME, "invalid name syntax"))?;
         let missing = |code, what| SqlError::new(code, format!("{what} \"{name}\" does not exist"));
         match ty {
             REGCLASS => {
@@ -366,16 +367,20 @@ impl Catalog {
                     .map(|relation| relation.oid)
                     .ok_or_else(|| missing_relation(&name))
             }
-            REGNAMESPACE => {
-                self.schemas.get(name.last()).copied().ok_or_else(|| missing("3F000", "schema"))
-            }
+            REGNAMESPACE => self
+                .schemas
+                .get(name.last())
+                .copied()
+                .ok_or_else(|| missing(SqlState::UNDEFINED_SCHEMA, "schema")),
             REGPROC => {
                 let found = PROCEDURES.iter().find(|(_, known)| *known == name.last());
-                found.map(|(number, _)| *number).ok_or_else(|| missing("42883", "function"))
+                found
+                    .map(|(number, _)| *number)
+                    .ok_or_else(|| missing(SqlState::UNDEFINED_FUNCTION, "function"))
             }
             _ => (name.last() == self.context.user())
                 .then_some(USER_OID)
-                .ok_or_else(|| missing("42704", "role")),
+                .ok_or_else(|| missing(SqlState::UNDEFINED_OBJECT, "role")),
         }
     }
 }

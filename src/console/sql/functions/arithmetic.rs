@@ -2,7 +2,7 @@
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{division_by_zero, fail};
 use crate::sql::types::cast::checked_float;
 use crate::sql::types::numeric::{Numeric, Rounding};
@@ -153,7 +153,10 @@ fn rounded(call: &Call<'_>, rounding: Rounding) -> Result<Value> {
 
 fn square_root(call: &Call<'_>) -> Result<Value> {
     match call[0].float() {
-        number if number < 0.0 => fail("2201F", "cannot take square root of a negative number"),
+        number if number < 0.0 => fail(
+            SqlState::INVALID_ARGUMENT_FOR_POWER_FUNCTION,
+            "cannot take square root of a negative number",
+        ),
         number => ok(number.sqrt()),
     }
 }
@@ -161,16 +164,20 @@ fn square_root(call: &Call<'_>) -> Result<Value> {
 fn power(call: &Call<'_>) -> Result<Value> {
     let (base, exponent) = (call[0].float(), call[1].float());
     if (base == 0.0 && exponent < 0.0) || (base < 0.0 && exponent.floor() < exponent) {
-        return fail("2201F", format!("{base} raised to the power of {exponent} is undefined"));
+        return fail(
+            SqlState::INVALID_ARGUMENT_FOR_POWER_FUNCTION,
+            format!("{base} raised to the power of {exponent} is undefined"),
+        );
     }
     float(call, base.powf(exponent), base.is_finite() && exponent.is_finite())
 }
 
 fn positive(call: &Call<'_>) -> Result<f64> {
     match call[0].float() {
-        number if number <= 0.0 => {
-            fail("2201E", "cannot take logarithm of zero or a negative number")
-        }
+        number if number <= 0.0 => fail(
+            SqlState::INVALID_ARGUMENT_FOR_LOG,
+            "cannot take logarithm of zero or a negative number",
+        ),
         number => Ok(number),
     }
 }
@@ -180,7 +187,7 @@ fn fraction(bits: u128) -> f64 {
 }
 
 pub(super) fn zero_step<T>() -> Result<T> {
-    fail("22023", "step size cannot equal zero")
+    fail(SqlState::INVALID_PARAMETER_VALUE, "step size cannot equal zero")
 }
 
 fn series(call: &Call<'_>) -> Result<Rows> {
@@ -196,7 +203,10 @@ fn series(call: &Call<'_>) -> Result<Rows> {
 
 fn numeric_series(call: &Call<'_>) -> Result<Rows> {
     if call.values.iter().any(|value| value.numeric().scale().is_none()) {
-        return fail("22023", "a series cannot have NaN or infinity as a bound or step");
+        return fail(
+            SqlState::INVALID_PARAMETER_VALUE,
+            "a series cannot have NaN or infinity as a bound or step",
+        );
     }
     let step = if call[2].is_null() { Numeric::integer(1) } else { call[2].numeric().clone() };
     let (end, sign) = (call[1].numeric().clone(), step.sign());

@@ -2,7 +2,7 @@
 
 use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::fail;
 use crate::sql::types::array::Array;
 use crate::sql::types::json::{self, Json};
@@ -99,7 +99,7 @@ fn kind(call: &Call<'_>) -> Result<Value> {
 fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
     match json::open(call[0].text())? {
         Json::Array(elements) => Ok(elements.into_iter().map(|raw| raw.get()).collect()),
-        _ => fail("22023", "the JSON value is not an array"),
+        _ => fail(SqlState::INVALID_PARAMETER_VALUE, "the JSON value is not an array"),
     }
 }
 
@@ -119,7 +119,10 @@ fn object(call: &Call<'_>) -> Result<Value> {
     let (mut arguments, mut members) = (call.typed_values(), Vec::new());
     while let Some((name_type, name)) = arguments.next() {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
-            return fail("22023", "arguments must be key-value pairs, and keys must not be NULL");
+            return fail(
+                SqlState::INVALID_PARAMETER_VALUE,
+                "arguments must be key-value pairs, and keys must not be NULL",
+            );
         };
         let name = json::from_value(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };

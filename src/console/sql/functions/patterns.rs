@@ -4,7 +4,7 @@
 use super::Body::Strict;
 use super::strings::{check_size, lower};
 use super::{Call, Entry, ok};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERNS_MAX};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::types::Value;
@@ -52,7 +52,10 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             Some('_') => text.next().is_some(),
             Some('\\') => match (text.next(), pattern.next()) {
                 (Some(_), None) => {
-                    return fail("22025", "LIKE pattern must not end with escape character");
+                    return fail(
+                        SqlState::INVALID_ESCAPE_SEQUENCE,
+                        "LIKE pattern must not end with escape character",
+                    );
                 }
                 (c, expected) => c.is_some() && c == expected,
             },
@@ -78,7 +81,7 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     let (mut out, mut chars, mut escapes) =
         (String::new(), call[0].text().chars(), call[1].text().chars());
     let (escape, None) = (escapes.next(), escapes.next()) else {
-        return fail("22025", "invalid escape string");
+        return fail(SqlState::INVALID_ESCAPE_SEQUENCE, "invalid escape string");
     };
     while let Some(c) = chars.next() {
         match c {
@@ -97,14 +100,19 @@ fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
         return Ok(regex.clone());
     }
     if key.0.len() > SQL_PATTERN_BYTES_MAX {
-        return fail("2201B", "invalid regular expression: pattern is too long");
+        return fail(
+            SqlState::INVALID_REGULAR_EXPRESSION,
+            "invalid regular expression: pattern is too long",
+        );
     }
     let mut builder = RegexBuilder::new(&translate_regex(&key.0)?);
     let regex = builder.case_insensitive(ignores_case).dot_matches_new_line(true).build();
-    let regex =
-        Arc::new(regex.map_err(|error| {
-            SqlError::new("2201B", format!("invalid regular expression: {error}"))
-        })?);
+    let regex = Arc::new(regex.map_err(|error| {
+        SqlError::new(
+            SqlState::INVALID_REGULAR_EXPRESSION,
+            format!("invalid regular expression: {error}"),
+        )
+    })?);
     if cache.len() >= SQL_PATTERNS_MAX {
         cache.clear();
     }
@@ -151,7 +159,12 @@ fn translate_escape(c: Option<char>) -> Result<String> {
             return unsupported(format_args!("\\{c} in regular expressions"));
         }
         Some(c) => regex::escape(&c.to_string()),
-        None => return fail("2201B", "invalid regular expression: pattern ends with a backslash"),
+        None => {
+            return fail(
+                SqlState::INVALID_REGULAR_EXPRESSION,
+                "invalid regular expression: pattern ends with a backslash",
+            );
+        }
     })
 }
 

@@ -1,7 +1,7 @@
 //! Overload resolution by PostgreSQL's rules ("Type Conversion" in its manual).
 
 use super::{Body, ENTRIES, Overload};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::unsupported;
 use crate::sql::types::cast::{common, is_implicit};
 use crate::sql::types::{ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN};
@@ -142,8 +142,8 @@ fn unique_candidate(
             return unsupported(format_args!("{name} for ({})", types().join(", ")));
         }
         (Some(resolved), true) => return Ok(resolved),
-        (Some(_), false) => ("42725", "is not unique"),
-        (None, _) => ("42883", "does not exist"),
+        (Some(_), false) => (SqlState::AMBIGUOUS_FUNCTION, "is not unique"),
+        (None, _) => (SqlState::UNDEFINED_FUNCTION, "does not exist"),
     };
     let message = match (is_operator, given) {
         (true, [operand]) => format!("operator {problem}: {name} {operand}"),

@@ -2,7 +2,7 @@
 
 use super::Body::{Strict, Volatile};
 use super::{Call, Caller, Entry, ok};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::{self, Origin};
 use crate::sql::errors::fail;
 use crate::sql::sequence::Sequence;
@@ -31,7 +31,10 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
     let context = &call.caller.context;
     context.check_read_privilege()?;
     if context.setting("transaction_read_only").as_deref() == Some("on") {
-        return fail("25006", "cannot change a sequence in a read-only transaction");
+        return fail(
+            SqlState::READ_ONLY_SQL_TRANSACTION,
+            "cannot change a sequence in a read-only transaction",
+        );
     }
     let name = parse_name(call[0].text())?;
     let mut tables = context.database()?.tables();
@@ -42,7 +45,7 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
         (Some(sequence), None) => Ok(sequence),
         (None, _) => Err(catalog::missing_relation(&name)),
         _ => fail(
-            "42P09",
+            SqlState::AMBIGUOUS_ALIAS,
             format!("sequence name \"{name}\" is ambiguous; rename one of the tables or columns"),
         ),
     }
@@ -76,7 +79,7 @@ fn name_of(call: &Call<'_>) -> Result<Value> {
     let column =
         table.columns.iter().position(|column| column.name == call[1].text()).ok_or_else(|| {
             SqlError::new(
-                "42703",
+                SqlState::UNDEFINED_COLUMN,
                 format!(
                     "column \"{}\" of relation \"{}\" does not exist",
                     call[1].text(),

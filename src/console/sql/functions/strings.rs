@@ -2,7 +2,7 @@
 
 use super::Body::{NonStrict, Strict, Unsupported};
 use super::{Call, Entry, ok};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::syntax::keywords::quoted;
@@ -80,7 +80,7 @@ pub(super) const ENTRIES: &[Entry] = &[
 pub(super) fn check_size(bytes: usize) -> Result {
     if bytes > SQL_VALUE_BYTES_MAX {
         return fail(
-            "54000",
+            SqlState::PROGRAM_LIMIT_EXCEEDED,
             format!("computed value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
         );
     }
@@ -137,7 +137,7 @@ fn cut<'a>(call: &'a Call<'_>, count: i64) -> (&'a str, &'a str) {
 fn substring(call: &Call<'_>) -> Result<Value> {
     let start = call[1].int() - 1;
     match call[2] {
-        Value::Int(..0) => fail("22011", "negative substring length not allowed"),
+        Value::Int(..0) => fail(SqlState::SUBSTRING_ERROR, "negative substring length not allowed"),
         Value::Int(count) => ok(split_after(split_after(call[0].text(), start + count).0, start).1),
         _ => ok(split_after(call[0].text(), start).1),
     }
@@ -186,7 +186,7 @@ fn translate(call: &Call<'_>) -> Result<Value> {
 fn split_part(call: &Call<'_>) -> Result<Value> {
     let (text, separator, field) = (call[0].text(), call[1].text(), call[2].int());
     if field == 0 {
-        return fail("22023", "field position must not be zero");
+        return fail(SqlState::INVALID_PARAMETER_VALUE, "field position must not be zero");
     }
     if separator.is_empty() {
         return ok(if field.abs() == 1 { text } else { "" });
@@ -204,8 +204,10 @@ fn repeat(call: &Call<'_>) -> Result<Value> {
 fn character(call: &Call<'_>) -> Result<Value> {
     match u32::try_from(call[0].int()).map(char::from_u32) {
         Ok(Some(c @ '\u{1}'..)) => ok(c.to_string()),
-        Ok(_) => fail("54000", "requested character not valid for encoding"),
-        Err(_) => fail("22023", "character number must be positive"),
+        Ok(_) => {
+            fail(SqlState::PROGRAM_LIMIT_EXCEEDED, "requested character not valid for encoding")
+        }
+        Err(_) => fail(SqlState::INVALID_PARAMETER_VALUE, "character number must be positive"),
     }
 }
 
@@ -227,10 +229,15 @@ fn format(call: &Call<'_>) -> Result<Value> {
             continue;
         }
         out += &match (kind, arguments.next()) {
-            (_, None) => return fail("22023", "too few arguments for format()"),
+            (_, None) => {
+                return fail(SqlState::INVALID_PARAMETER_VALUE, "too few arguments for format()");
+            }
             (Some('s'), Some((ty, value))) => call.caller.zone.print(ty, value)?.into_owned(),
             (Some('I'), Some((_, Value::Null))) => {
-                return fail("22004", "NULL cannot be formatted as an identifier");
+                return fail(
+                    SqlState::NULL_VALUE_NOT_ALLOWED,
+                    "NULL cannot be formatted as an identifier",
+                );
             }
             (Some('I'), Some((ty, value))) => quoted(&call.caller.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),

@@ -2,7 +2,7 @@
 
 use super::Body::{NonStrict, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::{Origin, Relation};
 use crate::sql::errors::fail;
 use crate::sql::syntax::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
@@ -135,9 +135,10 @@ fn setting(call: &Call<'_>) -> Result<Value> {
     match call.caller.context.setting(call[0].text()) {
         // SQLAlchemy compares each table's access method with this setting.
         None if call[0].text() == "default_table_access_method" => ok("heap"),
-        None if !call[1].is_true() => {
-            fail("42704", format!("unrecognized configuration parameter \"{}\"", call[0].text()))
-        }
+        None if !call[1].is_true() => fail(
+            SqlState::UNDEFINED_OBJECT,
+            format!("unrecognized configuration parameter \"{}\"", call[0].text()),
+        ),
         value => ok(value),
     }
 }
@@ -211,7 +212,10 @@ fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
 
 fn identifiers(call: &Call<'_>) -> Result<Value> {
     let invalid = |_| {
-        SqlError::new("22023", format!("string is not a valid identifier: \"{}\"", call[0].text()))
+        SqlError::new(
+            SqlState::INVALID_PARAMETER_VALUE,
+            format!("string is not a valid identifier: \"{}\"", call[0].text()),
+        )
     };
     ok(Array::new(
         TEXT,

@@ -2,7 +2,7 @@
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{division_by_zero, fail, unsupported};
 use crate::sql::types::calendar::{
     self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow,
@@ -111,7 +111,10 @@ fn days_later(date: i64, days: i64) -> Result<Value> {
 
 fn difference(call: &Call<'_>) -> Result<i64> {
     if is_infinite(call[0].int()) || is_infinite(call[1].int()) {
-        return fail("22008", "cannot subtract infinite dates or timestamps");
+        return fail(
+            SqlState::DATETIME_FIELD_OVERFLOW,
+            "cannot subtract infinite dates or timestamps",
+        );
     }
     call[0].int().checked_sub(call[1].int()).ok_or_else(|| overflow("interval"))
 }
@@ -258,7 +261,12 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
         ("decade", _) => calendar::days(year - year.rem_euclid(10), 1, 1),
         ("century", _) => calendar::days(year - (year - 1).rem_euclid(100), 1, 1),
         ("millennium", _) => calendar::days(year - (year - 1).rem_euclid(1_000), 1, 1),
-        _ => return fail("22023", format!("unit \"{unit}\" not recognized for type {}", call.ty)),
+        _ => {
+            return fail(
+                SqlState::INVALID_PARAMETER_VALUE,
+                format!("unit \"{unit}\" not recognized for type {}", call.ty),
+            );
+        }
     };
     ok(zone.to_utc(calendar::timestamp(first, 0)?)?)
 }
@@ -270,12 +278,15 @@ fn bin(call: &Call<'_>) -> Result<Value> {
     }
     if stride.months != 0 {
         return fail(
-            "0A000",
+            SqlState::FEATURE_NOT_SUPPORTED,
             "timestamps cannot be binned into intervals containing months or years",
         );
     }
     if stride.length() <= 0 || is_infinite(origin) {
-        return fail("22008", "stride must be greater than zero, and origin must be finite");
+        return fail(
+            SqlState::DATETIME_FIELD_OVERFLOW,
+            "stride must be greater than zero, and origin must be finite",
+        );
     }
     let start =
         i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());
@@ -295,7 +306,7 @@ fn from_epoch(call: &Call<'_>) -> Result<Value> {
     let micros =
         ((call[0].float() + (UNIX_EPOCH * 86_400) as f64) * SECOND as f64).round_ties_even();
     if micros.is_nan() {
-        return fail("22008", "timestamp cannot be NaN");
+        return fail(SqlState::DATETIME_FIELD_OVERFLOW, "timestamp cannot be NaN");
     }
     ok(if call[0].float().is_infinite() {
         micros as i64

@@ -3,7 +3,7 @@
 use super::evaluate::{Arguments, Row};
 use super::memory::Budget;
 use super::repeated::key_bytes;
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::fail;
 use crate::sql::functions::AggregateKind;
@@ -181,7 +181,7 @@ impl State {
         text.extend([separator, part]);
         if text.len() > SQL_VALUE_BYTES_MAX {
             return fail(
-                "54000",
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
                 format!("aggregate value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
             );
         }
@@ -279,7 +279,10 @@ fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result
         return Ok(Value::Null);
     };
     if !(0.0..=1.0).contains(&fraction) {
-        return fail("22003", format!("percentile value {fraction} is not between 0 and 1"));
+        return fail(
+            SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
+            format!("percentile value {fraction} is not between 0 and 1"),
+        );
     }
     let at = |position: f64| &sorted[position as usize].1[1];
     if !is_continuous {

@@ -2,7 +2,7 @@
 
 use super::chunk::value_at;
 use super::{Chunk, Env};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::{SQL_CHUNK_BYTES, SQL_VALUE_BYTES_MAX};
 use crate::sql::errors::{fail, internal};
 use crate::sql::expr::{ColumnIds, Comparison, Expr, Op, Subquery, SubqueryKind};
@@ -78,7 +78,7 @@ impl<'a> Row<'a> {
         for expr in exprs {
             if bytes > SQL_VALUE_BYTES_MAX {
                 return fail(
-                    "54000",
+                    SqlState::PROGRAM_LIMIT_EXCEEDED,
                     format!(
                         "function arguments or row values exceed the limit of \
                          {SQL_VALUE_BYTES_MAX} bytes"
@@ -235,9 +235,10 @@ impl<'a> Row<'a> {
             false => Arc::new(self.inner_env(&subquery.outer_refs)?.run_subquery(kind, subquery)?),
         };
         match kind {
-            SubqueryKind::Scalar if result.values.len() > 1 => {
-                fail("21000", "more than one row returned by a subquery used as an expression")
-            }
+            SubqueryKind::Scalar if result.values.len() > 1 => fail(
+                SqlState::CARDINALITY_VIOLATION,
+                "more than one row returned by a subquery used as an expression",
+            ),
             SubqueryKind::Scalar => Ok(result.values.first().cloned().unwrap_or_default()),
             SubqueryKind::Exists => Ok((!result.values.is_empty()).into()),
             SubqueryKind::Array => Ok(Array::new(subquery.output.ty, result.values.clone()).into()),

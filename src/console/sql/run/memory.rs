@@ -1,7 +1,7 @@
 //! The memory pool that all statements share. Nothing spills to disk.
 
 use super::{Chunk, Chunks};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_UNCOUNTED_BYTES};
 use crate::sql::errors::internal;
 use datafusion_execution::TaskContext;
@@ -39,7 +39,7 @@ impl Memory {
 
     pub(super) fn exhausted(&self) -> SqlError {
         SqlError::new(
-            "53200",
+            SqlState::OUT_OF_MEMORY,
             format!(
                 "out of memory: the running statements exceed their shared limit of {} MiB",
                 self.bytes >> 20

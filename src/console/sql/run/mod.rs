@@ -21,7 +21,7 @@ use super::functions::Caller;
 use super::plan::{Node, Plan};
 use super::types::Value;
 use crate::database::Transaction;
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_CHUNK_ROWS;
 pub use chunk::Chunk;
 use evaluate::Row;
@@ -164,8 +164,11 @@ impl Env {
             Value::Int(..0) => fail(code, format!("{clause} must not be negative")),
             value => Ok((!value.is_null()).then(|| value.int() as usize)),
         };
-        let mut remaining = count(limit, "2201W", "LIMIT")?.unwrap_or(usize::MAX);
-        let mut to_skip = count(offset, "2201X", "OFFSET")?.unwrap_or(0);
+        let mut remaining = count(limit, SqlState::INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, "LIMIT")?
+            .unwrap_or(usize::MAX);
+        let mut to_skip =
+            count(offset, SqlState::INVALID_ROW_COUNT_IN_RESULT_OFFSET_CLAUSE, "OFFSET")?
+                .unwrap_or(0);
         if remaining == 0 {
             return Ok(Box::new(std::iter::empty()));
         }

@@ -3,7 +3,7 @@
 use super::chunk::{build, printed};
 use super::{Chunk, Chunks, Env};
 use crate::database::{Page, Table, TextColumn, Transaction, Values};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::Origin;
 use crate::sql::errors::internal;
 use crate::sql::expr::Column;
@@ -131,7 +131,10 @@ fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
         );
         let array = LargeStringArray::try_new(offsets, texts.text.into(), nulls);
         return Ok(Arc::new(array.map_err(|_| {
-            SqlError::new("22021", "table contains a value that is not valid UTF-8")
+            SqlError::new(
+                SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+                "table contains a value that is not valid UTF-8",
+            )
         })?));
     }
     let text = utf8(&texts.text)?;

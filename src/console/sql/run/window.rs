@@ -4,7 +4,7 @@ use super::aggregate::State;
 use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_CHUNK_ROWS;
 use crate::sql::errors::fail;
 use crate::sql::expr::Expr;
@@ -145,7 +145,10 @@ impl WindowEvaluator {
 /// Computes `ntile`. The first buckets get one extra row.
 fn ntile(tiles: &Value, row: i64, rows: i64) -> Result<Value> {
     match *tiles {
-        Value::Int(..=0) => fail("22014", "argument of ntile must be greater than zero"),
+        Value::Int(..=0) => fail(
+            SqlState::INVALID_ARGUMENT_FOR_NTILE,
+            "argument of ntile must be greater than zero",
+        ),
         Value::Int(tiles) => {
             let (size, larger) = (rows / tiles, rows % tiles);
             Ok((1 + if row < larger * (size + 1) {

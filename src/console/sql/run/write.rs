@@ -8,7 +8,7 @@ use super::memory::Budget;
 use super::repeated::key_bytes;
 use super::scan::row_key;
 use crate::database::{self, Values};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::bind::{Change, OnConflict, Verb};
 use crate::sql::errors::fail;
 use crate::sql::expr::{Column, Expr};
@@ -123,7 +123,7 @@ impl Writer<'_> {
                 (true, true) => return Ok(None),
                 (true, false) => {
                     return fail(
-                        "21000",
+                        SqlState::CARDINALITY_VIOLATION,
                         "ON CONFLICT DO UPDATE command cannot affect row a second time",
                     );
                 }

@@ -1,6 +1,6 @@
 //! A statement's tokens, with their decoded values.
 
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_TOKENS_MAX;
 use crate::sql::errors::{too_complex, unsupported};
 use crate::statement::lexer::{Class, Lexer, Token, syntax_error};
@@ -32,9 +32,12 @@ pub fn lexemes(text: &str) -> Result<Vec<Lexeme>> {
 }
 
 fn value(text: &str, token: Token<'_>) -> Result<String> {
-    let value = token
-        .value()
-        .ok_or_else(|| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))?;
+    let value = token.value().ok_or_else(|| {
+        SqlError::new(
+            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+            "invalid byte sequence for encoding \"UTF8\"",
+        )
+    })?;
     match (token.class, value.as_str(), &text.as_bytes()[token.end()..]) {
         (Class::Word, "b" | "x" | "n", [b'\'', ..]) => {
             unsupported(format_args!("constants like {}'…'", token.raw))

@@ -4,7 +4,7 @@
 use super::expression::{Level, call};
 use super::parser::Parser;
 use super::{Call, Frame, Name, Term, Window};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::statement::lexer::Class;
 
@@ -15,7 +15,10 @@ impl Parser<'_> {
             Some(Class::Text) => Ok(Term::String(self.take())),
             Some(Class::Parameter) => match self.take().parse::<u16>() {
                 Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
-                _ => fail("42P02", "parameter number must be between 1 and 65535"),
+                _ => fail(
+                    SqlState::UNDEFINED_PARAMETER,
+                    "parameter number must be between 1 and 65535",
+                ),
             },
             Some(Class::Word) => self.keyword()?.map_or_else(|| self.named(), Ok),
             Some(Class::Quoted) => self.named(),

@@ -4,7 +4,7 @@ use super::expression::Level;
 use super::keywords::COMMANDS;
 use super::parser::Parser;
 use super::{Action, ColumnDefinition, Conflict, Cte, Definition, Parsed, Term, Write};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::sequence::Numbering;
 use std::sync::Arc;
@@ -175,7 +175,7 @@ impl Parser<'_> {
         ])?;
         if keys.len() > 1 {
             return fail(
-                "42P16",
+                SqlState::INVALID_TABLE_DEFINITION,
                 format!("multiple primary keys for table \"{}\" are not allowed", table.last()),
             );
         }

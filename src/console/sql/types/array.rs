@@ -3,7 +3,7 @@
 
 use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::{excerpt, unsupported};
 use untorn_core::limits::ARRAY_ELEMENTS_MAX;
@@ -125,7 +125,7 @@ pub fn print_element(ty: Type, value: &Value) -> String {
 
 pub fn too_large() -> SqlError {
     SqlError::new(
-        "54000",
+        SqlState::PROGRAM_LIMIT_EXCEEDED,
         format!(
             "array exceeds the limit of {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} \
              bytes"
@@ -136,7 +136,10 @@ pub fn too_large() -> SqlError {
 fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     let array = TextArray::parse(text, ARRAY_ELEMENTS_MAX).map_err(|error| match error {
         ParseError::Length => too_large(),
-        _ => SqlError::new("22P02", format!("malformed array literal: \"{}\"", excerpt(text))),
+        _ => SqlError::new(
+            SqlState::INVALID_TEXT_REPRESENTATION,
+            format!("malformed array literal: \"{}\"", excerpt(text)),
+        ),
     })?;
     match array.dimensions[..] {
         [] => Ok((1, array.elements)),

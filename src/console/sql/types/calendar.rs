@@ -2,7 +2,7 @@
 
 use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{bad_input, excerpt};
 pub use untorn_core::pg_text::calendar::{
     DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, civil, days, days_in_month, is_infinite, weekday,
@@ -10,7 +10,7 @@ pub use untorn_core::pg_text::calendar::{
 use untorn_core::pg_text::{ParseError, calendar};
 
 pub fn overflow(what: &str) -> SqlError {
-    SqlError::new("22008", format!("{what} out of range"))
+    SqlError::new(SqlState::DATETIME_FIELD_OVERFLOW, format!("{what} out of range"))
 }
 
 pub fn checked_date(days: i64) -> Result<i64> {
@@ -36,10 +36,10 @@ pub fn parse(ty: Type, text: &str) -> Result<i64> {
 pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
     let error = |cause| match cause {
         ParseError::Range => SqlError::new(
-            "22008",
+            SqlState::DATETIME_FIELD_OVERFLOW,
             format!("date/time field value out of range: \"{}\"", excerpt(text)),
         ),
-        _ => bad_input("22007", ty, text)
+        _ => bad_input(SqlState::INVALID_DATETIME_FORMAT, ty, text)
             .with_hint("Use the ISO format: 2026-12-23 08:40:11.5+01:00."),
     };
     match ty {

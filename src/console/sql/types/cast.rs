@@ -10,7 +10,7 @@ use super::{
     BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME,
     NUMERIC, OID, REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
 };
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 
 /// The context of a cast. Each context also allows the casts of those before it.
@@ -134,7 +134,10 @@ fn from_jsonb(text: &str, to: Type) -> Result<Value> {
         _ if to != BOOL && text.ends_with(|last: char| last.is_ascii_digit()) => {
             cast(&Numeric::parse(text)?.into(), NUMERIC, to, Zone::default())
         }
-        _ => fail("22023", format!("cannot cast this jsonb value to type {to}")),
+        _ => fail(
+            SqlState::INVALID_PARAMETER_VALUE,
+            format!("cannot cast this jsonb value to type {to}"),
+        ),
     }
 }
 
@@ -182,9 +185,11 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
 pub fn checked_float(ty: Type, number: f64, is_finite: bool, is_not_zero: bool) -> Result<Value> {
     match if ty == FLOAT4 { f64::from(number as f32) } else { number } {
         number if number.is_infinite() && is_finite => {
-            fail("22003", "value out of range: overflow")
+            fail(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: overflow")
         }
-        number if number == 0.0 && is_not_zero => fail("22003", "value out of range: underflow"),
+        number if number == 0.0 && is_not_zero => {
+            fail(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: underflow")
+        }
         number => Ok(number.into()),
     }
 }

@@ -1,7 +1,7 @@
 //! Interval arithmetic.
 
 use super::calendar::{self, DAY, overflow};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::bad_input;
 use untorn_core::pg_text::ParseError;
 pub use untorn_core::pg_text::interval::{Interval, micros_of, unit};
@@ -80,7 +80,7 @@ impl SqlInterval for Interval {
     fn parse(text: &str) -> Result<Self> {
         Self::read(text).map_err(|error| match error {
             ParseError::Range => overflow("interval"),
-            _ => bad_input("22007", "interval", text)
+            _ => bad_input(SqlState::INVALID_DATETIME_FORMAT, "interval", text)
                 .with_hint("Use this format: 1 year 2 months 3 days 04:05:06."),
         })
     }

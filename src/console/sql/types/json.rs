@@ -5,7 +5,7 @@ use super::array::Array;
 use super::numeric::overflow;
 use super::zone::Zone;
 use super::{BOOL, FOREIGN, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::{bad_input, unsupported};
 pub use untorn_core::pg_text::json::{Json, string};
@@ -14,19 +14,24 @@ use untorn_core::pg_text::{ParseError, json};
 pub fn open(text: &str) -> Result<Json<'_>> {
     Json::parse(text).map_err(|error| SqlError {
         detail: Some(error.to_string()),
-        ..bad_input("22P02", JSON, text)
+        ..bad_input(SqlState::INVALID_TEXT_REPRESENTATION, JSON, text)
     })
 }
 
 /// Calls [`json::canonical`] with the engine's size limit, and converts its errors.
 pub fn canonical(text: &str, trims: bool) -> Result<String> {
     json::canonical(text, trims, SQL_VALUE_BYTES_MAX).map_err(|error| match error {
-        ParseError::Syntax => open(text).err().unwrap_or_else(|| bad_input("22P02", JSON, text)),
+        ParseError::Syntax => open(text)
+            .err()
+            .unwrap_or_else(|| bad_input(SqlState::INVALID_TEXT_REPRESENTATION, JSON, text)),
         ParseError::Range => overflow(),
-        ParseError::Length => {
-            SqlError::new("54000", "the JSON document is too large, or nested too deeply")
+        ParseError::Length => SqlError::new(
+            SqlState::PROGRAM_LIMIT_EXCEEDED,
+            "the JSON document is too large, or nested too deeply",
+        ),
+        ParseError::ZeroByte => {
+            SqlError::new(SqlState::UNTRANSLATABLE_CHARACTER, "unsupported Unicode escape sequence")
         }
-        ParseError::ZeroByte => SqlError::new("22P05", "unsupported Unicode escape sequence"),
     })
 }
 

@@ -8,7 +8,7 @@ use super::{
     BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, INT2, INT4, INT8, NUMERIC, TIME, TIMESTAMP,
     TIMESTAMPTZ, Type, VARCHAR, Value,
 };
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::syntax::{TypeName, parse_type};
 
@@ -16,7 +16,9 @@ use crate::sql::syntax::{TypeName, parse_type};
 const LENGTH_MAX: i32 = 10_485_760;
 
 pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
-    let unknown = || SqlError::new("42704", format!("type \"{}\" does not exist", name.name));
+    let unknown = || {
+        SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{}\" does not exist", name.name))
+    };
     let ty = Type::named(&name.name).ok_or_else(unknown)?;
     let modifier = match (ty, name.modifiers.as_slice()) {
         (_, []) => -1,
@@ -27,7 +29,10 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
         }
         (TIME | TIMESTAMP | TIMESTAMPTZ, [digits @ (0..)]) => *digits.min(&6),
         (VARCHAR | BPCHAR | NUMERIC, _) => {
-            return fail("22023", format!("invalid modifier for type {ty}"));
+            return fail(
+                SqlState::INVALID_PARAMETER_VALUE,
+                format!("invalid modifier for type {ty}"),
+            );
         }
         _ => return unsupported(format_args!("a modifier for type {ty}")),
     };
@@ -117,7 +122,10 @@ fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Va
     let (prefix, rest) =
         text.split_at(text.char_indices().nth(length).map_or(text.len(), |(offset, _)| offset));
     if !is_explicit && rest.bytes().any(|byte| byte != b' ') {
-        return fail("22001", format!("value too long for type {}", format_type(ty, modifier)));
+        return fail(
+            SqlState::STRING_DATA_RIGHT_TRUNCATION,
+            format!("value too long for type {}", format_type(ty, modifier)),
+        );
     }
     let padding = if ty == BPCHAR { length - prefix.chars().count() } else { 0 };
     Ok((prefix.to_owned() + &" ".repeat(padding)).into())
@@ -136,7 +144,7 @@ fn fit_numeric(modifier: i32, number: &Numeric) -> Result<Value> {
         );
         return Err(SqlError {
             detail: Some(detail),
-            ..SqlError::new("22003", "numeric field overflow")
+            ..SqlError::new(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "numeric field overflow")
         });
     }
     Ok(rounded.into())

@@ -1,7 +1,7 @@
 //! `numeric`: arbitrary precision, a separate scale for each value, and PostgreSQL's rules for the
 //! scale of a result.
 
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{bad_input, division_by_zero, fail};
 use num_bigint::{BigInt, Sign};
 use std::cmp::Ordering;
@@ -30,7 +30,7 @@ pub enum Rounding {
 }
 
 pub fn overflow() -> SqlError {
-    SqlError::new("22003", "value overflows numeric format")
+    SqlError::new(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value overflows numeric format")
 }
 
 fn shifted(digits: &BigInt, places: u32) -> BigInt {
@@ -105,8 +105,8 @@ impl Numeric {
             Some(_) => return Ok(NaN),
             None => {}
         }
-        let Decimal { is_negative, digits, point, scale } =
-            Decimal::parse(text.trim_ascii()).map_err(|_| bad_input("22P02", "numeric", text))?;
+        let Decimal { is_negative, digits, point, scale } = Decimal::parse(text.trim_ascii())
+            .map_err(|_| bad_input(SqlState::INVALID_TEXT_REPRESENTATION, "numeric", text))?;
         if scale > SCALE_MAX || point > INTEGER_DIGITS_MAX {
             return Err(overflow());
         }
@@ -259,7 +259,10 @@ impl Numeric {
 
     pub fn square_root(&self) -> Result<Self> {
         if self.sign() < 0 {
-            return fail("2201F", "cannot take square root of a negative number");
+            return fail(
+                SqlState::INVALID_ARGUMENT_FOR_POWER_FUNCTION,
+                "cannot take square root of a negative number",
+            );
         }
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
         let places =
@@ -283,7 +286,10 @@ impl Numeric {
     pub fn to_integer(&self) -> Result<Option<i64>> {
         match self.rounded(0, Rounding::HalfAway)? {
             Finite(digits, _) => Ok(i64::try_from(digits).ok()),
-            special => fail("0A000", format!("cannot convert {special} to an integer")),
+            special => fail(
+                SqlState::FEATURE_NOT_SUPPORTED,
+                format!("cannot convert {special} to an integer"),
+            ),
         }
     }
 

@@ -4,7 +4,7 @@ use super::array::Array;
 use super::{
     BPCHAR, BYTEA, CHAR, FOREIGN, INTERVAL, JSON, JSONB, NUMERIC, Storage, Type, UUID, Value, json,
 };
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported_error};
 use crate::sql::types::interval::SqlInterval;
 use std::cmp::Ordering;
@@ -12,7 +12,10 @@ use std::cmp::Ordering;
 /// Rejects a type whose values the engine cannot compare exactly as PostgreSQL does.
 pub fn check(ty: Type, needs_order: bool) -> Result {
     match ty {
-        JSON => fail("42883", "could not identify an equality operator for type json"),
+        JSON => fail(
+            SqlState::UNDEFINED_FUNCTION,
+            "could not identify an equality operator for type json",
+        ),
         JSONB if !needs_order => Ok(()),
         NUMERIC | INTERVAL | UUID | BYTEA | CHAR => Ok(()),
         _ if ty.storage() != Storage::Text || ty.is_string() => Ok(()),

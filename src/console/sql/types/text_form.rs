@@ -8,7 +8,7 @@ use super::{
     JSONB, NAME, NUMERIC, OID, OIDVECTOR, Storage, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type,
     UNKNOWN, UUID, VARCHAR, Value, calendar, json,
 };
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{bad_input, excerpt, out_of_range, unsupported_error};
 use crate::sql::types::interval::SqlInterval;
 use crate::statement::lexer::truncated;
@@ -16,8 +16,12 @@ use std::borrow::Cow;
 use untorn_core::pg_text::{ParseError, float, scalar};
 
 pub fn utf8(bytes: &[u8]) -> Result<&str> {
-    std::str::from_utf8(bytes)
-        .map_err(|_| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))
+    std::str::from_utf8(bytes).map_err(|_| {
+        SqlError::new(
+            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+            "invalid byte sequence for encoding \"UTF8\"",
+        )
+    })
 }
 
 /// Reads a value that is already in PostgreSQL's output format.
@@ -87,11 +91,15 @@ pub fn checked_integer(ty: Type, number: Option<i64>) -> Result<i64> {
 fn input_error(ty: Type, text: &str) -> impl FnOnce(ParseError) -> SqlError {
     move |error| match error {
         ParseError::Range => SqlError::new(
-            "22003",
+            SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
             format!("value \"{}\" is out of range for type {ty}", excerpt(text)),
         ),
         _ => bad_input(
-            if ty == BYTEA && text.starts_with("\\x") { "22023" } else { "22P02" },
+            if ty == BYTEA && text.starts_with("\\x") {
+                SqlState::INVALID_PARAMETER_VALUE
+            } else {
+                SqlState::INVALID_TEXT_REPRESENTATION
+            },
             ty,
             text,
         ),

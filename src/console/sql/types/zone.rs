@@ -6,7 +6,7 @@ use super::calendar::{self, DAY, SECOND, is_infinite};
 use super::interval::Interval;
 use super::{TEXT, TIMESTAMPTZ, Type, Value, text_form};
 use crate::engine::Context;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{excerpt, unsupported};
 use crate::sql::types::interval::SqlInterval;
 use crate::values;
@@ -35,8 +35,12 @@ impl Zone {
                 "abbreviations and offsets as time zones; use UTC or a name such as Europe/Berlin",
             );
         }
-        let unknown =
-            || SqlError::new("22023", format!("time zone \"{}\" not recognized", excerpt(name)));
+        let unknown = || {
+            SqlError::new(
+                SqlState::INVALID_PARAMETER_VALUE,
+                format!("time zone \"{}\" not recognized", excerpt(name)),
+            )
+        };
         values::Zone::named(name).map(|(zone, _)| Self(zone)).ok_or_else(unknown)
     }
 
