@@ -58,7 +58,7 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
     let mut parser = Parser::new(statement, 0)?;
     parser.expect("select")?;
     let selected = if parser.eat("* from untorn .") {
-        let name = parser.name()?;
+        let name = parser.label()?;
         let view = context
             .views()
             .into_iter()
@@ -66,7 +66,8 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
             .ok_or_else(|| parser.unexpected())?;
         (view.fields(), Source::View(view))
     } else {
-        let (fields, values) = parser.list(|parser| constant(parser, context))?.into_iter().unzip();
+        let (fields, values) =
+            parser.separated(",", |parser| constant(parser, context))?.into_iter().unzip();
         (fields, Source::Constants(values))
     };
     parser.end().map(|()| selected)
@@ -90,7 +91,7 @@ fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, St
                 ),
             },
         };
-    let name = if parser.eat("as") { parser.name()? } else { name.into() };
+    let name = if parser.eat("as") { parser.label()? } else { name.into() };
     Ok((field(&name, &ty), value))
 }
 

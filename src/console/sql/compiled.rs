@@ -6,7 +6,7 @@ use super::explain::Explanation;
 use super::expr::{Column, ColumnIds, Expr, Op};
 use super::optimize::optimize;
 use super::plan::{Node, Plan, Scan};
-use super::syntax::{Definition, Name, Parsed, Term, parse_statement};
+use super::syntax::{Definition, Name, Parsed, Statement, Term, parse_statement};
 use super::types::zone::Zone;
 use super::types::{TEXT, Type, UNKNOWN};
 use super::{SqlEngine, try_inline};
@@ -69,7 +69,7 @@ fn compile(
     depth_max: usize,
 ) -> Result<Outcome> {
     let mut binder = Binder::new(text, context, parameters, depth_max);
-    let (parsed, is_explained) = parse_statement(text, depth_max)?;
+    let Statement { is_explained, parsed } = parse_statement(text, depth_max)?;
     let (mut bound, change, as_of) = match parsed {
         Parsed::Definition(definition) => return Ok(Outcome::Definition(definition)),
         Parsed::Query { query, as_of } => (binder.query(&query)?, None, as_of),

@@ -5,10 +5,10 @@
 //! twice, even after a crash, and writers never conflict over a sequence.
 
 use super::errors::{fail, internal};
-use super::syntax::keywords::quoted;
 use crate::database::{Change, Database, SEQUENCES, Table, TableColumn};
 use crate::error::{Result, SqlState};
 use crate::limits::SQL_SEQUENCE_RESERVED;
+use crate::statement::keywords::quoted;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;

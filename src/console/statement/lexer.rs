@@ -1,6 +1,7 @@
 //! The SQL lexer.
 
 use crate::error::{Result, SqlError, SqlState};
+use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 /// The maximum length of an operator, as in PostgreSQL.
@@ -31,7 +32,21 @@ pub struct Token<'a> {
     pub start: usize,
 }
 
-impl Token<'_> {
+impl<'a> Token<'a> {
+    /// Returns a keyword in lowercase, an operator in its standard spelling, or punctuation. Any
+    /// other token gives an empty string.
+    pub fn word(&self) -> Cow<'a, str> {
+        match self.class {
+            Class::Word if self.raw.bytes().any(|byte| byte.is_ascii_uppercase()) => {
+                truncated(self.raw).to_ascii_lowercase().into()
+            }
+            Class::Word => truncated(self.raw).into(),
+            Class::Operator if self.raw == "!=" => "<>".into(),
+            Class::Operator | Class::Punctuation => self.raw.into(),
+            Class::Quoted | Class::Text | Class::Number | Class::Parameter => "".into(),
+        }
+    }
+
     /// Returns whether the token is this keyword, operator or punctuation.
     pub fn is(&self, word: &str) -> bool {
         matches!(self.class, Class::Word | Class::Operator | Class::Punctuation)
@@ -46,14 +61,13 @@ impl Token<'_> {
     pub fn value(&self) -> Option<String> {
         let within = |edge: usize| &self.raw[edge..self.raw.len() - edge];
         match (self.class, self.raw.as_bytes().first()) {
-            (Class::Word, _) => Some(truncated(self.raw).to_ascii_lowercase()),
+            (Class::Word | Class::Operator | Class::Punctuation, _) => Some(self.word().into()),
             (Class::Quoted, _) => Some(truncated(&within(1).replace("\"\"", "\"")).into()),
             (Class::Text, Some(b'\'')) => Some(within(1).replace("''", "'")),
             (Class::Text, Some(b'$')) => Some(within(dollar_tag(self.raw)?.len()).to_owned()),
             (Class::Text, _) => unescaped(&self.raw[2..self.raw.len() - 1]),
             (Class::Parameter, _) => Some(self.raw[1..].to_owned()),
-            (Class::Operator, _) if self.raw == "!=" => Some("<>".into()),
-            (Class::Number | Class::Operator | Class::Punctuation, _) => Some(self.raw.to_owned()),
+            (Class::Number, _) => Some(self.raw.to_owned()),
         }
     }
 }

@@ -3,6 +3,8 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod cursor;
+pub mod keywords;
 pub mod lexer;
 mod operators;
 pub mod parser;
@@ -16,7 +18,6 @@ use crate::limits::{CONSOLE_STATEMENT_BYTES_MAX, CONSOLE_STATEMENTS_MAX};
 use lexer::Lexer;
 use parser::Parser;
 use std::time::Duration;
-use untorn_pg_client::quote;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Statement {
@@ -301,15 +302,4 @@ fn inner(query: Query) -> Result<Box<Statement>> {
 fn unsupported(what: &str, hint: &str) -> SqlError {
     SqlError::new(SqlState::FEATURE_NOT_SUPPORTED, format!("{what} is not supported"))
         .with_hint(hint)
-}
-
-/// Quotes an identifier if it is not a plain lowercase name.
-#[must_use]
-pub fn quoted(name: &str) -> String {
-    let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    if is_plain && name.starts_with(|first: char| !first.is_ascii_digit()) {
-        name.to_owned()
-    } else {
-        quote(name)
-    }
 }

@@ -1,88 +1,23 @@
-//! A cursor that parses one statement's tokens from left to right.
+//! The grammar rules that the session's statements share.
 
-use super::lexer::{Class, Lexer, Token};
+use super::cursor::TokenCursor;
+use super::lexer::{Class, Lexer};
 use super::{Query, TableName};
-use crate::error::{Result, SqlError, SqlState};
+use crate::error::Result;
 
-pub struct Parser<'a> {
-    text: &'a str,
-    /// The offset of `text` in the client's query string, in characters.
-    offset: usize,
-    tokens: Vec<Token<'a>>,
-    next: usize,
-}
+/// The parser of the statements that the session handles itself. It needs no state.
+pub type Parser<'a> = TokenCursor<'a, ()>;
 
 impl<'a> Parser<'a> {
+    /// `offset` is the position of `text` in the client's query string, in characters.
     pub fn new(text: &'a str, offset: usize) -> Result<Self> {
-        Ok(Self { text, offset, tokens: Lexer::new(text).collect::<Result<_>>()?, next: 0 })
-    }
-
-    pub fn peek(&self) -> Option<Token<'a>> {
-        self.tokens.get(self.next).copied()
-    }
-
-    pub const fn remaining(&self) -> usize {
-        self.tokens.len() - self.next
-    }
-
-    /// Returns whether these space-separated keywords or punctuation tokens come next.
-    pub fn is_at(&self, words: &str) -> bool {
-        let mut tokens = self.tokens[self.next..].iter();
-        words.split(' ').all(|word| tokens.next().is_some_and(|token| token.is(word)))
-    }
-
-    /// Consumes these tokens if they come next, and returns whether they did.
-    pub fn eat(&mut self, words: &str) -> bool {
-        let is_match = self.is_at(words);
-        if is_match {
-            self.next += words.split(' ').count();
-        }
-        is_match
-    }
-
-    pub fn eat_any(&mut self, choices: &[&'static str]) -> Option<&'static str> {
-        choices.iter().copied().find(|words| self.eat(words))
-    }
-
-    pub fn expect(&mut self, words: &str) -> Result {
-        if self.eat(words) { Ok(()) } else { Err(self.unexpected()) }
-    }
-
-    pub fn end(&self) -> Result {
-        if self.remaining() == 0 { Ok(()) } else { Err(self.unexpected()) }
-    }
-
-    pub fn unexpected(&self) -> SqlError {
-        let (at, message) = match self.peek() {
-            Some(token) => (token.start, format!("syntax error at or near \"{:.64}\"", token.raw)),
-            None => (self.text.len(), "syntax error at end of input".into()),
-        };
-        SqlError {
-            position: Some(self.characters_before(at) + 1),
-            ..SqlError::new(SqlState::SYNTAX_ERROR, message)
-        }
-    }
-
-    fn characters_before(&self, at: usize) -> usize {
-        self.offset + self.text[..at].chars().count()
-    }
-
-    /// Consumes a token of one of these classes, and returns its value.
-    pub fn take(&mut self, classes: &[Class]) -> Result<String> {
-        let token = self.peek().filter(|token| classes.contains(&token.class));
-        let value = token.and_then(|token| token.value()).ok_or_else(|| self.unexpected())?;
-        self.next += 1;
-        Ok(value)
-    }
-
-    pub fn name(&mut self) -> Result<String> {
-        self.take(&[Class::Word, Class::Quoted])
+        Ok(Self::from_tokens(text, Lexer::new(text).collect::<Result<_>>()?, offset, ()))
     }
 
     pub fn table_name(&mut self) -> Result<TableName> {
-        let first = self.name()?;
+        let first = self.label()?;
         Ok(if self.eat(".") {
-            TableName { schema: Some(first), name: self.name()? }
+            TableName { schema: Some(first), name: self.label()? }
         } else {
             TableName { schema: None, name: first }
         })
@@ -98,30 +33,10 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a comma-separated list.
-    pub fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
-        let mut items = vec![item(self)?];
-        while self.eat(",") {
-            items.push(item(self)?);
-        }
-        Ok(items)
-    }
-
-    /// Parses a comma-separated list in parentheses. Returns an empty list if no parenthesis comes
-    /// next.
-    pub fn enclosed_list<T>(&mut self, item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
-        if !self.eat("(") {
-            return Ok(Vec::new());
-        }
-        let items = self.list(item)?;
-        self.expect(")")?;
-        Ok(items)
-    }
-
     /// Parses `(name [=] value, name, …)`. A name without a value means `true`.
     pub fn options(&mut self) -> Result<Vec<(String, String)>> {
-        self.enclosed_list(|parser| {
-            let name = parser.name()?;
+        self.optional_list(|parser| {
+            let name = parser.label()?;
             let has_value = parser.eat("=") || !(parser.is_at(",") || parser.is_at(")"));
             Ok((name, if has_value { parser.value()? } else { "true".into() }))
         })
@@ -134,7 +49,7 @@ impl<'a> Parser<'a> {
 
     /// After an opening parenthesis: consumes the tokens up to and including the matching closing
     /// one, and returns the enclosed query.
-    pub fn enclosed(&mut self) -> Result<Query> {
+    pub fn enclosed_query(&mut self) -> Result<Query> {
         let mut depth = 1_usize;
         let length = self.tokens[self.next..].iter().position(|token| {
             depth = depth + usize::from(token.is("(")) - usize::from(token.is(")"));
@@ -146,13 +61,11 @@ impl<'a> Parser<'a> {
     }
 
     fn up_to(&mut self, end: usize) -> Result<Query> {
-        let tokens = &self.tokens[self.next..end];
-        let (first, last) = tokens.first().zip(tokens.last()).ok_or_else(|| self.unexpected())?;
-        let query = Query {
-            text: self.text[first.start..last.end()].into(),
-            offset: Some(self.characters_before(first.start)),
-        };
-        self.next = end;
-        Ok(query)
+        if end == self.next {
+            return Err(self.unexpected());
+        }
+        let offset = self.offset + self.text[..self.position()].chars().count();
+        let first = std::mem::replace(&mut self.next, end);
+        Ok(Query { text: self.text_since(first).into(), offset: Some(offset) })
     }
 }

@@ -13,7 +13,7 @@ use untorn_pg_client::quote;
 const FORWARD: &str = "Cursors are forward-only, return text, and end with their transaction.";
 
 pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
-    let name = parser.name()?;
+    let name = parser.label()?;
     while parser.eat_any(&["no scroll", "insensitive", "asensitive"]).is_some() {}
     if let Some(words) = parser.eat_any(&["scroll", "binary", "cursor with hold"]) {
         return Err(unsupported(&format!("DECLARE {}", words.to_uppercase()), FORWARD));
@@ -40,7 +40,7 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
         Err(_) => 1,
     };
     parser.eat_any(&["from", "in"]);
-    let mut fetch = Fetch { cursor: parser.name()?, count, is_move, timeout: None };
+    let mut fetch = Fetch { cursor: parser.label()?, count, is_move, timeout: None };
     for (name, value) in options(parser)? {
         let timeout = read::duration(&value).filter(|_| name == "timeout");
         fetch.timeout =
@@ -50,7 +50,7 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
 }
 
 pub fn close(parser: &mut Parser<'_>) -> Result<Statement> {
-    Ok(Statement::Close(if parser.eat("all") { None } else { Some(parser.name()?) }))
+    Ok(Statement::Close(if parser.eat("all") { None } else { Some(parser.label()?) }))
 }
 
 pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -91,7 +91,7 @@ fn bad_option(name: &str, value: &str, usage: &str) -> SqlError {
 
 pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
     let (query, table) =
-        if parser.eat("(") { (parser.enclosed()?, None) } else { table_source(parser)? };
+        if parser.eat("(") { (parser.enclosed_query()?, None) } else { table_source(parser)? };
     if parser.eat("to stdout") {
         return Ok(Statement::Copy { inner: inner(query)?, format: copy_options(parser)? });
     }
@@ -134,7 +134,7 @@ fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
 /// table's name.
 fn table_source(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
     let TableName { schema, name } = parser.table_name()?;
-    let columns = parser.enclosed_list(|parser| parser.name().map(|name| quote(&name)))?;
+    let columns = parser.optional_list(|parser| parser.label().map(|name| quote(&name)))?;
     let columns = if columns.is_empty() { "*".into() } else { columns.join(", ") };
     let table = schema.map(|schema| quote(&schema) + ".").unwrap_or_default() + &quote(&name);
     Ok((Query { text: format!("SELECT {columns} FROM {table}"), offset: None }, Some(table)))

@@ -1,8 +1,9 @@
 //! Parses the statements that concern the session: transactions, settings and prepared statements.
 
+use super::keywords::quoted;
 use super::lexer::Class;
 use super::parser::Parser;
-use super::{Assignment, Query, Statement, inner, quoted, unsupported};
+use super::{Assignment, Query, Statement, inner, unsupported};
 use crate::error::Result;
 
 /// The names that `SHOW` treats as views in the schema `untorn`.
@@ -76,7 +77,7 @@ fn chain_clause(parser: &mut Parser<'_>) -> Result<bool> {
 }
 
 pub fn savepoint(parser: &mut Parser<'_>) -> Result<Statement> {
-    parser.name().map(Statement::Savepoint)
+    parser.label().map(Statement::Savepoint)
 }
 
 pub fn release(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -87,7 +88,7 @@ fn savepoint_name(parser: &mut Parser<'_>) -> Result<String> {
     if parser.remaining() > 1 {
         parser.expect("savepoint")?;
     }
-    parser.name()
+    parser.label()
 }
 
 pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
@@ -113,7 +114,7 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("default") || (name == "timezone" && parser.eat("local")) {
         return set(vec![(name, None)], is_local);
     }
-    let mut values = parser.list(Parser::value)?;
+    let mut values = parser.separated(",", Parser::value)?;
     if name == "search_path" {
         values = values.iter().map(|schema| quoted(schema)).collect();
     }
@@ -124,10 +125,10 @@ fn setting(parser: &mut Parser<'_>) -> Result<String> {
     if let Some((_, name)) = KEYWORD_SETTINGS.iter().find(|(words, _)| parser.eat(words)) {
         return Ok((*name).to_owned());
     }
-    let mut name = parser.name()?;
+    let mut name = parser.label()?;
     while parser.eat(".") {
         name.push('.');
-        name.push_str(&parser.name()?);
+        name.push_str(&parser.label()?);
     }
     Ok(name.to_ascii_lowercase())
 }
@@ -174,18 +175,18 @@ pub fn prepare(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.remaining() == 2 && parser.eat("transaction") {
         return Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK."));
     }
-    let name = parser.name()?;
-    let types = parser.enclosed_list(type_name)?;
+    let name = parser.label()?;
+    let types = parser.optional_list(type_name)?;
     parser.expect("as")?;
     Ok(Statement::Prepare { name, types, inner: inner(parser.rest()?)? })
 }
 
 /// Parses a type name, and discards its modifier.
 fn type_name(parser: &mut Parser<'_>) -> Result<String> {
-    let mut words = vec![parser.name()?];
+    let mut words = vec![parser.label()?];
     loop {
-        parser.enclosed_list(Parser::value)?;
-        match parser.name() {
+        parser.optional_list(Parser::value)?;
+        match parser.label() {
             Ok(word) => words.push(word),
             Err(_) => return Ok(words.join(" ") + if parser.eat("[ ]") { "[]" } else { "" }),
         }
@@ -193,24 +194,21 @@ fn type_name(parser: &mut Parser<'_>) -> Result<String> {
 }
 
 pub fn execute(parser: &mut Parser<'_>) -> Result<Statement> {
-    let name = parser.name()?;
+    let name = parser.label()?;
     let argument = |parser: &mut Parser<'_>| match parser.eat_any(&["null", "true", "false"]) {
         Some("null") => Ok(None),
         Some(word) => Ok(Some(word.to_owned())),
-        None if parser
-            .peek()
-            .is_some_and(|token| matches!(token.class, Class::Word | Class::Quoted)) =>
-        {
+        None if matches!(parser.class(0), Some(Class::Word | Class::Quoted)) => {
             Err(unsupported("an expression as an argument of EXECUTE", "Use a constant."))
         }
         None => parser.value().map(Some),
     };
-    Ok(Statement::Execute { name, arguments: parser.enclosed_list(argument)? })
+    Ok(Statement::Execute { name, arguments: parser.optional_list(argument)? })
 }
 
 pub fn deallocate(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.remaining() > 1 {
         parser.expect("prepare")?;
     }
-    Ok(Statement::Deallocate(if parser.eat("all") { None } else { Some(parser.name()?) }))
+    Ok(Statement::Deallocate(if parser.eat("all") { None } else { Some(parser.label()?) }))
 }

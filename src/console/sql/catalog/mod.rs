@@ -7,7 +7,6 @@ mod system;
 
 use super::errors::fail;
 use super::sequence::Numbering;
-use super::syntax::keywords::quoted;
 use super::syntax::{Name, parse_name, parse_type};
 use super::types::{
     FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
@@ -15,6 +14,7 @@ use super::types::{
 use crate::database::{Table, TableColumn};
 use crate::engine::{Context, View};
 use crate::error::{Result, SqlError, SqlState};
+use crate::statement::keywords::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 pub use system::System;

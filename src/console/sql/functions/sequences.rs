@@ -6,9 +6,9 @@ use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::{self, Origin};
 use crate::sql::errors::fail;
 use crate::sql::sequence::Sequence;
-use crate::sql::syntax::keywords::quoted;
 use crate::sql::syntax::parse_name;
 use crate::sql::types::Value;
+use crate::statement::keywords::quoted;
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("nextval", "text>int8", Volatile(next)),

@@ -5,8 +5,8 @@ use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::{fail, unsupported};
-use crate::sql::syntax::keywords::quoted;
 use crate::sql::types::{Type, Value};
+use crate::statement::keywords::quoted;
 use md5::{Digest, Md5};
 use untorn_core::pg_text::scalar::hex;
 

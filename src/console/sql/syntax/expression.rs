@@ -95,12 +95,12 @@ impl Parser<'_> {
 
     fn operator(&mut self) -> Result<String> {
         if !self.eat("operator") {
-            return Ok(self.take());
+            return Ok(self.advance());
         }
         self.enclosed(|parser| {
             parser.eat("pg_catalog .");
             if parser.class(0) == Some(Class::Operator) {
-                Ok(parser.take())
+                Ok(parser.advance())
             } else {
                 Err(parser.unexpected())
             }
@@ -137,7 +137,7 @@ impl Parser<'_> {
 
     fn right_side(&mut self, operator: String, left: Term, level: Level) -> Result<Term> {
         if matches!(self.peek(0), "any" | "some" | "all") {
-            let all = self.take() == "all";
+            let all = self.advance() == "all";
             return Ok(Term::Any {
                 operator,
                 sides: Box::new([left, self.in_parentheses()?]),
@@ -152,12 +152,12 @@ impl Parser<'_> {
     }
 
     fn test(&mut self, left: Term) -> Result<Term> {
-        let word = self.take();
+        let word = self.advance();
         let is_negated = word == "notnull" || (word == "is" && self.eat("not"));
         let test = if word != "is" || self.eat("null") || self.eat("unknown") {
             Term::Is(Box::new(left), None)
         } else if matches!(self.peek(0), "true" | "false") {
-            Term::Is(Box::new(left), Some(self.take() == "true"))
+            Term::Is(Box::new(left), Some(self.advance() == "true"))
         } else {
             self.expect("distinct from")?;
             Term::IsDistinct(Box::new([left, self.term_above(Level::Is)?]))

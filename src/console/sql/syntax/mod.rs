@@ -2,8 +2,7 @@
 //! cannot represent anything that the engine would ignore.
 
 mod expression;
-pub mod keywords;
-mod lexemes;
+
 mod parser;
 mod primary;
 mod query;
@@ -203,6 +202,13 @@ pub enum JoinOn {
     Condition(Term),
     Using(Vec<String>),
     Natural,
+}
+
+#[derive(Debug)]
+pub struct Statement {
+    /// Whether `EXPLAIN` precedes the statement.
+    pub is_explained: bool,
+    pub parsed: Parsed,
 }
 
 #[derive(Debug)]

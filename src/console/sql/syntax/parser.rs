@@ -1,17 +1,17 @@
-//! The parser's cursor over the tokens, and the parsing of names and type names. It never
+//! The parser's entry points and limits, and the parsing of names and type names. The parser never
 //! backtracks far, so it runs in linear time.
 
-use super::keywords::is_reserved;
-use super::lexemes::{Lexeme, lexemes};
-use super::{Name, Parsed, Term, TypeName};
-use crate::error::{Result, SqlError};
-use crate::sql::errors::{excerpt, too_complex, unsupported};
-use crate::statement::lexer::{Class, syntax_error};
+use super::{Name, Statement, Term, TypeName};
+use crate::error::{Result, SqlState};
+use crate::limits::SQL_TOKENS_MAX;
+use crate::sql::errors::{fail, too_complex, unsupported};
+use crate::statement::cursor::TokenCursor;
+use crate::statement::keywords::is_reserved;
+use crate::statement::lexer::{Class, Lexer, Token, syntax_error};
 
-/// Parses a statement, and also returns whether `EXPLAIN` precedes it.
-pub fn parse_statement(text: &str, depth_max: usize) -> Result<(Parsed, bool)> {
+pub fn parse_statement(text: &str, depth_max: usize) -> Result<Statement> {
     Parser::parse_all(text, depth_max, |parser| {
-        parser.explain().and_then(|is_explained| Ok((parser.statement()?, is_explained)))
+        Ok(Statement { is_explained: parser.explain()?, parsed: parser.statement()? })
     })
 }
 
@@ -29,10 +29,43 @@ pub fn parse_type(text: &str) -> Result<TypeName> {
     Parser::parse_all(text, 1, Parser::type_name)
 }
 
-pub(super) struct Parser<'a> {
-    pub text: &'a str,
-    pub tokens: Vec<Lexeme>,
-    pub next: usize,
+fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
+    let mut tokens = Vec::new();
+    for token in Lexer::new(text) {
+        let token = token?;
+        check_token(text, token)?;
+        tokens.push(token);
+        if tokens.len() > SQL_TOKENS_MAX {
+            return too_complex();
+        }
+    }
+    Ok(tokens)
+}
+
+/// Rejects a token that has no valid value, or that begins an unsupported kind of literal.
+fn check_token(text: &str, token: Token<'_>) -> Result {
+    match (token.class, &text.as_bytes()[token.end()..]) {
+        (Class::Text, _) if token.value().is_none() => fail(
+            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+            "invalid byte sequence for encoding \"UTF8\"",
+        ),
+        (Class::Word, [b'\'', ..]) if token.is("b") || token.is("x") || token.is("n") => {
+            unsupported(format_args!("constants like {}'…'", token.raw))
+        }
+        (Class::Word, [b'&', b'\'' | b'"', ..]) if token.is("u") => {
+            unsupported("U& strings and identifiers")
+        }
+        (Class::Quoted, _) if token.raw == "\"\"" => {
+            Err(syntax_error(text, token.start, "zero-length delimited identifier"))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) type Parser<'a> = TokenCursor<'a, Nesting>;
+
+/// How deeply the statement is nested so far.
+pub(super) struct Nesting {
     depth_max: usize,
     /// The parser's recursion depth.
     depth: usize,
@@ -46,86 +79,38 @@ impl<'a> Parser<'a> {
         depth_max: usize,
         read: fn(&mut Self) -> Result<T>,
     ) -> Result<T> {
-        let mut parser =
-            Self { text, tokens: lexemes(text)?, next: 0, depth_max, depth: 0, height: 0 };
+        let nesting = Nesting { depth_max, depth: 0, height: 0 };
+        let mut parser = Self::from_tokens(text, tokens(text)?, 0, nesting);
         let parsed = read(&mut parser)?;
         while parser.eat(";") {}
-        if parser.next < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(parsed) }
+        parser.end().map(|()| parsed)
     }
 
+    /// Parses a subtree, within the limit on nesting.
     pub fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        self.depth += 1;
-        if self.depth > self.depth_max {
+        self.state.depth += 1;
+        if self.state.depth > self.state.depth_max {
             return too_complex();
         }
-        let siblings = std::mem::take(&mut self.height);
+        let siblings = std::mem::take(&mut self.state.height);
         let inner = read(self)?;
         self.grow()?;
-        self.height = self.height.max(siblings);
-        self.depth -= 1;
+        self.state.height = self.state.height.max(siblings);
+        self.state.depth -= 1;
         Ok(inner)
     }
 
+    /// Records that the tree has become one level higher.
     pub fn grow(&mut self) -> Result {
-        self.height += 1;
-        if self.height > self.depth_max { too_complex() } else { Ok(()) }
+        self.state.height += 1;
+        if self.state.height > self.state.depth_max { too_complex() } else { Ok(()) }
     }
 
-    pub fn position(&self) -> usize {
-        self.tokens.get(self.next).map_or(self.text.len(), |token| token.start)
-    }
-
-    pub fn error(&self, message: impl Into<String>) -> SqlError {
-        syntax_error(self.text, self.position(), message)
-    }
-
-    pub fn unexpected(&self) -> SqlError {
-        self.error(match self.tokens.get(self.next) {
-            Some(token) => format!(
-                "syntax error at or near \"{}\"",
-                excerpt(&self.text[token.start..token.end])
-            ),
-            None => "syntax error at end of input".to_owned(),
-        })
-    }
-
-    pub fn class(&self, ahead: usize) -> Option<Class> {
-        self.tokens.get(self.next + ahead).map(|token| token.class)
-    }
-
-    /// Returns the keyword, operator or punctuation `ahead` tokens on, or an empty string for any
-    /// other token.
-    pub fn peek(&self, ahead: usize) -> &str {
-        match self.tokens.get(self.next + ahead) {
-            Some(Lexeme {
-                class: Class::Word | Class::Operator | Class::Punctuation,
-                text,
-                ..
-            }) => text,
-            _ => "",
-        }
-    }
-
-    pub fn take(&mut self) -> String {
+    /// Consumes the next token, whatever its class, and returns its value.
+    pub fn advance(&mut self) -> String {
+        let value = self.peek_value().unwrap_or_default();
         self.next += 1;
-        self.tokens.get(self.next - 1).map(|token| token.text.clone()).unwrap_or_default()
-    }
-
-    /// Returns whether these space-separated words come next.
-    pub fn is_at(&self, words: &str) -> bool {
-        words.split(' ').enumerate().all(|(ahead, word)| self.peek(ahead) == word)
-    }
-
-    pub fn eat(&mut self, words: &str) -> bool {
-        let is_match = self.is_at(words);
-        if is_match {
-            self.next += words.split(' ').count();
-        }
-        is_match
-    }
-
-    pub fn expect(&mut self, words: &str) -> Result {
-        if self.eat(words) { Ok(()) } else { Err(self.unexpected()) }
+        value
     }
 
     /// Fails with an error that names the clause if one of these unsupported clauses comes next.
@@ -136,22 +121,12 @@ impl<'a> Parser<'a> {
             .map_or(Ok(()), |clause| unsupported(clause.to_uppercase()))
     }
 
+    /// Parses an optional clause that begins with these words.
     pub fn after<T>(&mut self, words: &str, read: fn(&mut Self) -> Result<T>) -> Result<Option<T>> {
         if self.eat(words) { read(self).map(Some) } else { Ok(None) }
     }
 
-    pub fn separated<T>(
-        &mut self,
-        separator: &str,
-        read: fn(&mut Self) -> Result<T>,
-    ) -> Result<Vec<T>> {
-        let mut items = vec![read(self)?];
-        while self.eat(separator) {
-            items.push(read(self)?);
-        }
-        Ok(items)
-    }
-
+    /// Like [`Self::after`], for a clause with a comma-separated list.
     pub fn list_after<T>(
         &mut self,
         words: &str,
@@ -160,33 +135,13 @@ impl<'a> Parser<'a> {
         if self.eat(words) { self.separated(",", read) } else { Ok(Vec::new()) }
     }
 
-    pub fn enclosed<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        self.expect("(")?;
-        let inner = read(self)?;
-        self.expect(")")?;
-        Ok(inner)
-    }
-
-    pub fn enclosed_list<T>(&mut self, read: fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
-        self.enclosed(|parser| parser.separated(",", read))
-    }
-
     pub fn is_at_identifier(&self) -> bool {
         self.class(0) == Some(Class::Quoted)
             || (self.class(0) == Some(Class::Word) && !is_reserved(self.peek(0)))
     }
 
     pub fn identifier(&mut self) -> Result<String> {
-        if self.is_at_identifier() { Ok(self.take()) } else { Err(self.unexpected()) }
-    }
-
-    /// Parses a name in a position where reserved keywords are allowed too.
-    pub fn label(&mut self) -> Result<String> {
-        if matches!(self.class(0), Some(Class::Word | Class::Quoted)) {
-            Ok(self.take())
-        } else {
-            Err(self.unexpected())
-        }
+        if self.is_at_identifier() { Ok(self.advance()) } else { Err(self.unexpected()) }
     }
 
     pub fn name(&mut self) -> Result<Name> {
@@ -198,14 +153,14 @@ impl<'a> Parser<'a> {
     }
 
     pub fn column_names(&mut self) -> Result<Vec<String>> {
-        if self.is_at("(") { self.enclosed_list(Self::identifier) } else { Ok(Vec::new()) }
+        self.optional_list(Self::identifier)
     }
 
     pub fn integer(&mut self) -> Result<i32> {
         let sign = if self.eat("-") { -1 } else { 1 };
-        let number = self.tokens.get(self.next).filter(|token| token.class == Class::Number);
+        let number = self.peek_value().filter(|_| self.class(0) == Some(Class::Number));
         let number = number
-            .and_then(|token| token.text.parse::<i32>().ok())
+            .and_then(|digits| digits.parse::<i32>().ok())
             .ok_or_else(|| self.unexpected())?;
         self.next += 1;
         Ok(sign * number)
@@ -217,8 +172,7 @@ impl<'a> Parser<'a> {
             Some(name) => name.to_owned(),
             None => self.name()?.last().to_owned(),
         };
-        let mut modifiers =
-            if self.is_at("(") { self.enclosed_list(Self::integer)? } else { Vec::new() };
+        let mut modifiers = self.optional_list(Self::integer)?;
         match spelled {
             Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
             Some("float8") if modifiers.pop().is_some_and(|bits| bits <= 24) => {

@@ -11,9 +11,9 @@ use crate::statement::lexer::Class;
 impl Parser<'_> {
     pub fn primary(&mut self) -> Result<Term> {
         match self.class(0) {
-            Some(Class::Number) => Ok(Term::Number(self.take())),
-            Some(Class::Text) => Ok(Term::String(self.take())),
-            Some(Class::Parameter) => match self.take().parse::<u16>() {
+            Some(Class::Number) => Ok(Term::Number(self.advance())),
+            Some(Class::Text) => Ok(Term::String(self.advance())),
+            Some(Class::Parameter) => match self.advance().parse::<u16>() {
                 Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
                 _ => fail(
                     SqlState::UNDEFINED_PARAMETER,
@@ -45,7 +45,7 @@ impl Parser<'_> {
     }
 
     fn keyword(&mut self) -> Result<Option<Term>> {
-        let (word, is_called) = (self.take(), self.is_at("("));
+        let (word, is_called) = (self.advance(), self.is_at("("));
         Ok(Some(match word.as_str() {
             "null" => Term::Null,
             "true" | "false" => Term::Bool(word == "true"),
@@ -99,7 +99,7 @@ impl Parser<'_> {
             self.next = start;
             return Ok(None);
         };
-        let mut text = self.take();
+        let mut text = self.advance();
         if type_name.name == "bpchar" && self.next == start + 2 {
             type_name.modifiers.clear();
         }
@@ -111,7 +111,7 @@ impl Parser<'_> {
                     "interval field qualifiers, except for a single field after an integer",
                 );
             }
-            text = format!("{text} {}", self.take());
+            text = format!("{text} {}", self.advance());
         }
         Ok(Some(Term::Cast(Box::new(Term::String(text)), type_name)))
     }
@@ -151,7 +151,7 @@ impl Parser<'_> {
         self.enclosed(|parser| {
             let has_base = parser.is_at_identifier()
                 && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
-            let base = has_base.then(|| parser.take());
+            let base = has_base.then(|| parser.advance());
             let partition = parser.list_after("partition by", Self::term)?;
             let order = parser.list_after("order by", Self::order)?;
             let frame = if matches!(parser.peek(0), "rows" | "range") {
@@ -165,7 +165,7 @@ impl Parser<'_> {
     }
 
     fn frame(&mut self) -> Result<Frame> {
-        let with_peers = self.take() == "range";
+        let with_peers = self.advance() == "range";
         let is_between = self.eat("between");
         let start = self.frame_bound("unbounded preceding", with_peers)?;
         let end = match is_between {
@@ -226,7 +226,7 @@ impl Parser<'_> {
     }
 
     fn extract(&mut self) -> Result<Term> {
-        let field = if self.class(0) == Some(Class::Text) { self.take() } else { self.label()? };
+        let field = if self.class(0) == Some(Class::Text) { self.advance() } else { self.label()? };
         self.expect("from")?;
         Ok(call("extract", vec![Term::String(field), self.term()?]))
     }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::error::Result;
 use crate::sql::errors::unsupported;
+use crate::statement::keywords::is_reserved;
 use crate::statement::lexer::Class;
 use std::sync::Arc;
 
@@ -74,7 +75,7 @@ impl Parser<'_> {
         let mut query = self.intersections(first)?;
         while matches!(self.peek(0), "union" | "except") {
             let operation =
-                if self.take() == "union" { SetOperation::Union } else { SetOperation::Except };
+                if self.advance() == "union" { SetOperation::Union } else { SetOperation::Except };
             let all = !self.eat("distinct") && self.eat("all");
             let right = self
                 .nested(|parser| parser.operand().and_then(|first| parser.intersections(first)))?;
@@ -177,9 +178,7 @@ impl Parser<'_> {
     /// time follows.
     pub fn is_at_as_of(&self) -> bool {
         let is_time = match self.class(2) {
-            Some(Class::Word) => {
-                !super::keywords::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_")
-            }
+            Some(Class::Word) => !is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
             Some(Class::Punctuation) => self.peek(2) == "(",
             kind => kind.is_some(),
         };

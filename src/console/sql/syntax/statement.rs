@@ -1,13 +1,21 @@
 //! Parses complete statements, including writes and table definitions.
 
 use super::expression::Level;
-use super::keywords::COMMANDS;
 use super::parser::Parser;
 use super::{Action, ColumnDefinition, Conflict, Cte, Definition, Parsed, Term, Write};
 use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::sequence::Numbering;
 use std::sync::Arc;
+
+/// The first words of PostgreSQL's other statements, which are reported as unsupported instead of
+/// as syntax errors.
+#[rustfmt::skip]
+const COMMANDS: [&str; 34] = [
+    "alter", "analyse", "analyze", "call", "checkpoint", "close", "cluster", "comment", "copy", "create", "deallocate", "declare",
+    "discard", "do", "drop", "execute", "explain", "fetch", "grant", "import", "listen", "load", "lock", "merge", "move", "notify",
+    "prepare", "reassign", "refresh", "reindex", "revoke", "security", "set", "vacuum",
+];
 
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
 const SERIALS: [([&str; 2], &str); 3] = [
@@ -54,7 +62,7 @@ impl Parser<'_> {
     }
 
     fn write(&mut self, with: Vec<Arc<Cte>>) -> Result<Write> {
-        let verb = self.take();
+        let verb = self.advance();
         match verb.as_str() {
             "insert" => self.expect("into")?,
             "delete" => self.expect("from")?,
@@ -208,12 +216,9 @@ impl Parser<'_> {
             } else if self.eat("not null") {
                 column.not_null = true;
             } else if self.eat("default") {
-                let start = self.position();
+                let first = self.next;
                 self.term_above(Level::Is)?;
-                column.default = self
-                    .tokens
-                    .get(self.next - 1)
-                    .map(|last| self.text[start..last.end].to_owned());
+                column.default = Some(self.text_since(first).to_owned());
             } else if !self.eat("null") {
                 return Ok(column);
             }

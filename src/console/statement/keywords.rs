@@ -1,4 +1,6 @@
-//! PostgreSQL's keywords.
+//! PostgreSQL's keywords, and the quoting of identifiers.
+
+use untorn_pg_client::quote;
 
 /// Keywords that cannot name a table or column unless quoted. Sorted.
 #[rustfmt::skip]
@@ -25,20 +27,11 @@ pub const COLUMN_NAME_KEYWORDS: [&str; 51] = [
     "xmlparse", "xmlpi", "xmlroot", "xmlserialize", "xmltable",
 ];
 
-/// The first words of PostgreSQL's other statements, which are reported as unsupported instead of
-/// as syntax errors.
-#[rustfmt::skip]
-pub const COMMANDS: [&str; 34] = [
-    "alter", "analyse", "analyze", "call", "checkpoint", "close", "cluster", "comment", "copy", "create", "deallocate", "declare",
-    "discard", "do", "drop", "execute", "explain", "fetch", "grant", "import", "listen", "load", "lock", "merge", "move", "notify",
-    "prepare", "reassign", "refresh", "reindex", "revoke", "security", "set", "vacuum",
-];
-
 pub fn is_reserved(word: &str) -> bool {
     RESERVED.binary_search(&word).is_ok()
 }
 
-/// Quotes an identifier if necessary.
+/// Quotes an identifier if necessary, as PostgreSQL's `quote_ident` does.
 pub fn quoted(name: &str) -> String {
     let is_plain = name.starts_with(|first: char| first.is_ascii_lowercase() || first == '_')
         && name
@@ -46,5 +39,5 @@ pub fn quoted(name: &str) -> String {
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
         && !is_reserved(name)
         && COLUMN_NAME_KEYWORDS.binary_search(&name).is_err();
-    if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+    if is_plain { name.to_owned() } else { quote(name) }
 }
