@@ -2,7 +2,7 @@
 //! commit, and the memory and snapshot size of those transactions. Run with
 //! `cargo bench --bench coordinator`.
 
-#![allow(clippy::unwrap_used, reason = "a bench that cannot set itself up has nothing to measure")]
+#![allow(clippy::unwrap_used, reason = "a benchmark fails if its setup fails")]
 
 use untorn_core::coordinator::{
     Applied, ApplyingFact, CommitOrder, Coordinator, Fact, Fence, InvolvedStream, Involvement,
@@ -265,8 +265,8 @@ fn measure(commit_order: CommitOrder, waiting_count: u64) {
     }
     let nanos_per_record = (cpu_seconds() - started_at) * 1e9 / (count * records) as f64;
     println!(
-        "{commit_order:?}, {waiting_count} waiting: {nanos_per_record:.0} ns a record; the \
-         waiting ones take {memory:.0} MiB"
+        "{commit_order:?}, {waiting_count} waiting: {nanos_per_record:.0} ns per record; waiting \
+         transactions use {memory:.0} MiB"
     );
     if waiting_count >= 1_000_000 {
         let started_at = cpu_seconds();
@@ -303,7 +303,7 @@ fn one_gid(count: u64) {
         bench.take_round();
     }
     let nanos_per_record = (cpu_seconds() - started_at) * 1e9 / (count * ORDERED_RECORDS) as f64;
-    println!("one gid, used {count} times: {nanos_per_record:.0} ns a record");
+    println!("one gid, used {count} times: {nanos_per_record:.0} ns per record");
 }
 
 fn main() {

@@ -69,12 +69,12 @@ async fn measure() -> Result<(), Box<dyn std::error::Error>> {
     let micros_per_txn = |total: Duration| total.as_secs_f64() * 1e6 / committed.len() as f64;
     println!("{} transactions, {} bytes each", committed.len(), bytes / committed.len());
     println!(
-        "to make and write: {:.2} µs; to read and encode: {:.2} µs",
+        "to generate and write: {:.2} µs; to read and encode: {:.2} µs",
         micros_per_txn(generating),
         micros_per_txn(sending)
     );
     println!(
-        "history: {:.1} bytes a transaction",
+        "history: {:.1} bytes per transaction",
         bank.history_bytes() as f64 / committed.len() as f64
     );
     Ok(())

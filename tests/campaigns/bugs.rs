@@ -50,10 +50,12 @@ pub fn run(options: &Options) -> Report {
                     "tests/prove bugs --only {bug:?} --n {max_seeds} --seed {} --trace",
                     options.seed
                 );
-                options.log(&format!("{bug:?}: place {seeds} fails without it, too: {violation}"));
+                options.log(&format!(
+                    "{bug:?}: attempt {seeds} also fails without the bug: {violation}"
+                ));
                 control.lines.iter().for_each(|line| options.log(line));
                 control_failures.lock().unwrap().push((
-                    format!("without any bug, where {bug:?} is likely: {violation}"),
+                    format!("without any bug, under the conditions for {bug:?}: {violation}"),
                     replay,
                 ));
             }

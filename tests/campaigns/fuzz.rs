@@ -31,7 +31,8 @@ struct Outcome {
 /// Runs the campaign. `--n` is the number of executions per target.
 pub fn run(options: &Options) -> Report {
     let program = std::env::current_exe().unwrap().with_file_name("fuzz");
-    let listed = Command::new(&program).output().expect("tests/prove builds the targets");
+    let listed =
+        Command::new(&program).output().expect("tests/prove should have built the targets");
     let targets: Vec<String> =
         String::from_utf8(listed.stdout).unwrap().lines().map(str::to_owned).collect();
     let chosen: Vec<&String> = targets
@@ -62,7 +63,9 @@ pub fn run(options: &Options) -> Report {
     if chosen.is_empty() {
         let replay =
             format!("tests/prove fuzz --only {}", targets.first().map_or("", String::as_str));
-        report.failures.push((format!("no such target; there are {}", targets.join(", ")), replay));
+        report
+            .failures
+            .push((format!("no such target; available targets: {}", targets.join(", ")), replay));
     }
     report.exercised.insert("targets".into(), Value::Object(covered));
     report
@@ -117,10 +120,9 @@ fn fuzz_target(program: &Path, target: &str, options: &Options) -> Outcome {
     let status = child.wait().unwrap();
     if !status.success() {
         last_lines.iter().for_each(|line| options.log(line));
-        outcome.failed =
-            Some((panicked.unwrap_or_else(|| format!("it ended with {status}")), input));
+        outcome.failed = Some((panicked.unwrap_or_else(|| format!("exited with {status}")), input));
     } else if outcome.edges == 0 {
-        outcome.failed = Some(("its coverage is not counted".into(), None));
+        outcome.failed = Some(("no coverage was recorded".into(), None));
     }
     outcome
 }

@@ -1,11 +1,7 @@
 //! The deterministic campaigns, one per file. `tests/prove` runs them. Campaigns that use real
 //! processes are separate scripts in `tests/campaigns/`, which `tests/prove` finds by name.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a campaign that cannot set itself up has failed"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign fails if its setup fails")]
 
 /// The same allocator as the daemon's. The system allocator would take a quarter of a run's time.
 #[global_allocator]

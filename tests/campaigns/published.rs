@@ -40,28 +40,28 @@ const fn published(
 const ALL: &[PublishedFailure] = &[
     published(
         "yugabyte-26043",
-        "safe time passed writes that were not committed: part of a transaction was read",
+        "safe time passed uncommitted writes, and part of a transaction was read",
         &[ReorderStreams, Delay],
         CommonClock,
         Bug::SafeTimeIsLargest,
     ),
     published(
         "yugabyte-31899",
-        "a write was applied again after a crash and hid a later one",
+        "a write was reapplied after a crash and hid a later write",
         &[CrashTablet, CrashLeader, TornTail],
         CommonClock,
         Bug::LastAppliedWins,
     ),
     published(
         "yugabyte-32163",
-        "an Applying message came twice and brought an old value back",
+        "a duplicate Applying message restored an old value",
         &[Duplicate, Replay, LostAnswer],
         CommonClock,
         Bug::LastAppliedWins,
     ),
     published(
         "yugabyte-32280",
-        "provisional records were gone before all of their rows were applied",
+        "provisional records were removed before all of their rows were applied",
         &[CrashTablet, TornTail],
         CommonClock,
         Bug::RecordsDeletedFirst,
@@ -75,7 +75,7 @@ const ALL: &[PublishedFailure] = &[
     ),
     published(
         "yugabyte-32931",
-        "a cleanup that had been queued destroyed what was needed by then",
+        "a queued cleanup removed data that was needed by the time it ran",
         &[ReorderStreams, SlowTablet],
         CommonClock,
         Bug::CollectsTooMuch,
@@ -89,21 +89,21 @@ const ALL: &[PublishedFailure] = &[
     ),
     published(
         "yugabyte-14442",
-        "rows of an aborted transaction were visible where one tablet lagged",
+        "rows of an aborted transaction were visible while one tablet lagged",
         &[StoppedTablet, SlowTablet],
         CommonClock,
         Bug::AbortIsCommit,
     ),
     published(
         "yugabyte-12164",
-        "the source collected what its reader still needed",
+        "the source garbage-collected records that its reader still needed",
         &[ConnectionLost, CrashLeader],
         Ordered,
         Bug::KeepaliveConfirms,
     ),
     published(
         "yugabyte-15275",
-        "a transaction was shown in part after one stream stood still",
+        "a transaction was partially visible after one stream stalled",
         &[ReorderStreams, SilentServer],
         CommonClock,
         Bug::GateWithoutOne,
@@ -124,14 +124,14 @@ const ALL: &[PublishedFailure] = &[
     ),
     published(
         "yugabyte-15548",
-        "what was aborted stayed among the provisional records",
+        "provisional records of aborted transactions were never removed",
         &[ReorderStreams],
         CommonClock,
         Bug::AbortedStays,
     ),
     published(
         "ticdc-2474",
-        "a message was lost, and the higher timestamp behind it accepted",
+        "a message was lost, and the higher timestamp after it was accepted",
         &[Drop, LostAnswer],
         CommonClock,
         Bug::FailedWriteCounts,
@@ -145,7 +145,7 @@ const ALL: &[PublishedFailure] = &[
     ),
     published(
         "ticdc-6045",
-        "after losses of the whole network the checkpoint had passed, and rows differed",
+        "after total network outages, the checkpoint had advanced although rows differed",
         &[OneWayPartition, SwizzleClog, Drop],
         Ordered,
         Bug::FailedWriteCounts,
@@ -159,28 +159,28 @@ const ALL: &[PublishedFailure] = &[
     ),
     published(
         "ticdc-5709",
-        "an error was dropped, and nothing moved any more",
+        "an error was dropped, and replication stalled",
         &[CrashLeader, CrashTablet],
         Ordered,
         Bug::RestartAppliesNothing,
     ),
     published(
         "kafka-890",
-        "a decision that came late counted for a later transaction",
+        "a late decision was applied to a later transaction",
         &[LateAppend, LeaderChange],
         Ordered,
         Bug::LogTakesAnyAppend,
     ),
     published(
         "foundationdb-commit-unknown",
-        "an append whose outcome nobody knew counted as done",
+        "an append with an unknown outcome was treated as successful",
         &[LostAppend, LateAppend],
         Ordered,
         Bug::UnknownAppendCounts,
     ),
     published(
         "postgresql-50521",
-        "a slot's position went back after a restart",
+        "a slot's position moved backward after a restart",
         &[CrashLeader, ConnectionLost, LateAcknowledgement],
         Ordered,
         Bug::AnswerBeforeDurable,
@@ -194,35 +194,35 @@ const ALL: &[PublishedFailure] = &[
     ),
     published(
         "cockroach-104309",
-        "a stream promised that nothing older would come, and it came",
+        "a stream sent a record older than its promised safe time",
         &[SilentServer, ReorderStreams],
         CommonClock,
         Bug::SafeTimeIsLargest,
     ),
     published(
         "cdc-sink-476",
-        "a timestamp counted as complete, and its mutations had failed",
+        "a timestamp was treated as complete although its mutations had failed",
         &[LostAnswer, Drop, StoppedTablet],
         CommonClock,
         Bug::FailedWriteCounts,
     ),
     published(
         "fjall-304",
-        "a failed write to the journal was dropped, and a later barrier claimed it",
+        "a failed journal write was dropped, and a later sync reported it as durable",
         &[FailedBarrier, CrashTablet],
         CommonClock,
         Bug::StoredBeforeBarrier,
     ),
     published(
         "commonware-3940",
-        "what was recovered and not synced counted as durable",
+        "recovered but unsynced data was treated as durable",
         &[CrashTablet, TornTail],
         CommonClock,
         Bug::StoredBeforeBarrier,
     ),
     published(
         "redb-double-crash",
-        "a crash during recovery from a crash took durable decisions back",
+        "a crash during crash recovery undid durable decisions",
         &[CrashLeader, CrashInRecovery, CrashTablet, TornTail],
         Ordered,
         Bug::RestartAppliesNothing,
@@ -262,14 +262,15 @@ pub fn run(options: &Options) -> Report {
                 Err(format!("{name} ({description}): {}", outcome.violations.join(" | ")))
             }
             (None, None) => {
-                Err(format!("{name}: {bug:?} planted does not show within {FOUND_WITHIN} seeds"))
+                Err(format!("{name}: planted bug {bug:?} was not found in {FOUND_WITHIN} seeds"))
             }
             (None, Some(seed)) => Ok(seed + 1),
         };
         match line {
             Ok(seeds) => {
                 options.log(&format!(
-                    "{name}: does not occur; planted, it shows after {seeds} seeds ({description})"
+                    "{name}: does not occur; when planted, it is found after {seeds} seeds \
+                     ({description})"
                 ));
                 found.1.push((name.to_string(), json!(seeds)));
             }

@@ -79,7 +79,9 @@ impl Tally {
             "faults": faults,
             "reached": reached,
         });
-        let Value::Object(exercised) = exercised else { unreachable!("an object was written") };
+        let Value::Object(exercised) = exercised else {
+            unreachable!("the value was built as an object")
+        };
         Report { n, failures: failures.into_values().collect(), exercised }
     }
 }

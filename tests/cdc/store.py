@@ -1,10 +1,10 @@
-"""A store of two servers to which everything happens while money moves: store.py PORT PORT [FLAW ...]
+"""A two-server CDC source that runs transfers and injects faults: store.py PORT PORT [FLAW ...]
 
-Each line on standard input names a method of Store and its arguments, and is answered by one line. Several transfers are open at
-any time, so they reach over splits, merges and subscriptions.
+Each line on standard input names a method of Store and its arguments, and gets a one-line response.
+Several transfers are open at any time, so they span splits, merges and subscriptions.
 
-Flaws: `whole-rows` (no unchanged columns), `released` (no history, copies or list of all tablets), `no-safe-time`, `plain-micros`,
-`no-copies`, `hides-c` (until `reveal`).
+Flaws: `whole-rows` (no unchanged columns), `released` (no history, copies or list of all tablets),
+`no-safe-time`, `plain-micros`, `no-copies`, `hides-c` (until `reveal`).
 """
 
 import copy
@@ -51,7 +51,7 @@ class Transfer:
 
 @dataclass
 class Data:
-    """What a backup has. A version is a commit time, a balance, a stamp, and the tablet that wrote it."""
+    """The state in a backup. A version is a commit time, balance, stamp and writing tablet."""
 
     tablets: dict[str, Tablet]
     owner: list[str]
@@ -147,17 +147,17 @@ class Store:
             with self.lock:
                 for _ in range(0 if self.is_paused else 8):
                     self.step()
-                # Under load safe time is a commit's very time, as that of untorn's own tablets is.
+                # Under load, safe time equals a commit's time, as in untorn's built-in store.
                 safe = self.now() if self.is_paused else self.committed
                 self.committed = safe
                 for name in [] if "no-safe-time" in self.flaws else self.live():
                     self.append(name, safe_time=pb.SafeTime(hybrid_time=safe >> 12 * ("plain-micros" in self.flaws)))
             time.sleep(0.05)
 
-    # What tests ask for.
+    # Commands for tests.
 
     def pause(self) -> str:
-        """Answers the rows."""
+        """Returns the rows."""
         self.is_paused = True
         return " ".join(f"{account},{all[-1][1]},{all[-1][2]}" for account, all in enumerate(self.data.versions))
 
@@ -165,7 +165,7 @@ class Store:
         self.is_paused = False
 
     def split(self, parents: str, children: str) -> None:
-        """Or merges: both are names with commas between."""
+        """Splits or merges tablets. Both arguments are comma-separated names."""
         heirs = children.split(",")
         for parent in parents.split(","):
             self.append(parent, split=pb.Split(children=heirs))
@@ -212,7 +212,7 @@ class Store:
             self.append(self.data.owner[0], recopy=pb.Recopy(hybrid_time=loaded))
 
     def transfer(self, giver: str, taker: str, carrier: str) -> str:
-        """Answers its name."""
+        """Returns the transaction's name."""
         for transfer in list(self.data.open):
             self.finish(transfer)
         transfer = self.begin([(int(giver), -7), (int(taker), 7)])
@@ -226,7 +226,10 @@ class Store:
         self.page_seconds = float(seconds)
 
     def spoil(self, how: str) -> str:
-        """One transfer from a to b, whose Commit record c carries, is served wrongly until `repair`. Answers its name."""
+        """Serves one transfer incorrectly until `repair`, and returns its name.
+
+        The transfer goes from a to b, and c carries its Commit record.
+        """
         spoiled = self.transfer("0", "1", "c")
         self.right = self.data.tablets["c"].log[-1].commit
         name, back = ("c", 1) if how in ("count", "clock", "future", "tablet") else ("b", 1 if how == "no-applying" else 2)

@@ -137,7 +137,7 @@ pub fn log_snapshot(data: &[u8]) {
         Some(bytes)
     };
     let Some(bytes) = restored(&wrap(data)) else { return };
-    let again = restored(&bytes).expect("what was written is read");
+    let again = restored(&bytes).expect("encoded data should decode");
     assert_eq!(bytes, again);
 }
 

@@ -7,11 +7,7 @@
 //! none.
 
 #![no_main]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a property that does not hold is a finding"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a violated property is a finding")]
 
 mod configuration;
 mod console;

@@ -72,7 +72,7 @@ fn check(event: StreamEvent, upto: &mut OpId) -> usize {
 fn shape(message: Message) -> TableLayout {
     let Message::Relation { relation_id, relation_name, replica_identity, columns, .. } = message
     else {
-        unreachable!("only relations have shapes")
+        unreachable!("only relations have schemas")
     };
     let column = |info: &pg_walstream::protocol::ColumnInfo| Column {
         name: info.name.to_string(),

@@ -224,7 +224,7 @@ async fn call_all(routes: Router, methods: &[&str], data: &[u8]) {
             }
             axum::body::to_bytes(response.into_body(), usize::MAX).await
         });
-        assert!(completed.await.is_ok(), "{method} is not answered");
+        assert!(completed.await.is_ok(), "{method} did not respond");
     }
 }
 

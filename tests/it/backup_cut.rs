@@ -128,7 +128,7 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
         assert!(a.iter().zip(&b).all(|(a, b)| a + b == 0) && b[8..] == [1, 0], "{a:?} {b:?} {cut}");
         restored = a.iter().map(i64::to_string).collect();
     }
-    assert_eq!(restored, committed, "a cut holds what committed before it");
+    assert_eq!(restored, committed, "a cut should contain everything that committed before it");
 }
 
 #[tokio::test(flavor = "multi_thread")]

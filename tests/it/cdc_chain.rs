@@ -85,7 +85,7 @@ async fn a_replica_is_the_next_ones_source() {
             .and(second.status())
             .filter(|s| (0..2).all(|n| s["streams"][n]["copy"]["state"] == "done"))
     };
-    second.until("it is copied", is_done).await;
+    second.until("the table is copied", is_done).await;
     until_equal(&server, &second, "public.accounts").await;
 
     server
@@ -111,5 +111,7 @@ async fn a_replica_is_the_next_ones_source() {
     std::fs::remove_dir_all(tablets.data()).unwrap();
     std::fs::rename(backup, tablets.data()).unwrap();
     tablets.start();
-    second.until("it stops", || cause(&second.status()?, "stopped", "has another history")).await;
+    second
+        .until("the stream stops", || cause(&second.status()?, "stopped", "has another history"))
+        .await;
 }

@@ -30,7 +30,7 @@ impl Service {
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        assert!(self.responses.read_line(&mut line).unwrap() > 0, "the service has ended");
+        assert!(self.responses.read_line(&mut line).unwrap() > 0, "the service has exited");
         line
     }
 }
@@ -61,7 +61,7 @@ pub fn output_text(output: &Output) -> String {
 pub fn balanced_rows(daemon: &Daemon, total: i64) -> Option<BTreeSet<String>> {
     let rows = daemon.scan(TABLE, "safe", "csv").ok()?;
     let balances = rows.lines().map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap());
-    assert_eq!(balances.sum::<i64>(), total, "a read is torn\n{rows}\n{}", daemon.log());
+    assert_eq!(balances.sum::<i64>(), total, "torn read\n{rows}\n{}", daemon.log());
     Some(rows.lines().map(str::to_owned).collect())
 }
 
@@ -193,15 +193,17 @@ async fn the_example_is_replicated_and_another_one_at_its_address_is_noticed() {
     daemon.start();
     let first = daemon.until("rows", || balanced_rows(&daemon, 100_000)).await;
     daemon
-        .until("money moves", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first))
+        .until("transfers arrive", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first))
         .await;
     drop(example);
     let _another = Service::start("examples/cdc_service.py", &port);
-    daemon.until("it stops", || cause(&daemon.status()?, "stopped", "has another history")).await;
+    daemon
+        .until("the stream stops", || cause(&daemon.status()?, "stopped", "has another history"))
+        .await;
     let last = balanced_rows(&daemon, 100_000).unwrap();
     assert!(daemon.admin_command(&["recopy", "--server", "even"]).status.success());
     daemon
-        .until("it goes on", || {
+        .until("the stream resumes", || {
             Some(balanced_rows(&daemon, 100_000).unwrap()).filter(|rows| *rows != last)
         })
         .await;
@@ -275,7 +277,7 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
     };
     for _ in 0..5 {
         let before = checkpoint();
-        world.daemon.until("b goes on", || (checkpoint() != before).then_some(())).await;
+        world.daemon.until("b resumes", || (checkpoint() != before).then_some(())).await;
     }
     world.untorn("recopy --server a");
     // Equal rows alone prove nothing: they may be those from before the copy.
@@ -289,7 +291,7 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
     world.until_cause("stopped", "it is committed already").await;
     assert!(
         !world.daemon.admin_command(&["skip", &half]).status.success(),
-        "half of it would be shown"
+        "skipping would make half of the transaction visible"
     );
     world.store("repair");
     world.untorn("recopy --server a");
@@ -309,7 +311,7 @@ async fn a_garbage_collected_log_is_rejoined_despite_kills_and_splits() {
     let copies = |status: &Value| {
         status["streams"].as_array().unwrap().iter().any(|s| s["copy"]["rows"].as_u64() > Some(0))
     };
-    world.daemon.until_status("rows come", copies).await;
+    world.daemon.until_status("rows arrive", copies).await;
     world.store("split b b1,b2");
     world.daemon.kill();
     world.daemon.start();
@@ -330,7 +332,7 @@ async fn a_table_is_recopied_while_its_streams_run() {
     };
     world
         .daemon
-        .until("it is copied", || {
+        .until("the table is copied", || {
             world.rows().map(|_| world.daemon.status().filter(is_done)).unwrap()
         })
         .await;
@@ -378,7 +380,7 @@ async fn streams_resume_after_the_service_corrects_its_records() {
     }
     let refused = output_text(&world.daemon.admin_command(&["recopy", "--server", "a"]));
     assert!(refused.contains("serves no copies"), "{refused}");
-    world.until_equal("nothing has left").await;
+    world.until_equal("after the rejected recopy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -386,7 +388,7 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
     let mut world = World::running("", "a").await;
     assert!(
         !world.daemon.admin_command(&["skip", "t1"]).status.success(),
-        "nothing is wrong with it"
+        "a healthy transaction must not be skipped"
     );
     for how in ["count", "clock", "future", "key", "no-applying"] {
         world.store("pause");
@@ -420,7 +422,7 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
     world.store("spoil unknown-row");
     world
         .daemon
-        .until("it stops", || {
+        .until("the stream stops", || {
             cause(&world.daemon.status()?, "stopped", "unchanged columns of row (999)")
         })
         .await;
@@ -439,7 +441,7 @@ async fn a_tablet_that_the_copy_missed_stops_its_stream() {
     world.store("reveal");
     world
         .daemon
-        .until("it says so", || {
+        .until("the status reports it", || {
             cause(&world.daemon.status()?, "stopped", "the replica lacks its rows")
         })
         .await;

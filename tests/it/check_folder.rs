@@ -50,7 +50,7 @@ fn a_directory_or_port_that_run_could_not_use_is_an_error() {
     let (code, output) = check(binary(), here, &here.join("new/data"), free_port());
     assert_eq!(code, 0, "{output}");
     assert!(output.contains("source: ") && output.contains("nothing is replicated"), "{output}");
-    assert!(!here.join("new").exists(), "it only looks");
+    assert!(!here.join("new").exists(), "the check must not change anything");
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     std::fs::write(here.join("file"), "").unwrap();
@@ -62,7 +62,7 @@ fn a_directory_or_port_that_run_could_not_use_is_an_error() {
     };
     assert!(
         line("data_dir: ", "is a file") && line("admin.listen: ", "in use"),
-        "both at once: {output}"
+        "both errors should be reported: {output}"
     );
 
     // Root can write anywhere, so the check runs as another user.
@@ -84,7 +84,7 @@ fn a_directory_or_port_that_run_could_not_use_is_an_error() {
 async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_is_not() {
     let mut daemon = Daemon::new("");
     daemon.start();
-    daemon.until("it runs", || daemon.log().contains("untorn runs").then_some(())).await;
+    daemon.until("the daemon runs", || daemon.log().contains("untorn runs").then_some(())).await;
     let (code, output) = code_and_text(&daemon.config_command(&["check"]));
     assert!(code == 0 && output.contains("untorn runs with this data folder"), "{output}");
     let (code, output) = code_and_text(&daemon.with_same_data_dir("").config_command(&["check"]));
@@ -103,9 +103,13 @@ async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_i
         code == 64 && output.contains("replica: ") && output.contains("3 replica tablets"),
         "{output}"
     );
-    assert_eq!(files(&daemon.data()), before, "it only looks");
+    assert_eq!(files(&daemon.data()), before, "the check must not change anything");
     daemon.start();
-    assert_eq!(daemon.until_exit().await.code(), Some(64), "run says the same");
+    assert_eq!(
+        daemon.until_exit().await.code(),
+        Some(64),
+        "`untorn run` should report the same error"
+    );
 
     // Corrupt the file that records the transaction log's head.
     std::fs::write(daemon.data().join("log/witness"), [7; 1024]).unwrap();
@@ -140,7 +144,7 @@ async fn a_slot_of_another_data_directory_is_left_alone() {
     let stopped = |status: &serde_json::Value| {
         status["streams"][0]["cause"].as_str().is_some_and(advises_keeping)
     };
-    second.until_status("it says whose the slot is", stopped).await;
+    second.until_status("the status names the slot's owner", stopped).await;
 
     let (code, output) = code_and_text(&first.config_command(&["check", "--connect"]));
     assert_eq!(code, 0, "its own slot: {output}");
@@ -173,8 +177,9 @@ async fn a_missing_grant_is_reported_and_retried_at_once() {
     let suggests_grant = |status: &serde_json::Value| {
         status["streams"][0]["copy"]["cause"].as_str().is_some_and(|cause| cause.contains(grant))
     };
-    let replication =
-        &daemon.until_status("it says what to run", suggests_grant).await["replication"];
+    let replication = &daemon
+        .until_status("the status includes the command to run", suggests_grant)
+        .await["replication"];
     assert_eq!(replication["headline"], "replication degraded: 1 of 1 stream cannot copy a table");
     assert_eq!(replication["troubles"][0]["sql"], grant);
     assert!(
@@ -188,12 +193,12 @@ async fn a_missing_grant_is_reported_and_retried_at_once() {
     let (code, output) = code_and_text(&daemon.admin_command(&["retry"]));
     assert!(code == 0 && output.contains("shard-a") && output.contains("public.late"), "{output}");
     daemon
-        .until("its rows", || {
+        .until("the table's rows", || {
             daemon.scan("public.late", "safe", "csv").ok().filter(|rows| rows == "7\n")
         })
         .await;
     let took = granted.elapsed();
-    assert!(took < Duration::from_secs(10), "without it, half a minute: {took:?}");
+    assert!(took < Duration::from_secs(10), "retry should avoid the 30-second wait: {took:?}");
 }
 
 /// A new source table with a PostgreSQL replica, where every setup step was omitted.
@@ -225,7 +230,7 @@ async fn what_a_new_table_lacks_is_reported_promptly_and_once_and_costs_no_slot(
     let is_blocked = |status: &serde_json::Value| {
         status["streams"][0]["state"] == "stopped" && status["streams"][1]["state"] == "waiting"
     };
-    let status = daemon.until_status("both streams are held up", is_blocked).await;
+    let status = daemon.until_status("both streams are blocked", is_blocked).await;
     let text = status["replication"]["troubles"][0]["text"].as_str().unwrap();
     assert!(text.starts_with("shard-a is stopped, shard-b is waiting: reports ("), "{status}");
 

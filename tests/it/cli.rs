@@ -77,7 +77,7 @@ fn the_binary_includes_its_sample_its_manual_and_completions() {
     assert_eq!(
         (code(&checked), text(&checked.stderr)),
         (0, ""),
-        "the file is found where it is usual"
+        "the file should be found in the default location"
     );
     let manual = untorn(&["man"]).stdout;
     let completions = ["bash", "zsh", "fish"].map(|shell| untorn(&["completions", shell]).stdout);

@@ -60,7 +60,7 @@ impl Pooler {
         let pooler = Self { process, port, _dir: dir };
         let deadline = Instant::now() + TIMEOUT;
         while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_err() {
-            assert!(Instant::now() < deadline, "the pooler does not start");
+            assert!(Instant::now() < deadline, "the pooler did not start");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         pooler
@@ -101,12 +101,12 @@ async fn a_pooler_that_shares_sessions_is_refused_with_an_explicit_error() {
         assert!(!checked.status.success() && stderr.contains("connection pooler"), "{stderr}");
         daemon.start();
         let named = |status: &serde_json::Value| status.to_string().contains("connection pooler");
-        daemon.until_status("the pooler is named", named).await;
+        daemon.until_status("the status names the pooler", named).await;
         let (other_client, connection) =
             tokio_postgres::connect(&pooler.url(), tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         let set = execute(&other_client, "SHOW session_replication_role").await;
-        assert_eq!(set, ["origin"], "what untorn sets reaches others");
+        assert_eq!(set, ["origin"], "untorn's settings leak into other sessions");
     }
     let pooler = Pooler::start(&replica, "session").await;
     let mut daemon = Daemon::new(&into(&pooler).replace("shard_a", "another"));
@@ -176,7 +176,7 @@ impl Certificates {
     fn openssl(&self, arguments: &str) {
         let mut command = Command::new("openssl");
         command.args(arguments.split(' ')).current_dir(self.0.path()).stderr(Stdio::null());
-        assert!(command.status().expect("openssl runs").success(), "openssl {arguments}");
+        assert!(command.status().expect("could not run openssl").success(), "openssl {arguments}");
     }
 }
 
@@ -220,7 +220,7 @@ async fn certificates_that_libpq_trusts_are_trusted() {
         }
         let wrong_ca =
             connect(&url("localhost", &format!("sslmode=verify-ca{}", root("other.crt")))).await;
-        assert!(wrong_ca.is_err(), "{chain:?} leads to no such authority");
+        assert!(wrong_ca.is_err(), "{chain:?} should not verify against the wrong CA");
         let name = connect(&url("127.0.0.1", &format!("sslmode=verify-full{}", root(trusted))))
             .await
             .unwrap_err();

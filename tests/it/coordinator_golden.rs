@@ -173,7 +173,7 @@ fn the_bytes_of_an_entry_stay() {
     }
     assert_eq!(
         bytes, expected,
-        "the format changed: logs that were written cannot be read any more"
+        "the format changed: existing transaction logs can no longer be read"
     );
     assert_eq!(Entry::decode(&expected).unwrap(), entry);
 }
@@ -182,7 +182,7 @@ fn the_bytes_of_an_entry_stay() {
 fn damaged_bytes_are_refused_and_never_panic() {
     let bytes = Entry { items: items(), ..Entry::default() }.encode().unwrap();
     for cut in 0..bytes.len() {
-        assert!(Entry::decode(&bytes[..cut]).is_err(), "cut at {cut}");
+        assert!(Entry::decode(&bytes[..cut]).is_err(), "truncated at {cut}");
     }
     for offset in 0..bytes.len() {
         let mut damaged = bytes.clone();

@@ -469,7 +469,7 @@ impl<'h> Run<'h> {
             self.checkpoints[s] = opening.checkpoint.term as usize;
             assert!(
                 self.checkpoints[s] >= self.acknowledged[s],
-                "what was acknowledged will not be sent again"
+                "an acknowledged record is beyond the checkpoint, and will not be resent"
             );
             if self.settings.commit_order != CommitOrder::CommonClock && opening.slot.is_none() {
                 let start = self.history.starts[s];
@@ -493,7 +493,7 @@ impl<'h> Run<'h> {
                 Output::Apply { tablet, decided } => {
                     assert!(
                         decided.position.0 as usize <= self.log.len(),
-                        "it left before it was durable"
+                        "a decision was sent before it was durable"
                     );
                     match decided.work {
                         Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
@@ -513,7 +513,7 @@ impl<'h> Run<'h> {
                             let before = tablets.entry(tablet).or_insert_with(|| branches.clone());
                             assert_eq!(
                                 *before, branches,
-                                "{transaction} is applied otherwise the second time"
+                                "{transaction} is applied differently the second time"
                             );
                         }
                     }
@@ -537,7 +537,7 @@ impl<'h> Run<'h> {
         if let (Some(before), Some(now)) = (self.safe, safe) {
             assert!(
                 now.time >= before.time && now.position >= before.position,
-                "safe time went back"
+                "safe time moved backward"
             );
         }
         if let Some(safe) = safe {
@@ -738,7 +738,7 @@ impl<'h> Run<'h> {
                     .for_each(|branch| assert!(parts.entry(*branch).or_default().insert(*tablet)));
             }
             let number = parts.keys().next().and_then(owner_of).unwrap();
-            assert_eq!(parts, transactions[number].branches, "{transaction} is not whole");
+            assert_eq!(parts, transactions[number].branches, "{transaction} is incomplete");
             assert!(
                 transactions[number].committed.is_some(),
                 "{transaction} was aborted at the source"
@@ -788,7 +788,7 @@ impl<'h> Run<'h> {
                 let below = *time <= safe.time;
                 assert!(
                     !below || *position <= safe.position,
-                    "{time:?} was not there when {safe:?} was shown"
+                    "{time:?} was not applied when {safe:?} became visible"
                 );
             }
         }
@@ -796,7 +796,7 @@ impl<'h> Run<'h> {
             self.check_order(&decided);
         }
         let state = self.machine.state();
-        assert_eq!(state.transactions.len(), 0, "something is left: {state:#?}");
+        assert_eq!(state.transactions.len(), 0, "state is left over: {state:#?}");
         assert!(state.undecided.is_empty());
         self.check_recovery();
     }
@@ -815,7 +815,7 @@ impl<'h> Run<'h> {
                     .any(|(s, (_, end))| two.get(s).is_some_and(|(begin, _)| end < begin));
                 assert!(
                     !precedes || before.1 < after.1,
-                    "use {first} precedes use {second}, and got a later time"
+                    "use {first} precedes use {second}, but got a later time"
                 );
             }
         }
@@ -823,7 +823,7 @@ impl<'h> Run<'h> {
         times.sort_unstable();
         assert!(
             times.windows(2).all(|pair| pair[0].1 < pair[1].1),
-            "times rise with the decisions"
+            "times should increase with the decisions"
         );
     }
 

@@ -189,7 +189,7 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     assert!(!differences(&report).contains_key("public.accounts"), "{report}");
     assert_eq!(
         report["tables"][4]["at"], first["tables"][0]["at"],
-        "a table that was equal is not compared again"
+        "a table that was equal should not be compared again"
     );
 
     stop.store(true, Ordering::Relaxed);

@@ -114,7 +114,7 @@ impl<'a> Panels<'a> {
             self.checked_in.get(*title).is_none_or(|situations| situations.len() < 2)
         });
         let unchanged: Vec<_> = unchanged.collect();
-        assert!(unchanged.is_empty(), "nothing here moves these panels: {unchanged:?}");
+        assert!(unchanged.is_empty(), "this test never changes these panels: {unchanged:?}");
     }
 }
 
@@ -188,7 +188,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     let started_at = SystemTime::now();
     let mut panels = Panels::new(&prometheus);
 
-    let when = "before there is a daemon";
+    let when = "before the daemon starts";
     panels.until_at_most(when, &[("Ownership of the log", 0.0)]).await;
     prometheus.until_fires("UntornAbsent").await;
     daemon.start();
@@ -199,10 +199,10 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         .await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(3.0)).await;
     b.execute("ROLLBACK PREPARED 'orphan'").await;
-    panels.until_above("while it copies", &[("Initial copy", 10.0)]).await;
+    panels.until_above("during the copy", &[("Initial copy", 10.0)]).await;
     daemon.until_ready().await;
 
-    let when = "at rest";
+    let when = "when idle";
     panels
         .until_shows(when, "Ready", |samples| samples.iter().all(|sample| sample.value == 1.0))
         .await;
@@ -259,9 +259,9 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         .await;
     let epoch = highest(&prometheus.query("untorn_owner_epoch"));
     panels.until_shows(when, "Ownership of the log", |samples| highest(samples) == epoch).await;
-    assert_eq!(prometheus.firing(), BTreeSet::new(), "an alert fires at rest");
+    assert_eq!(prometheus.firing(), BTreeSet::new(), "an alert fires when idle");
 
-    let when = "when nobody renewed a certificate";
+    let when = "when a certificate was not renewed";
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2020);
     panels
         .until_shows(when, "Certificates expire in", |samples| {
@@ -303,7 +303,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     };
     tokio::join!(writes, checks);
 
-    let when = "while a transaction manager is away";
+    let when = "while a transaction manager is down";
     a.execute("BEGIN; INSERT INTO t VALUES (5000, 'held'); PREPARE TRANSACTION 'held'").await;
     daemon.until_waits_for("held", "commit", Some("shard-a")).await;
     panels.until_above(when, &[("Oldest prepared transaction at the source", 3.0)]).await;
@@ -367,7 +367,10 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     panels.until_above(when, &[("Memory budget in use", 0.01), ("In work", 1e5)]).await;
     tablet.signal("CONT");
     panels
-        .until_at_most("when it goes on", &[("Memory budget in use", 0.0), ("In work", 0.0)])
+        .until_at_most(
+            "when the tablet resumes",
+            &[("Memory budget in use", 0.0), ("In work", 0.0)],
+        )
         .await;
 
     let [mut a, b] = servers;
@@ -377,14 +380,14 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         |samples: &[Sample]| of_stream(samples, "shard-a").is_some_and(|times| times > 0.5);
     panels.until_shows("when a server was restarted", "Opened again", opened_again).await;
     b.execute("DROP PUBLICATION untorn; INSERT INTO t VALUES (9000, 'unpublished')").await;
-    let when = "when somebody must mend a stream";
+    let when = "when a stream needs an operator";
     panels.until_above(when, &[("Streams stopped", 0.5)]).await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(4.0)).await;
     prometheus.until_fires("UntornStreamStopped").await;
 
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !prometheus.firing().contains("UntornLogContended") {
-        assert!(Instant::now() < deadline, "UntornLogContended never fires");
+        assert!(Instant::now() < deadline, "UntornLogContended never fired");
         let owner = highest(&prometheus.query("untorn_owner_epoch"));
         daemon.kill();
         daemon.start();
@@ -443,7 +446,11 @@ async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let starve = async {
         while !prometheus.firing().contains("UntornMemoryBudgetExhausted") {
-            assert!(Instant::now() < deadline, "it never fires: {:?}", prometheus.query(free));
+            assert!(
+                Instant::now() < deadline,
+                "the alert never fired: {:?}",
+                prometheus.query(free)
+            );
             tablet.signal("STOP");
             tokio::time::sleep(Duration::from_secs(3)).await;
             tablet.signal("CONT");
@@ -452,7 +459,7 @@ async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     };
     tokio::join!(load, starve);
     while prometheus.firing().contains("UntornMemoryBudgetExhausted") {
-        assert!(Instant::now() < deadline + WAIT_TIMEOUT, "it does not end");
+        assert!(Instant::now() < deadline + WAIT_TIMEOUT, "the alert did not clear");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -486,7 +493,7 @@ fn dashboards_and_alerts_use_only_existing_metrics() {
             let metric = found.as_str().trim_end_matches("_bucket").to_owned();
             assert!(
                 known.contains(&metric),
-                "{} asks for {metric}, which no code counts",
+                "{} queries {metric}, which the code does not record",
                 path.display()
             );
         }

@@ -14,13 +14,14 @@ fn assert_up_to_date(file: &str, name: &str, generated: &str) {
     let end = start
         + text[start..]
             .find("<!-- end -->")
-            .unwrap_or_else(|| panic!("{file}: {name} does not end"));
+            .unwrap_or_else(|| panic!("{file}: {name} has no end marker"));
     if &text[start..end] == generated {
         return;
     }
     assert!(
         std::env::var_os("UNTORN_BLESS").is_some(),
-        "the table {name} in {file} is old: write it with UNTORN_BLESS=1 cargo test --test it docs"
+        "the table {name} in {file} is out of date: regenerate it with UNTORN_BLESS=1 cargo test \
+         --test it docs"
     );
     std::fs::write(&path, format!("{}{generated}{}", &text[..start], &text[end..])).unwrap();
 }

@@ -114,8 +114,8 @@ async fn copy_output(server: &Postgres, query: &str) -> Vec<String> {
     let copy = session
         .copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv)"))
         .await
-        .expect("a copy begins");
-    let fragments: Vec<_> = copy.try_collect().await.expect("a copy ends");
+        .expect("a copy should begin");
+    let fragments: Vec<_> = copy.try_collect().await.expect("a copy should end");
     sorted(&String::from_utf8(fragments.concat()).unwrap())
 }
 

@@ -13,7 +13,7 @@ fn transfers_appear_atomically() {
         .env("UNTORN", binary_path())
         .env("PORT", port.to_string())
         .output()
-        .expect("it starts");
+        .expect("could not start the example");
     let (stdout, stderr) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");

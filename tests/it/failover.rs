@@ -190,7 +190,7 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
                 .ok()
                 .filter(|told| told.contains("shard-a"))
         };
-        daemon.until("it waits for the first server", explanation).await;
+        daemon.until("the daemon waits for the first server", explanation).await;
     };
 
     // A discovery round reads a position far beyond what the stream and the standby have received.

@@ -262,13 +262,13 @@ async fn the_table_of_features_is_what_becomes_of_them() {
             if let Some(expected) = expected.strip_prefix('~') {
                 if expected == outcome {
                     failures.push(format!(
-                        "{kind:?}, {}: it {outcome} now: take the ~ away",
+                        "{kind:?}, {}: the outcome is now \"{outcome}\": remove the ~",
                         feature.title
                     ));
                 }
             } else if *expected != outcome {
                 failures.push(format!(
-                    "{kind:?}, {}: {expected} expected, but: {outcome}",
+                    "{kind:?}, {}: expected {expected}, found {outcome}",
                     feature.title
                 ));
             }
@@ -317,7 +317,7 @@ fn the_page_of_features_has_every_case() {
     }
     assert!(
         std::env::var_os("UNTORN_BLESS").is_some(),
-        "{PAGE} is old: write it with UNTORN_BLESS=1 cargo test --test it features"
+        "{PAGE} is out of date: regenerate it with UNTORN_BLESS=1 cargo test --test it features"
     );
     std::fs::write(&path, generated).unwrap();
 }

@@ -90,11 +90,11 @@ fn every_alert_fires_and_is_silent_as_its_cases_say() {
     for name in names {
         assert!(
             cases.contains(&format!("alertname: {name}, exp_alerts: []")),
-            "{name} has no case of silence"
+            "{name} has no test case in which it is silent"
         );
         assert!(
             cases.contains(&format!("alertname: {name}\n        exp_alerts:\n")),
-            "{name} has no case of firing"
+            "{name} has no test case in which it fires"
         );
         assert!(
             runbook.contains(&format!("\n## {name}\n")),

@@ -45,7 +45,7 @@ const CASES: [(&str, &str); 14] = [
     ),
     ("G-single, read skew", "a 1 > 10; b 1=12; b 2=18; b commit; a 2 > 20; a 2= > Conflict"),
     (
-        "G2-item, write skew, is there",
+        "G2-item, write skew, is allowed",
         "a all > 1=10 2=20; b all > 1=10 2=20; a 1=11; b 2=21; a commit; b commit; c all > 1=11 \
          2=21",
     ),
@@ -153,7 +153,7 @@ async fn counters_are_exact_after_100_000_transactions_that_collide() {
     for of_counter in increments.chunk_by(|one, other| one.0 == other.0) {
         assert!(
             of_counter.iter().map(|(_, before)| *before).eq(0..of_counter.len() as u64),
-            "each saw the one before"
+            "each transaction should see the previous one"
         );
         // A single client never conflicts with itself.
         for more in 0..20 {

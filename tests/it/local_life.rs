@@ -73,9 +73,13 @@ async fn run_transfers(
                         (error.reason == Reason::AlreadyCommitted).then_some(())
                     })
                 };
-                eventually("it has ended", finished).await;
+                eventually("the transaction has ended", finished).await;
                 matches!(
-                    eventually("its outcome", async || transaction.outcome().await.ok()).await,
+                    eventually("the transaction's outcome", async || transaction
+                        .outcome()
+                        .await
+                        .ok())
+                    .await,
                     TransactionOutcome::Committed(_)
                 )
             }
@@ -129,7 +133,7 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
     let mut tags: Vec<&str> =
         all.iter().flat_map(|row| row[2].as_ref().unwrap().split_whitespace()).collect();
     tags.sort_unstable();
-    assert_eq!(tags, expected, "each commit stands in two lists, and nothing else");
+    assert_eq!(tags, expected, "each commit should appear in two lists, and nothing else should");
     let is_clean = |metrics: &String| {
         metrics
             .lines()
@@ -139,7 +143,7 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
     daemon.until("no provisional record is left", || Some(daemon.metrics()).filter(is_clean)).await;
     tablets.kill();
     let status = daemon
-        .until_status("it misses the tablets", |status| {
+        .until_status("the tablets are reported as unreachable", |status| {
             status["replication"]["state"] == "degraded"
         })
         .await;
@@ -186,7 +190,7 @@ async fn they_are_read_with_replicated_tables_and_wait_for_no_source() {
     assert_eq!(
         daemon.scan("local.notes", &safe, "csv").unwrap(),
         "1\n",
-        "what was read at a time stays"
+        "a read at a past time should be repeatable"
     );
     server.start_server().await;
     server
@@ -196,7 +200,7 @@ async fn they_are_read_with_replicated_tables_and_wait_for_no_source() {
         )
         .await;
     daemon
-        .until_status("the schema is taken", |status| {
+        .until_status("the schema name is in use", |status| {
             status.to_string().contains("set local.schema")
         })
         .await;
@@ -257,7 +261,7 @@ async fn follow(mut first: Daemon, client: LocalClient, source: &str) {
     client.drop_table("t").await.unwrap();
     client.create_table("t", columns("id numeric*, note text")).await.unwrap();
     put(&client, "t", &rows([[1, 2], [3, 4]])).await;
-    assert_eq!(equal(2).await, ["1,2", "3,4"], "it has its first columns again");
+    assert_eq!(equal(2).await, ["1,2", "3,4"], "the table should have its original columns again");
 }
 
 #[tokio::test(flavor = "multi_thread")]

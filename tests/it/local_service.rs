@@ -80,7 +80,7 @@ async fn errors_are_explicit_and_the_transaction_continues() {
     assert_eq!(
         transaction.scan("t", &[], &[], 0).await.unwrap().len(),
         0,
-        "a call happens whole or not at all"
+        "a call should be atomic"
     );
     let (longest, large) = (
         "ä".repeat(LOCAL_KEY_BYTES_MAX / 2),
@@ -90,7 +90,7 @@ async fn errors_are_explicit_and_the_transaction_continues() {
     transaction.insert("t", std::slice::from_ref(&row)).await.unwrap();
     refused(put_row(["b", "1", &large]).await, Exhausted, "local.memory");
     let short_lived = client.begin().await.unwrap();
-    short_lived.delete("t", &["b"]).await.expect("a call that is refused claims nothing");
+    short_lived.delete("t", &["b"]).await.expect("a rejected call should lock nothing");
     short_lived.rollback().await.unwrap();
     let other = client.begin().await.unwrap();
     let conflict =
@@ -155,10 +155,10 @@ async fn every_transaction_has_one_end() {
     let vanished = client.begin().await.unwrap();
     vanished.put("t", &rows([[2]])).await.unwrap();
     let inserts = async || client.batch(&[Insert("t", &[Some("2")])]).await.unwrap().pop()?.ok();
-    eventually("its key is free", inserts).await;
+    eventually("the transaction's key is unlocked", inserts).await;
     refused(vanished.commit().await, Expired, "local.max_transaction_duration");
     assert_eq!(vanished.outcome().await, Ok(TransactionOutcome::Aborted));
-    eventually("it is too long ago", async || {
+    eventually("the outcome has expired", async || {
         committed.outcome().await.ok().filter(|outcome| *outcome == TransactionOutcome::TooLongAgo)
     })
     .await;

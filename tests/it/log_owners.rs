@@ -8,7 +8,6 @@ use std::process::{Child, Command, Stdio};
 use untorn_api::txn_log::{LogError, TransactionLog};
 use untorn_core::record::Epoch;
 use untorn_support::embedded_log::log;
-use untorn_txn_log::{EngineConfig, engine};
 
 /// Environment variables for the child process that appends: the engine's name and its directory.
 const ENGINE: &str = "UNTORN_LOG_OWNER_ENGINE";
@@ -73,7 +72,7 @@ async fn a_second_process_fences_the_first_in_sqlite() {
     let last = events.by_ref().take_while(|(what, _)| what != "fenced").last();
     assert!(
         last.is_none_or(|(_, entry)| entry <= opened.last.0),
-        "the first owner went on after the takeover"
+        "the first owner kept appending after the takeover"
     );
     assert!(first.wait().unwrap().success());
     let epochs: Vec<_> = log

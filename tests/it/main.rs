@@ -3,7 +3,7 @@
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "tests: a call that fails is a failed test"
+    reason = "in tests, a failed call fails the test"
 )]
 
 mod backup_cut;

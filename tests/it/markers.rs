@@ -180,7 +180,7 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
             .contains("lacks part 2 of 2; no part is given up")
             .then_some(())
     };
-    daemon.until("the server is missed", is_explained).await;
+    daemon.until("the server is reported as unreachable", is_explained).await;
     assert_eq!(sum(&daemon), Some(100));
     servers[1].start_server().await;
     until_reported(&daemon, "given-up", "lacks part 2 of 2, which is given up").await;

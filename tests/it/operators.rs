@@ -74,8 +74,9 @@ async fn under_load_a_daemon_ends_within_its_grace_and_loses_nothing() {
             })
             .await;
         daemon.signal("TERM");
-        let exit_status =
-            timeout(GRACE, daemon.until_exit()).await.expect("it would have been killed");
+        let exit_status = timeout(GRACE, daemon.until_exit())
+            .await
+            .expect("the daemon should exit within the grace period");
         assert!(exit_status.success(), "{}", daemon.log());
         daemon.start();
         daemon.until_ready().await;
@@ -103,12 +104,12 @@ async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
         )
     };
     assert_eq!(log_level(&[]), (0, "error\n".into()));
-    assert_eq!(daemon.log(), "", "an error is logged at most");
+    assert_eq!(daemon.log(), "", "only errors should be logged");
 
     let (code, text) = log_level(&["untorn=loud"]);
     assert!(code == 1 && text.contains("\"untorn=loud\" is not a log filter"), "{text}");
     assert_eq!(log_level(&["debug"]), (0, "debug\n".into()));
-    daemon.until("it logs more", || daemon.log().contains(" DEBUG ").then_some(())).await;
+    daemon.until("the daemon logs more", || daemon.log().contains(" DEBUG ").then_some(())).await;
     assert_eq!(log_level(&["error"]), (0, "error\n".into()));
     let verified = daemon.config_command(&["verify"]);
     assert!(verified.status.success(), "{verified:?}");
@@ -134,7 +135,11 @@ async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
     };
     assert_eq!(audited("log-level", "untorn=loud", "failed"), 1, "{log}");
     assert_eq!(audited("log-level", "debug", "done"), 1, "{log}");
-    assert_eq!(audited("log-level", "error", "done"), 1, "no filter hides who set it: {log}");
+    assert_eq!(
+        audited("log-level", "error", "done"),
+        1,
+        "no filter may hide who changed the level: {log}"
+    );
     assert_eq!(audited("verify", "public.t", "done"), 2, "{log}");
     assert_eq!(audited("retry", "", "done"), 1, "{log}");
     assert_eq!(audited("skip", "none-such", "failed"), 1, "{log}");
@@ -187,7 +192,7 @@ async fn what_a_newer_untorn_wrote_is_refused_explicitly_and_left_alone() {
             "format version 2 is newer than 1, the newest this untorn reads; run the newer one";
         let last = log.lines().last().unwrap_or_default();
         assert!(last.contains(expected) && last.contains("log.sqlite"), "{log}");
-        assert!(std::fs::read(&file).unwrap() == before, "{table}: it was written to");
+        assert!(std::fs::read(&file).unwrap() == before, "{table}: the file was modified");
         rewrite(table, "01");
     }
     daemon.start();

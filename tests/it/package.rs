@@ -50,7 +50,7 @@ fn it_contains_a_program_that_runs_and_an_unprivileged_service() {
     let text = std::fs::read_to_string(&service).unwrap();
     assert!(
         text.contains("\nConditionPathExists=/etc/untorn/untorn.toml\n"),
-        "it would start without a configuration"
+        "the service would start without a configuration"
     );
     if Command::new("systemd-analyze").arg("--version").output().is_ok() {
         // The threshold is given as ten times the exposure score.

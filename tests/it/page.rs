@@ -178,9 +178,11 @@ async fn browse(arguments: &[&str], url: &str) -> Output {
     command.arg(format!("--user-data-dir={}", profile.path().display())).arg(url);
     command.stdin(Stdio::null());
     let run = tokio::task::spawn_blocking(move || command.output());
-    let output =
-        tokio::time::timeout(BROWSER_TIMEOUT, run).await.expect("the browser ends").unwrap();
-    output.expect("chromium starts; install it with: apt-get install chromium")
+    let output = tokio::time::timeout(BROWSER_TIMEOUT, run)
+        .await
+        .expect("could not wait for the browser")
+        .unwrap();
+    output.expect("could not start chromium; install it with: apt-get install chromium")
 }
 
 fn is_picture(file: &Path) -> bool {
@@ -223,7 +225,7 @@ async fn the_page_shows_what_the_daemon_reports() {
     assert!(!page.contains(">Nothing waits"), "{page}");
     // A rate is computed from two polls.
     assert!(!page.contains("<b id=\"rate\">–</b>"), "{page}");
-    assert!(!page.contains("<img"), "what a source names is no markup");
+    assert!(!page.contains("<img"), "names from a source must be escaped");
 
     let dir = tempfile::tempdir().unwrap();
     for (theme, scheme) in [("light", 1), ("dark", 0)] {

@@ -51,7 +51,7 @@ impl BlockedCopies {
         daemon.until_status("a table is copied again", copying).await;
         daemon.kill();
         daemon.start();
-        daemon.until_status("the copy is still due after the kill", copying).await;
+        daemon.until_status("the copy is still pending after the kill", copying).await;
         self.release().await;
         sleep(Duration::from_millis(rand::random_range(0..500))).await;
         daemon.kill();
@@ -138,11 +138,11 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
         daemon.start();
     }
     daemon
-        .until("the third server is seen", || {
+        .until("the third server is visible", || {
             let (count, sum) = accounts(&daemon, "safe")?;
             assert!([2 * ACCOUNTS, 3 * ACCOUNTS].contains(&count), "{count} accounts");
             if count == 3 * ACCOUNTS {
-                assert_eq!(sum, 3 * ACCOUNTS * BALANCE, "a torn scan when the third server joins");
+                assert_eq!(sum, 3 * ACCOUNTS * BALANCE, "torn scan when the third server joins");
             }
             (count == 3 * ACCOUNTS).then_some(())
         })
@@ -159,7 +159,9 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     daemon.start();
     let of_b = |status: &Value| status["streams"].as_array().unwrap()[1].clone();
     let stopped = daemon
-        .until_status("the stream stops by name", |status| of_b(status)["state"] == "stopped")
+        .until_status("the stream stops with an explicit error", |status| {
+            of_b(status)["state"] == "stopped"
+        })
         .await;
     assert!(
         of_b(&stopped)["cause"].as_str().unwrap().contains("untorn recopy --server shard-b"),
@@ -178,14 +180,14 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
         audit_and_record(status);
         status["safe_time"].as_str().is_some_and(|time| time.parse::<u64>().unwrap() > before)
     };
-    daemon.until_status("safe time passes without the server", has_advanced).await;
+    daemon.until_status("safe time advances without the server", has_advanced).await;
     blocked.release().await;
     let all_run = |status: &Value| {
         audit_and_record(status);
         let all = status["streams"].as_array().unwrap();
         all.iter().all(|stream| stream["state"] == "running" && stream["cause"].is_null())
     };
-    daemon.until_status("the stream takes part again", all_run).await;
+    daemon.until_status("the stream is active again", all_run).await;
     // Neither does a scan at a past time: if that server's rows are missing, the scan is refused
     // with an explicit error.
     let safe_times = safe_times.into_inner().unwrap();
@@ -224,8 +226,9 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     for table in ["public.accounts", "public.stuffing"] {
         until_equal(&daemon, old, table).await;
     }
-    let status =
-        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status = daemon
+        .until_status("no transaction is waiting", |s| s["transactions"]["waiting_to_commit"] == 0)
+        .await;
     assert_eq!(status["streams"].as_array().unwrap().len(), 2);
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
@@ -269,7 +272,7 @@ async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     assert!(daemon.admin_command(&["recopy", "--table", "public.prices"]).status.success());
     let cause = |status: &Value| status["streams"][0]["copy"]["cause"].as_str().map(str::to_owned);
     let refused = |status: &Value| cause(status).is_some_and(|cause| cause.contains("BYPASSRLS"));
-    daemon.until_status("the copy says what is the matter", refused).await;
+    daemon.until_status("the copy reports the problem", refused).await;
     until_equal(&daemon, &servers, "public.prices").await;
     servers[0].execute("ALTER ROLE reader BYPASSRLS").await;
     daemon.until_ready().await;
@@ -322,10 +325,10 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     };
     daemon.until_status("the table is copied", copied).await;
     let rows = || daemon.scan("public.bag", "safe", "csv").map_or(0, |rows| rows.lines().count());
-    daemon.until("the table is shown", || (rows() >= 3000).then_some(())).await;
+    daemon.until("the table is visible", || (rows() >= 3000).then_some(())).await;
     assert!(daemon.admin_command(&["recopy", "--table", "public.bag"]).status.success());
     sleep(Duration::from_secs(2)).await;
-    daemon.until("the table is shown again", || (rows() >= 3000).then_some(())).await;
+    daemon.until("the table is visible again", || (rows() >= 3000).then_some(())).await;
     stop.store(true, Ordering::Relaxed);
     load.await.unwrap();
     long.abort();
@@ -449,5 +452,11 @@ async fn what_went_by_unsent_is_copied() {
     .await;
     let unpublished = "ALTER PUBLICATION untorn DROP TABLE t; INSERT INTO t VALUES (2, 2);
                        ALTER PUBLICATION untorn ADD TABLE t";
-    becomes("a row from between two looks", unpublished, "public.t", &["1,1.23", "2,2.00"]).await;
+    becomes(
+        "a row written between two publication checks",
+        unpublished,
+        "public.t",
+        &["1,1.23", "2,2.00"],
+    )
+    .await;
 }

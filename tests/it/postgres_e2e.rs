@@ -3,15 +3,12 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_support::bank::{Tellers, audit, bank};
 use untorn_support::daemon::{Daemon, postgres_replica, source_of};
 use untorn_support::pace::throttle;
-use untorn_support::postgres::{Postgres, execute};
+use untorn_support::postgres::Postgres;
 use untorn_support::tables::until_equal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -26,7 +23,7 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
         daemon.start();
         daemon
             .until_status(&format!("rows are copied before kill {kill}"), |status| {
-                assert_eq!(status["ready"], false, "the copy is over before it could be killed");
+                assert_eq!(status["ready"], false, "the copy finished before it could be killed");
                 let streams = status["streams"].as_array().unwrap();
                 streams.iter().any(|stream| {
                     stream["state"] == "copying" && stream["copy"]["rows"].as_u64() > Some(0)
@@ -67,8 +64,9 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
     }
     eprintln!("{moved} transfers, {scans} scans after the copy");
     assert!(moved > 0 && scans > 0);
-    let status =
-        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status = daemon
+        .until_status("no transaction is waiting", |s| s["transactions"]["waiting_to_commit"] == 0)
+        .await;
     assert_eq!(status["transactions"]["pending"], 0);
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

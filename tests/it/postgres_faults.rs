@@ -41,7 +41,7 @@ async fn a_wrong_password_is_reported_and_fixed() {
         Daemon::new(&format!("[source]\nkind = \"postgres\"\n{}", source_tablet("shard-a", &url)));
     daemon.start();
     until_cause(&daemon, "waiting", &["password authentication failed", "password_file"]).await;
-    assert!(!daemon.log().contains("wrong"), "a password is never said");
+    assert!(!daemon.log().contains("wrong"), "a password must never be logged");
     server.execute("ALTER ROLE replicator PASSWORD 'wrong'; INSERT INTO t VALUES (1, 'a')").await;
     daemon.until_ready().await;
     until_equal(&daemon, &[server], "public.t").await;
@@ -126,7 +126,7 @@ async fn check_rolled_back_chunks_are_discarded(daemon: &Daemon, server: &Postgr
     .await;
     // The walsender sends a chunk whenever other activity makes it continue decoding.
     let staged = daemon
-        .until("provisional records of it", || provisional().filter(|held| *held > 0.0))
+        .until("the transaction's provisional records", || provisional().filter(|held| *held > 0.0))
         .await;
     execute(
         &session,
@@ -134,17 +134,27 @@ async fn check_rolled_back_chunks_are_discarded(daemon: &Daemon, server: &Postgr
          20000) n",
     )
     .await;
-    daemon.until("more of them", || provisional().filter(|held| *held > staged + 10_000.0)).await;
+    daemon
+        .until("more provisional records", || {
+            provisional().filter(|held| *held > staged + 10_000.0)
+        })
+        .await;
     execute(&session, "ROLLBACK TO s").await;
     daemon
-        .until("those before the savepoint only", || provisional().filter(|held| *held <= 20_000.0))
+        .until("only the records before the savepoint", || {
+            provisional().filter(|held| *held <= 20_000.0)
+        })
         .await;
     execute(&session, "ROLLBACK").await;
-    daemon.until("no provisional record of it", || provisional().filter(|held| *held == 0.0)).await;
+    daemon
+        .until("none of the transaction's provisional records", || {
+            provisional().filter(|held| *held == 0.0)
+        })
+        .await;
     assert_eq!(
         sum("untorn_stream_reconnects_total").unwrap_or_default(),
         reconnects,
-        "over one connection"
+        "the stream should not have reconnected"
     );
 }
 
@@ -280,7 +290,9 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
         .await;
     servers[0].execute("COMMIT PREPARED 'alone'").await;
     daemon
-        .until("it misses the server", || daemon.log().contains("does not answer").then_some(()))
+        .until("the server is reported as unreachable", || {
+            daemon.log().contains("does not answer").then_some(())
+        })
         .await;
     // The stopped server is queried ten times a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -290,7 +302,7 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     let all = warnings.len();
     warnings.sort_unstable();
     warnings.dedup();
-    assert_eq!(warnings.len(), all, "something is said again and again\n{log}");
+    assert_eq!(warnings.len(), all, "a warning is logged repeatedly\n{log}");
     servers[1].start_server().await;
     servers[0].kill();
     servers[0].start_server().await;
@@ -311,7 +323,7 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     daemon.start();
     daemon.until_ready().await;
     daemon
-        .until("the transaction is shown whole", || {
+        .until("the complete transaction is visible", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
             let visible = rows.lines().filter(|row| row.ends_with("open")).count();
             assert_ne!(visible, 1, "torn: {rows}");
@@ -358,7 +370,7 @@ async fn two_databases_of_one_server_are_two_tablets() {
     execute(&b, "COMMIT PREPARED 'pay:b'").await;
     let torn = |rows: &str| rows.matches("pay").count() == 1;
     daemon
-        .until("the transaction is shown", || {
+        .until("the transaction is visible", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
             assert!(!torn(&rows), "{rows}");
             rows.contains("pay").then_some(())

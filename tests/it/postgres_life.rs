@@ -108,7 +108,8 @@ impl Installation {
 
     async fn until_stopped(&self, stream: usize, expected: &str) {
         let stopped = |status: &Value| status["streams"][stream]["state"] == "stopped";
-        let status = self.daemon.until_status("a stream stops by name", stopped).await;
+        let status =
+            self.daemon.until_status("a stream stops with an explicit error", stopped).await;
         let cause = status["streams"][stream]["cause"].as_str().unwrap();
         assert!(cause.contains(expected) && cause.contains("untorn recopy --server"), "{cause}");
     }
@@ -117,7 +118,9 @@ impl Installation {
     async fn check(&self, phase: &str) {
         self.until_all_run().await;
         self.daemon
-            .until("whole scans", || (audit(&self.daemon, self.source_count) > 0).then_some(()))
+            .until("consistent scans", || {
+                (audit(&self.daemon, self.source_count) > 0).then_some(())
+            })
             .await;
         let equal = || {
             let (code, report) = self.verify();

@@ -66,7 +66,7 @@ async fn running(servers: &[Postgres], sections: &str) -> Daemon {
 async fn until_rows(daemon: &Daemon, count: usize) {
     let is_visible =
         || daemon.scan("public.t", "safe", "csv").is_ok_and(|rows| rows.lines().count() == count);
-    daemon.until(&format!("{count} rows are shown"), || is_visible().then_some(())).await;
+    daemon.until(&format!("{count} rows are visible"), || is_visible().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,13 +94,17 @@ async fn explain_names_the_server_that_blocks_a_transaction() {
     let status =
         daemon.until_status("held by shard-b", |status| status["held_by"] == "shard-b").await;
     assert_eq!(status["transactions"]["waiting_to_commit"], 2);
-    assert_eq!(daemon.scan("public.t", "latest", "csv").unwrap(), "", "neither is shown");
+    assert_eq!(
+        daemon.scan("public.t", "latest", "csv").unwrap(),
+        "",
+        "neither transaction should be visible"
+    );
 
     b.signal_walsender("shard_b", "CONT").await;
     daemon.until_finished("open").await;
     daemon.until_finished(&later).await;
     daemon
-        .until("all are shown", || {
+        .until("all transactions are visible", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
             (rows.lines().count() == 3).then_some(())
         })
@@ -113,7 +117,7 @@ async fn explain_names_the_server_that_blocks_a_transaction() {
     assert_eq!(
         daemon.scan("public.t", &start, "csv").unwrap(),
         "",
-        "at the start nothing was there"
+        "the table should be empty at the start time"
     );
 }
 
@@ -136,7 +140,7 @@ async fn a_start_waits_for_the_copy_and_for_what_was_prepared_meanwhile() {
     daemon.until_waits_for(&early, "copy", Some("shard-b")).await;
     assert!(daemon.scan("public.t", "safe", "csv").unwrap_err().contains("not ready"));
     let status = daemon
-        .until_status("shard-b says what blocks its slot", |status| {
+        .until_status("shard-b reports what blocks its slot", |status| {
             status["streams"][1]["cause"].as_str().is_some_and(|cause| cause.contains("orphan"))
         })
         .await;
@@ -231,7 +235,7 @@ async fn a_publication_that_is_dropped_takes_no_rows_from_readers() {
             .as_str()
             .is_some_and(|cause| cause.contains("untorn recopy --server shard-b"))
     };
-    daemon.until_status("shard-b says the way on", stopped).await;
+    daemon.until_status("shard-b reports the remedy", stopped).await;
     assert!(rows().contains("70,kept"), "{}", rows());
     b.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let output = daemon.admin_command(&["recopy", "--tablet", "shard-b"]);
@@ -294,7 +298,7 @@ async fn a_stream_whose_process_died_is_named() {
     leader.start();
     let early = write("shard-a", a, 1).await;
     leader
-        .until_status("nobody pulls shard-b", |status| {
+        .until_status("shard-b has no puller", |status| {
             status["streams"][1]["cause"] == "nobody pulls it yet"
         })
         .await;
@@ -356,7 +360,11 @@ async fn a_log_whose_disk_hangs_is_named() {
     let written = write("shard-a", &servers[0], 2).await;
     daemon.until_waits_for(&written, "log", None).await;
     let visible = daemon.scan("public.t", "latest", "csv").unwrap();
-    assert_eq!(visible.lines().count(), 1, "it is not committed before it is durable: {visible}");
+    assert_eq!(
+        visible.lines().count(),
+        1,
+        "a transaction must not be visible before it is durable: {visible}"
+    );
     drop(frozen);
     daemon.until_finished(&written).await;
 }

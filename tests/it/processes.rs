@@ -35,7 +35,7 @@ async fn scan(url: &str, at: ScanAt) -> Result<Balances, ClientError> {
             };
             assert!(
                 seen.insert(number(0) as usize, (number(1), row.time)).is_none(),
-                "a row is there twice"
+                "a row appears twice"
             );
         }
     }
@@ -46,11 +46,15 @@ async fn scan(url: &str, at: ScanAt) -> Result<Balances, ClientError> {
 /// than before.
 fn check_safe(seen: &Balances, before: &mut HybridTime, history: &History) {
     let newest = seen.values().map(|(_, time)| *time).max().unwrap_or(HybridTime::MIN);
-    assert!(newest >= *before, "safe goes back from {before} to {newest}");
+    assert!(newest >= *before, "safe time moved backward from {before} to {newest}");
     *before = newest;
     let balances: BTreeMap<_, _> =
         seen.iter().map(|(account, (balance, _))| (*account, *balance)).collect();
-    assert_eq!(balances, history.at(newest), "safe shows what the source never was");
+    assert_eq!(
+        balances,
+        history.at(newest),
+        "a safe read returned a state that the source never had"
+    );
     assert!(seen.is_empty() || (seen.len() == ACCOUNTS && balances.values().sum::<i64>() == TOTAL));
 }
 
@@ -66,7 +70,7 @@ fn check_latest(seen: &Balances, before: &mut Balances, history: &History) {
             let visible_time = seen.get(&other).map_or(HybridTime::MIN, |(_, time)| *time);
             assert!(
                 visible_time >= *time,
-                "torn: account {account} shows {time}, account {other} {visible_time}"
+                "torn: account {account} is at {time}, account {other} at {visible_time}"
             );
         }
     }
@@ -74,7 +78,7 @@ fn check_latest(seen: &Balances, before: &mut Balances, history: &History) {
         let visible_time = seen.get(account).map_or(HybridTime::MIN, |(_, time)| *time);
         assert!(
             visible_time >= *time,
-            "latest goes back: account {account} showed {time}, now {visible_time}"
+            "latest moved backward: account {account} was at {time}, now at {visible_time}"
         );
     }
     before.clone_from(seen);
@@ -106,14 +110,14 @@ async fn assert_equal(world: &Deployment) {
     let versions = world.upstream.history.versions();
     assert!(
         world.upstream.stored().await == versions,
-        "the source's tablets do not hold what was committed"
+        "the source tablets do not contain what was committed"
     );
     let replicated = world.replicated().await;
     let lost: Vec<_> =
         versions.iter().filter(|(at, balance)| replicated.get(at) != Some(balance)).collect();
     let spurious: Vec<_> =
         replicated.iter().filter(|(at, balance)| versions.get(at) != Some(balance)).collect();
-    assert!(lost.is_empty() && spurious.is_empty(), "lost: {lost:?}\nmade up: {spurious:?}");
+    assert!(lost.is_empty() && spurious.is_empty(), "lost: {lost:?}\nspurious: {spurious:?}");
     assert_all_visible(world, &world.at.admin_url()).await;
 }
 
@@ -143,7 +147,7 @@ async fn until_waits_for(url: &str, number: u64, cause: Cause) -> Option<String>
         {
             return waits_for.tablet.clone();
         }
-        assert!(Instant::now() < deadline, "it never waits for {cause:?}: {found:?}");
+        assert!(Instant::now() < deadline, "no transaction ever waited for {cause:?}: {found:?}");
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -163,7 +167,7 @@ async fn every_process_may_be_killed_and_nothing_is_torn_lost_or_repeated() {
     let check = |world: &Deployment| {
         assert!(
             auditors.iter().all(|(task, _)| !task.is_finished()),
-            "an auditor found something\n{}",
+            "an auditor found a violation\n{}",
             world.log_tails()
         );
     };
@@ -230,11 +234,11 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
             .map(|stream| stream.state == StreamCondition::Waiting)
             .eq([false, false, true, true])
     };
-    world.status(&url, "a dead puller is told of", is_waiting).await;
+    world.status(&url, "a dead puller is reported", is_waiting).await;
     world.upstream.pause(false);
     let is_blocked =
         |status: &Status| matches!(status.held_by.as_deref(), Some("shard-2" | "shard-3"));
-    world.status(&url, "the streams that nobody pulls hold safe time", is_blocked).await;
+    world.status(&url, "the streams without a puller hold back safe time", is_blocked).await;
     let committed = world.upstream.history.committed();
     let half_pulled = |one: &&Transaction| {
         let pulled = |account: &usize| home(*account) < 2;
@@ -243,7 +247,7 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
     let waits = committed[last..]
         .iter()
         .find(half_pulled)
-        .expect("some transaction is written on both sides");
+        .expect("some transaction should write to both sides");
     let tablet = until_waits_for(&url, waits.number, Cause::NotPolled).await;
     assert!(matches!(tablet.as_deref(), Some("shard-2" | "shard-3")), "{tablet:?}");
     world.processes[2].start();
@@ -289,7 +293,7 @@ async fn a_leader_that_slept_through_a_takeover_changes_nothing_and_ends() {
 
     world.upstream.pause(true);
     world.caught_up(&url).await;
-    assert!(!auditor.is_finished(), "the auditor found something\n{}", world.log_tails());
+    assert!(!auditor.is_finished(), "the auditor found a violation\n{}", world.log_tails());
     assert_equal(&world).await;
 }
 
@@ -308,11 +312,13 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
         };
         status.streams.iter().any(waits)
     };
-    world.status(&url, "the hung replica tablet is named", named).await;
+    world.status(&url, "the hung replica tablet is reported", named).await;
     world.processes[8].signal("CONT");
     let end = world.upstream.history.end();
     world
-        .status(&url, "it goes on", |status| status.safe_time.is_some_and(|safe| safe >= end))
+        .status(&url, "replication resumes", |status| {
+            status.safe_time.is_some_and(|safe| safe >= end)
+        })
         .await;
 
     // A source tablet hangs: it holds back safe time, and the other streams advance.
@@ -324,12 +330,12 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
             .is_some_and(|cause| cause.to_string().contains("shard-2"));
         cause && status.held_by.as_deref() == Some("shard-2")
     };
-    let before = world.status(&url, "the hung source tablet is named", named).await;
+    let before = world.status(&url, "the hung source tablet is reported", named).await;
     let index = |status: &Status, stream: usize| status.streams[stream].durable.gauge();
     let others = |status: &Status| {
         [0, 1, 3].iter().all(|other| index(status, *other) > index(&before, *other))
     };
-    world.status(&url, "the other streams go on", others).await;
+    world.status(&url, "the other streams continue", others).await;
     let committed = world.upstream.history.committed();
     let half_arrived = |one: &&Transaction| {
         let hung = |account: &usize| home(*account) == 2;
@@ -339,7 +345,7 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     let waits = committed
         .iter()
         .rfind(half_arrived)
-        .expect("some transaction is written on the hung tablet too");
+        .expect("some transaction should also write to the hung tablet");
     // On a busy machine the transaction first waits for other streams, whose records are merely in
     // flight.
     let waits_for_the_hung = async {
@@ -351,12 +357,12 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     };
     timeout(Duration::from_secs(60), waits_for_the_hung)
         .await
-        .expect("it waits for the hung tablet");
+        .expect("the transaction should wait for the hung tablet");
     world.processes[5].signal("CONT");
 
     world.upstream.pause(true);
     world.caught_up(&url).await;
     world.all_run(&url).await;
-    assert!(!auditor.is_finished(), "the auditor found something\n{}", world.log_tails());
+    assert!(!auditor.is_finished(), "the auditor found a violation\n{}", world.log_tails());
     assert_equal(&world).await;
 }

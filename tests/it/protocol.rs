@@ -39,10 +39,10 @@ fn the_generated_code_is_that_of_the_protocol_files() {
         }
         assert!(
             is_blessed,
-            "{} is old: write it with UNTORN_BLESS=1 cargo test --test it protocol",
+            "{} is out of date: regenerate it with UNTORN_BLESS=1 cargo test --test it protocol",
             path.display()
         );
         std::fs::write(&path, code).unwrap();
     }
-    assert_eq!(names(&committed), names(&generated), "a file of no protocol is left");
+    assert_eq!(names(&committed), names(&generated), "a generated file has no protocol file");
 }

@@ -141,7 +141,7 @@ async fn until(applier: &Applier, what: &str, condition: impl Fn(&Status) -> boo
     });
     match waited.await {
         Ok(status) => status,
-        Err(_) => panic!("never {what}:\n{}", status(applier).await),
+        Err(_) => panic!("timed out waiting for: {what}\n{}", status(applier).await),
     }
 }
 
@@ -169,7 +169,7 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
                 && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
         })
     };
-    until(&leader, "stopped by name", refused).await;
+    until(&leader, "a stream stops with an explicit error", refused).await;
     // Which transactions involve the tablet depends on whose records arrived first.
     let explain_all = |machine: &Coordinator| {
         machine
@@ -186,7 +186,7 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
     );
     mode_sender.send_replace(ApplyMode::Accept);
     assert_complete(&leader, &world.script).await;
-    until(&leader, "all run", |s| {
+    until(&leader, "all streams run", |s| {
         s.streams.iter().all(|stream| stream.state == StreamCondition::Running)
     })
     .await;
@@ -218,7 +218,7 @@ async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_st
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(TIMEOUT, advance_until_paused).await.expect("both streams pause for the tablet");
+    timeout(TIMEOUT, advance_until_paused).await.expect("both streams should pause for the tablet");
     // The bound holds no matter how much more the source commits.
     world.finish();
     sleep(Duration::from_secs(2)).await;
@@ -247,7 +247,8 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
                 && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
         })
     };
-    let first_status = until(&first, "named who has its streams", yields).await;
+    let first_status =
+        until(&first, "the status names the puller that has the streams", yields).await;
     assert_eq!((first_status.role, first_status.epoch), (DaemonRole::Standby, Epoch(1)));
     let pullers = async || {
         let pullers = |machine: &untorn_core::coordinator::Coordinator| {
@@ -257,14 +258,14 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     };
     let epochs = pullers().await;
     sleep(Duration::from_secs(6)).await;
-    assert_eq!(pullers().await, epochs, "nobody takes a stream whose puller lives");
+    assert_eq!(pullers().await, epochs, "a stream must not be taken from a live puller");
     assert!(
         (0..2).all(|stream| second.inspector().progress(&name(stream)).unwrap().state
             == StreamState::Running)
     );
     // The waiting puller takes over when the other one exits.
     drop(second);
-    until(&first, "running again", running).await;
+    until(&first, "the streams run again", running).await;
     world.finish();
     assert_complete(&leader, &world.script).await;
 }
@@ -287,20 +288,20 @@ async fn an_orphan_is_discarded_by_fact_though_its_puller_lives_elsewhere() {
             .await
             .unwrap()
     };
-    assert_eq!(known().await, 1, "nobody has said that it cannot commit");
+    assert_eq!(known().await, 1, "the source has not yet reported that it cannot commit");
     world.sources.iter().for_each(|source| source.nothing_runs.store(true, Ordering::SeqCst));
     let discarded = async {
         while known().await > 0 {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TIMEOUT, discarded).await.expect("the orphan is discarded");
+    timeout(TIMEOUT, discarded).await.expect("the orphan should be discarded");
     for tablet in engines {
         let emptied = async {
             while tablet.stats().await.unwrap().provisional_records > 0 {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TIMEOUT, emptied).await.expect("its writes are discarded");
+        timeout(TIMEOUT, emptied).await.expect("the orphan's writes should be discarded");
     }
 }

@@ -32,7 +32,7 @@ fn every_command_of_the_quick_start_does_what_it_says() {
         .env("UNTORN__METRICS__LISTEN", metrics)
         .env("UNTORN_ADMIN", format!("http://{admin}"))
         .output()
-        .expect("bash starts");
+        .expect("could not start bash");
     let (stdout, stderr) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
@@ -40,8 +40,9 @@ fn every_command_of_the_quick_start_does_what_it_says() {
     let expected = blocks("text");
     assert_eq!(expected.len(), 2);
     for block in expected {
-        let at =
-            rest.find(block).unwrap_or_else(|| panic!("{block} is not shown:\n{stdout}{stderr}"));
+        let at = rest
+            .find(block)
+            .unwrap_or_else(|| panic!("{block} is not in the output:\n{stdout}{stderr}"));
         rest = &rest[at + block.len()..];
     }
     assert!(rest.contains("equal: 1 table"), "{rest}");

@@ -56,7 +56,7 @@ async fn assert_opens(commit: &str, tables: &[&str]) {
         .arg(unpacked.path())
         .status()
         .unwrap();
-    assert!(tar.success(), "{} cannot be unpacked", archive.display());
+    assert!(tar.success(), "could not unpack {}", archive.display());
     let dir = unpacked.path().join(commit);
     // Nothing listens on this port.
     let shards = [0, 1].map(|shard| {
@@ -71,7 +71,7 @@ async fn assert_opens(commit: &str, tables: &[&str]) {
     );
     let mut daemon = Daemon::new(&sections);
     std::fs::rename(dir.join("data"), daemon.data()).unwrap();
-    for _ in ["as it was released", "as today's code leaves it"] {
+    for _ in ["as it was released", "as the current code leaves it"] {
         daemon.start();
         assert_has_every_row(&daemon, &dir, tables).await;
         still_waits(&daemon).await;

@@ -46,7 +46,7 @@ impl Watcher {
     /// Stops the task and returns the successive results that it saw.
     async fn stop(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("only what was to be seen")
+        self.task.await.expect("readers should see only the expected states")
     }
 }
 
@@ -217,7 +217,7 @@ async fn copies_become_visible_atomically_while_clients_read() {
     }
     daemon.until_ready().await;
     daemon
-        .until_status("the third server is seen", |status| {
+        .until_status("the third server is visible", |status| {
             let streams = status["streams"].as_array().unwrap();
             streams.len() == 3 && streams.iter().all(|stream| stream["state"] == "running")
         })

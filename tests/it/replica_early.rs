@@ -64,7 +64,7 @@ async fn a_large_transaction_is_written_before_it_ends_and_seen_after() {
         &daemon,
         &replica,
         "SELECT 1 FROM small WHERE id = 99 AND n = 99",
-        "the others wait for it",
+        "other transactions wait for the large one",
     )
     .await;
     assert_eq!(replica.execute("SELECT count(*) FROM big").await, ["0"]);
@@ -88,7 +88,7 @@ async fn what_was_rolled_back_of_it_is_not_there() {
     execute(&large, "ROLLBACK TO a; UPDATE big SET body = 'short' WHERE id < 100; COMMIT").await;
     until_equal(&daemon, &replica, &source, &["big"]).await;
     execute(&large, &format!("BEGIN; UPDATE small SET n = 5; {}", rows(40_001, 60_000))).await;
-    until(&daemon, &replica, EARLY, "the next one is not written early").await;
+    until(&daemon, &replica, EARLY, "the next transaction is not written early").await;
     execute(&large, "ROLLBACK; UPDATE small SET n = 6 WHERE id = 1").await;
     until_equal(&daemon, &replica, &source, &["big", "small"]).await;
     until(
@@ -96,7 +96,7 @@ async fn what_was_rolled_back_of_it_is_not_there() {
         &replica,
         "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = \
          'untorn early')",
-        "what was rolled back keeps its session",
+        "a rolled-back transaction keeps its session",
     )
     .await;
 }
@@ -126,7 +126,7 @@ async fn it_arrives_atomically_whichever_process_dies_in_the_middle() {
             &format!("BEGIN; UPDATE small SET n = n + 1; {}", rows(from, from + 20_000)),
         )
         .await;
-        until(&daemon, &replica, EARLY, "it is not written early").await;
+        until(&daemon, &replica, EARLY, "the transaction is not written early").await;
         match round {
             0 => daemon.kill(),
             1 => replica.restart().await,
@@ -173,7 +173,7 @@ async fn a_server_that_came_with_it_is_known_to_write_to_the_table() {
         .status()
         .is_some_and(|status| status.to_string().contains("several source servers write"))
     {
-        assert!(Instant::now() < deadline, "the TRUNCATE is not refused\n{}", daemon.log());
+        assert!(Instant::now() < deadline, "the TRUNCATE was not rejected\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(replica.execute("SELECT count(*) FROM big").await, ["20002"]);
@@ -208,7 +208,7 @@ async fn one_that_ended_before_the_first_cut_is_in_no_other_s_way() {
         &daemon,
         &replica,
         "SELECT 1 WHERE pg_relation_size('big') > 35000000",
-        "the next one is not written early",
+        "the next transaction is not written early",
     )
     .await;
     execute(&large, "COMMIT").await;

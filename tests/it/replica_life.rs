@@ -26,7 +26,7 @@ async fn until_confirmed(daemon: &Daemon, server: &Postgres) {
     while !server.execute(&unconfirmed).await.is_empty() {
         assert!(
             Instant::now() < deadline,
-            "the source keeps what is stored here\n{}",
+            "the source retains WAL that is already stored here\n{}",
             daemon.log()
         );
         sleep(Duration::from_millis(100)).await;
@@ -79,8 +79,8 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     let caught_up = daemon.resident();
     assert!(caught_up < MEMORY_MAX, "from {} to {} MiB", before / MIB, caught_up / MIB);
     eprintln!(
-        "{moved} transfers; memory {} MiB, {} while it was away, {} once it had caught up after \
-         {:?}; disk from {} to {} MiB",
+        "{moved} transfers; memory {} MiB, {} while the replica was down, {} once it had caught \
+         up after {:?}; disk from {} to {} MiB",
         before / MIB,
         while_down / MIB,
         caught_up / MIB,
@@ -110,7 +110,7 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     let another = "was not made by this untorn";
     until_stream(&second, "stopped", another).await;
     second
-        .until("the replica is another's", || {
+        .until("the replica belongs to another daemon", || {
             second.log().contains("belongs to another untorn").then_some(())
         })
         .await;
@@ -292,7 +292,7 @@ async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
     assert_eq!(
         replica.execute("SELECT price FROM prices").await,
         ["1.50"],
-        "found with the precision that it has here"
+        "the row should be matched at the replica's precision"
     );
     replica.execute("DELETE FROM lines WHERE line = 'b'").await;
     server

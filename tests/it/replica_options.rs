@@ -20,7 +20,7 @@ async fn until_created(daemon: &Daemon, replica: &Postgres, table: &str) {
         .await
         .is_empty()
     {
-        assert!(Instant::now() < deadline, "{table} is not made\n{}", daemon.log());
+        assert!(Instant::now() < deadline, "{table} was not created\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -150,7 +150,7 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     // The daemon reports the same problem, and resumes once it is fixed.
     daemon.start();
     let stopped = |log: &str| log.contains(remedy);
-    daemon.until("the type is named", || stopped(&daemon.log()).then_some(())).await;
+    daemon.until("the status names the type", || stopped(&daemon.log()).then_some(())).await;
     replica.execute("ALTER TABLE documents ALTER COLUMN id TYPE int8").await;
     until_equal(&daemon, &replica, &servers, &["documents", "names"]).await;
 
@@ -200,7 +200,7 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     }
     assert!(
         replica.execute(&old_session).await.is_empty(),
-        "the new owner is there, and the old one's session as well"
+        "the previous owner's session survived the takeover"
     );
     execute(&locker, "COMMIT").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;

@@ -3,13 +3,10 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
-use untorn_support::bank::{ACCOUNTS, BALANCE, Tellers, bank};
+use untorn_support::bank::{ACCOUNTS, Tellers, bank};
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
-use untorn_support::pace::{back_off, throttle};
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::replica::{Auditor, empty_bank, into, refused, until_equal, until_stream};
 
@@ -204,7 +201,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         .split("transaction ")
         .nth(1)
         .and_then(|rest| rest.split([',', ':']).next())
-        .expect("its id");
+        .expect("the transaction's ID");
     assert!(!daemon.admin_command(&["skip", "x999999"]).status.success());
     let skipped = daemon.admin_command(&["skip", transaction]);
     let stdout = String::from_utf8_lossy(&skipped.stdout).into_owned();
@@ -310,7 +307,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     let mut second = Daemon::new(&sections);
     second.start();
     second
-        .until("the second daemon is refused", || {
+        .until("the second daemon is rejected", || {
             second.log().contains("belongs to another untorn").then_some(())
         })
         .await;

@@ -55,7 +55,7 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
     assert!(!checked.status.success() && text.contains("max_prepared_transactions is 0"), "{text}");
     daemon.start();
     daemon
-        .until("a server that cannot prepare is named", || {
+        .until("the status names the server that cannot prepare", || {
             daemon.log().contains("max_prepared_transactions is 0").then_some(())
         })
         .await;
@@ -96,7 +96,10 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
          PREPARE TRANSACTION 'hers'";
     while blocker.simple_query(theirs).await.is_err() {
         execute(&blocker, "ROLLBACK").await;
-        assert!(Instant::now() < deadline, "the one place is never free");
+        assert!(
+            Instant::now() < deadline,
+            "the only slot for a prepared transaction never became free"
+        );
     }
     until_stream(&daemon, "waiting", "maximum number of prepared transactions").await;
     daemon.kill();
@@ -253,7 +256,7 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
         .split("untorn skip ")
         .nth(1)
         .and_then(|rest| rest.split('`').next())
-        .expect("the way on");
+        .expect("the remedy");
     assert!(daemon.admin_command(&["skip", transaction]).status.success());
     bank[0].execute("DELETE FROM notes WHERE id IN (5, 5000)").await;
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;

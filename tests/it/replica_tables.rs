@@ -86,7 +86,11 @@ async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
         until_same(&daemon, &replica, source, all).await;
     }
     let scanned = daemon.scan("public.cities", "safe", "csv").unwrap();
-    assert_eq!(scanned.lines().count(), 0, "a parent's rows are not its children's: {scanned}");
+    assert_eq!(
+        scanned.lines().count(),
+        0,
+        "a parent table must not include its children's rows: {scanned}"
+    );
     let output = daemon.admin_command(&["recopy", "--table", "public.cities"]);
     assert!(output.status.success(), "{output:?}");
     source.execute("INSERT INTO cities VALUES (7, 'Brno')").await;

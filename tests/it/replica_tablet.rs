@@ -256,8 +256,8 @@ impl TabletRig {
             }
         };
         tokio::select! {
-            () = self.tablet.run_background_work() => panic!("it works for as long as it is polled"),
-            done = tokio::time::timeout(Duration::from_secs(60), staged) => done.expect("copied rows stay staged"),
+            () = self.tablet.run_background_work() => panic!("the background work should never finish"),
+            done = tokio::time::timeout(Duration::from_secs(60), staged) => done.expect("copied rows should stay staged"),
         }
     }
 
@@ -295,10 +295,10 @@ async fn what_is_decided_before_the_first_cut_is_applied_and_made_visible_by_it(
     assert_eq!(
         rig.tablet.sync().await.unwrap().applied,
         LogPosition(rig.received),
-        "it may be forgotten"
+        "the decision should be reported as applied"
     );
     assert_eq!(rig.tablet.stats().await.unwrap().provisional_branches, 0);
-    assert!(rig.rows().await.is_empty(), "nobody sees a part of it");
+    assert!(rig.rows().await.is_empty(), "no part of the transaction may be visible");
 
     rig.server.execute("INSERT INTO t VALUES ('in the way', '')").await;
     let branch = rig.store(A, "last", Some("1")).await;
@@ -329,7 +329,7 @@ async fn copied_rows_stay_until_it_is_noted_that_the_server_has_them() {
     let early = rig.work_ahead_until(|staged| staged < 2);
     assert!(
         tokio::time::timeout(Duration::from_millis(300), early).await.is_err(),
-        "nothing is noted yet"
+        "nothing should be recorded yet"
     );
     rig.tablet.sync().await.unwrap();
     rig.work_ahead_until(|staged| staged == 0).await;
@@ -345,7 +345,7 @@ async fn a_table_continues_when_a_crash_lost_that_it_is_visible() {
     rig.apply(vec![make_visible(A, 10)], None).await.unwrap();
     rig.store = durable;
     rig.restart().await;
-    assert_eq!(rig.received, received, "it is told again");
+    assert_eq!(rig.received, received, "the decisions should be sent again");
     rig.apply(vec![make_visible(A, 10)], None).await.unwrap();
     let branch = rig.store(A, "a", Some("2")).await;
     rig.apply(vec![commit(1, 20, branch)], None).await.unwrap();

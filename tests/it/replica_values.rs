@@ -73,6 +73,6 @@ async fn values_of_every_type_arrive_as_they_are() {
     assert!(refused.is_empty(), "{refused:?}");
     let is_binary =
         |line: &str| line.contains("COPY \"public\".\"told\"") && line.contains("(FORMAT binary)");
-    assert!(log.lines().any(is_binary), "all went as texts");
+    assert!(log.lines().any(is_binary), "no COPY used the binary format");
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

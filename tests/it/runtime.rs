@@ -108,7 +108,7 @@ impl World {
 fn balances(rows: &[VersionedRow]) -> BTreeMap<usize, i64> {
     let number = |cell: &Cell| match cell {
         Cell::Text(text) => std::str::from_utf8(text).unwrap().parse::<i64>().unwrap(),
-        other => panic!("{other:?} is no number"),
+        other => panic!("{other:?} is not a number"),
     };
     let rows = rows.iter().filter_map(|row| row.row.as_ref());
     rows.map(|row| (number(&row.cells[0]) as usize, number(&row.cells[1]))).collect()
@@ -139,7 +139,8 @@ fn torn(rows: &[VersionedRow], at: ReadPoint, script: &Script) -> Option<String>
             let visible_time = seen.get(other).copied().unwrap_or(HybridTime::MIN);
             if visible_time < *time {
                 return Some(format!(
-                    "at {at:?} account {account} shows {time:?}, account {other} {visible_time:?}"
+                    "at {at:?} account {account} is at {time:?}, account {other} at \
+                     {visible_time:?}"
                 ));
             }
         }
@@ -153,7 +154,7 @@ async fn audit(reader: Reader, script: Arc<Script>) {
         if let Ok(at) = reader.latest()
             && let Ok(rows) = scan(&reader, at, false).await
         {
-            assert_eq!(torn(&rows, at, &script), None, "a torn read");
+            assert_eq!(torn(&rows, at, &script), None, "torn read");
         }
         if let Ok(at) = reader.safe()
             && let Ok(rows) = scan(&reader, at, false).await
@@ -161,7 +162,7 @@ async fn audit(reader: Reader, script: Arc<Script>) {
             assert_eq!(
                 balances(&rows),
                 script.at(at.time),
-                "the replica at {at:?} is not the source then"
+                "the replica at {at:?} differs from the source at that time"
             );
         }
         sleep(Duration::from_millis(2)).await;
@@ -175,7 +176,7 @@ async fn until_safe_time(applier: &Applier, time: HybridTime) {
         let oldest =
             applier.inspector().query(|machine, _| machine.oldest_waiting()).await.unwrap();
         let status = InspectedApplier::new(applier.inspector(), false).status().await;
-        panic!("safe time does not get to {time}:\n{status}\n{oldest:#?}");
+        panic!("safe time did not reach {time}:\n{status}\n{oldest:#?}");
     }
 }
 
@@ -190,8 +191,8 @@ pub async fn assert_complete(applier: &Applier, script: &Script) {
         .iter()
         .map(|row| (*balances(std::slice::from_ref(row)).keys().next().unwrap(), row.time))
         .collect();
-    assert_eq!(versions.len(), history.len(), "a version is there twice");
-    assert_eq!(versions, script.versions, "versions are lost or made up");
+    assert_eq!(versions.len(), history.len(), "a version appears twice");
+    assert_eq!(versions, script.versions, "versions are lost or spurious");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,7 +210,7 @@ async fn everything_arrives_atomically_and_a_drain_leaves_nothing_behind() {
     world.finish();
     assert_complete(&applier, &world.script).await;
     auditor.abort();
-    assert!(auditor.await.unwrap_err().is_cancelled(), "the auditor found something");
+    assert!(auditor.await.unwrap_err().is_cancelled(), "the auditor found a violation");
     assert_eq!(timeout(TIMEOUT, applier.drain()).await.unwrap(), ExitReason::Drained);
     drop(reader);
     for thread in threads {
@@ -230,7 +231,7 @@ fn run_and_crash(world: &World, faults: FaultRates, seed: u64, duration: Duratio
         let Ok(Ok(applier)) = timeout(duration, starting).await else { return };
         let auditor = tokio::spawn(audit(applier.reader().unwrap(), Arc::clone(&world.script)));
         sleep(duration).await;
-        assert!(!auditor.is_finished(), "the auditor found something");
+        assert!(!auditor.is_finished(), "the auditor found a violation");
         auditor.abort();
     });
     drop(runtime);
@@ -297,7 +298,7 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
         }
     })
     .await
-    .expect("the stream that is well does not go on");
+    .expect("the healthy stream did not continue");
     let state =
         |stream: usize| applier.inspector().progress(&crate::script::name(stream)).unwrap().state;
     let stopped = StreamState::Stopped {
@@ -309,7 +310,7 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
         }
     })
     .await
-    .expect("the damaged stream does not stop by name");
+    .expect("the damaged stream did not stop with an explicit error");
     assert_eq!(state(0), StreamState::Running);
 
     // The stream is reopened and stops as before. Transactions that wait for it report the same
@@ -331,7 +332,7 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
         }
     })
     .await
-    .expect("a stream that stops once more for the same cause counts as running");
+    .expect("a stream that stops again for the same cause is reported as running");
 }
 
 /// Applies `changed` to a tablet's store between two runs, and returns the reason why the tablet
@@ -357,7 +358,7 @@ async fn hold_cause_after(changed: StoreBatch) -> String {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    let hold = timeout(TIMEOUT, first_hold).await.expect("it is told decisions");
+    let hold = timeout(TIMEOUT, first_hold).await.expect("the tablet should receive decisions");
     assert!(hold.stopped && hold.tablet == "replica-0", "{hold:?}");
     hold.cause.to_string()
 }
@@ -420,5 +421,5 @@ async fn without_the_gate_the_same_reads_are_torn() {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(TIMEOUT, found).await.expect("the reads that the tests rely on see nothing");
+    timeout(TIMEOUT, found).await.expect("the reads that the tests rely on detected nothing");
 }

@@ -338,7 +338,7 @@ impl Source for ScriptedSource {
     ) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         assert!(
             resume.after >= *self.acknowledged.lock().unwrap(),
-            "{}: what was acknowledged is gone",
+            "{}: acknowledged records were requested again",
             self.name
         );
         let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };

@@ -78,7 +78,7 @@ async fn row_values_and_passwords_are_in_no_output() {
         while !condition(&scan()) {
             assert!(
                 Instant::now() < deadline,
-                "never: {what}\n{}{}",
+                "timed out waiting for: {what}\n{}{}",
                 daemon.log_tail(),
                 server.log_tail()
             );
@@ -127,7 +127,7 @@ async fn row_values_and_passwords_are_in_no_output() {
     }
     all_output += &daemon.log();
     all_output += &server.log();
-    assert!(all_output.contains("TRACE"), "nothing is logged at the level trace");
+    assert!(all_output.contains("TRACE"), "nothing was logged at trace level");
     assert_no_secrets(&all_output);
 }
 
@@ -201,7 +201,7 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
         let cause = |status: &Value| {
             status["streams"][0]["cause"].as_str().is_some_and(|cause| cause.contains(key))
         };
-        daemon.until_status("the row is named by its key", cause).await;
+        daemon.until_status("the row is identified by its key", cause).await;
         for arguments in [
             &["status"][..],
             &["status", "--format", "json"],
@@ -213,7 +213,7 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
             all_output += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
         }
         let is_running = |status: &Value| status["streams"][0]["state"] == "running";
-        daemon.until_status("it is skipped", is_running).await;
+        daemon.until_status("the transaction is skipped", is_running).await;
     }
     for arguments in [&["verify"][..], &["recopy", "--table", "public.items"]] {
         let output = daemon.admin_command(arguments);

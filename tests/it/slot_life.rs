@@ -33,7 +33,7 @@ async fn slots_are_dropped_when_nobody_reads_them_or_by_force() {
         };
         (has_gauges("shard-a") && has_gauges("shard-b")).then_some(text)
     };
-    let text = daemon.until("what the slots hold back shows", retained).await;
+    let text = daemon.until("the WAL that the slots retain is reported", retained).await;
     assert!(text.contains("untorn_source_wal_safe_bytes{stream=\"shard-b\"} inf\n"), "{text}");
     assert!(
         text.contains("untorn_source_prepared_oldest_seconds{stream=\"shard-b\"} 0\n"),
@@ -64,7 +64,7 @@ async fn slots_are_dropped_when_nobody_reads_them_or_by_force() {
     assert_eq!((code, outcomes), (0, vec!["shard-a dropped".to_owned()]), "{errors}");
     assert!(errors.contains("untorn::audit") && errors.contains("source drop"), "{errors}");
     let stopped = daemon
-        .until_status("the stream stops by name", |status| {
+        .until_status("the stream stops with an explicit error", |status| {
             status["streams"][0]["state"] == "stopped"
         })
         .await;
@@ -110,7 +110,7 @@ async fn a_slot_whose_copy_comes_to_nothing_is_not_left_behind() {
             tokio::runtime::Handle::current().block_on(shards[0].execute(SLOTS))
         })
     };
-    daemon.until("the slot stands", || (slots() == ["shard_a"]).then_some(())).await;
+    daemon.until("the slot exists", || (slots() == ["shard_a"]).then_some(())).await;
     assert!(daemon.terminate().success());
     assert_eq!(slots(), Vec::<String>::new(), "{}", daemon.log());
     execute(&session, "COMMIT").await;
@@ -118,7 +118,7 @@ async fn a_slot_whose_copy_comes_to_nothing_is_not_left_behind() {
     daemon.until_ready().await;
     assert_eq!(slots(), ["shard_a"]);
     assert!(daemon.terminate().success());
-    assert_eq!(slots(), ["shard_a"], "what was copied goes on");
+    assert_eq!(slots(), ["shard_a"], "the slot of a copied server should remain");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -116,7 +116,7 @@ async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
     assert_eq!(
         daemon.config_command(&["source", "drop", "--server", "shard-a"]).status.code(),
         Some(1),
-        "somebody may read it"
+        "the slot may belong to another consumer"
     );
     assert!(daemon.config_command(&["source", "drop", "--force"]).status.success());
     assert!(daemon.admin_command(&["retry"]).status.success());

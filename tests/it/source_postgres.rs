@@ -139,7 +139,7 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
         "late-commit commit Discovered",
     ];
     assert_eq!(replay.transcript, expected);
-    assert_eq!(replay.positions[3].index, 1, "it takes its place at the end");
+    assert_eq!(replay.positions[3].index, 1, "the branch should take the position of its commit");
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2", "3|3", "5|5"]);
 }
 
@@ -179,7 +179,7 @@ async fn a_large_transaction_is_staged_and_leaves_out_its_savepoint() {
     // A small transaction commits while the large one is being streamed.
     postgres.execute("INSERT INTO t VALUES (-1, 'small')").await;
     replay.until("commit OnlyThisStream").await;
-    assert!(replay.chunks > 0, "it is sent before its end");
+    assert!(replay.chunks > 0, "the transaction should be streamed before it ends");
     execute(&session, "ROLLBACK TO s").await;
     execute(&session, &insert(8001, 12000)).await;
     execute(&session, "PREPARE TRANSACTION 'large'").await;
@@ -226,15 +226,15 @@ async fn rows_of_every_kind_of_change_follow_the_server() {
         .iter()
         .filter(|told| told.contains(" put ") || told.contains("delete"))
         .collect();
-    assert_eq!(writes[0], "a:# put public.keyed(1,a) 1|a|~|1", "what did not change is not sent");
+    assert_eq!(
+        writes[0], "a:# put public.keyed(1,a) 1|a|~|1",
+        "unchanged columns should not be sent"
+    );
     assert!(
         writes[1].starts_with("a:# put public.full_rows(2) 2|longlong"),
         "FULL sends the old row"
     );
-    assert_eq!(
-        replay.chunks, 1,
-        "a row to be filled from another key stands at the head of a chunk"
-    );
+    assert_eq!(replay.chunks, 1, "a row that is filled from another key should start a chunk");
     for table in ["keyed", "full_rows", "by_index", "events"] {
         let rows = postgres
             .execute(&format!("SELECT * FROM {table} t ORDER BY concat_ws('|', t.*) COLLATE \"C\""))
@@ -475,7 +475,7 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     assert_eq!(
         live.transcript.iter().filter(|told| told.starts_with("long")).count(),
         3,
-        "it is written, applying, committed"
+        "expected a write, an Applying record and a Commit record"
     );
 
     let blocks = async || {
@@ -493,7 +493,7 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     assert!(blocks().await > 1, "{} blocks", blocks().await);
     assert!(
         replay.transcript == live.transcript && replay.positions == live.positions,
-        "the same records at the same places"
+        "expected the same records at the same positions"
     );
     assert_eq!(replay.table("public.notes"), live.table("public.notes"));
 
@@ -529,7 +529,7 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     assert!(message.contains("while the applier stalls"), "{message}");
     replay.reopen(source).await;
     replay.until_head(position).await;
-    assert!(replay.transcript == expected, "the same records");
+    assert!(replay.transcript == expected, "expected the same records");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -778,7 +778,7 @@ async fn rows_without_a_key_are_known_by_their_content() {
     let key = |line: &str| line.split_once('(').unwrap().1.split_once(')').unwrap().0.to_owned();
     let content = key(&twins[4]);
     assert_eq!(twins.iter().filter(|line| key(line).starts_with(&content)).count(), 4, "{twins:?}");
-    assert_eq!(key(&twins[2]), content, "the update takes one of both: {twins:?}");
+    assert_eq!(key(&twins[2]), content, "the update should match one of the two rows: {twins:?}");
     assert!(
         key(&twins[0]) != key(&twins[1])
             && twins[3].ends_with(" 1|x")
@@ -841,7 +841,7 @@ async fn tls_verifies_what_its_mode_asks_for() {
         PostgresSource::new(options(url)).unwrap()
     };
     let error = with("127.0.0.1", "sslmode=require").check().await.unwrap_err();
-    assert!(error_text(error, true).contains("TLS"), "the server offers none");
+    assert!(error_text(error, true).contains("TLS"), "the server does not offer TLS");
     Replay::new().begin(&with("127.0.0.1", "sslmode=prefer")).await;
 
     let key = rcgen::KeyPair::generate().unwrap();
@@ -917,7 +917,7 @@ async fn tls_verifies_what_its_mode_asks_for() {
         }
     };
     assert!(refused.contains("certificate"), "{refused}");
-    as_reader(&cert_parameters).check().await.expect("it has a certificate");
+    as_reader(&cert_parameters).check().await.expect("the server should have a certificate");
 
     // The certificate is renewed while the daemon runs.
     let server = Target::parse("shard-a", &url(&cert_parameters), None).unwrap();
@@ -925,7 +925,8 @@ async fn tls_verifies_what_its_mode_asks_for() {
     let renewed = std::fs::read(&cert).unwrap();
     parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
     std::fs::write(&cert, parameters.signed_by(&key, &issuer).unwrap().pem()).unwrap();
-    let expired = server.sql().await.err().expect("an expired certificate is refused").message;
+    let expired =
+        server.sql().await.err().expect("an expired certificate should be rejected").message;
     assert!(expired.contains("certificate") || expired.contains("alert"), "{expired}");
     std::fs::write(&cert, renewed).unwrap();
     assert!(server.sql().await.is_ok());

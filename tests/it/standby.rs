@@ -179,8 +179,9 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     last[0].start();
     until_progress(&last).await;
     server.execute("ALTER TABLE log.entry ADD CONSTRAINT full_up CHECK (false) NOT VALID").await;
-    let refusal =
-        last[0].until("it says so", || cause(&last[0].status()?, "waiting", "full_up")).await;
+    let refusal = last[0]
+        .until("the status reports it", || cause(&last[0].status()?, "waiting", "full_up"))
+        .await;
     assert_contains(&refusal, "the transaction log takes no writes");
     assert!(
         last[0].status().unwrap()["safe_time_lag_seconds"].as_f64()
@@ -242,7 +243,9 @@ async fn operators_see_who_leads_and_a_poller_follows_the_successor() {
     pair[0].signal("STOP");
     until_progress(&pair[1..]).await;
     pair[0].signal("CONT");
-    pair[0].until("it says so", || pair[0].log().contains("leads no more").then_some(())).await;
+    pair[0]
+        .until("the status reports it", || pair[0].log().contains("leads no more").then_some(()))
+        .await;
     assert!(pair[1].terminate().success());
     until_progress(&pair[..1]).await;
 

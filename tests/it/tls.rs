@@ -145,7 +145,11 @@ impl World {
             if status.as_ref().is_ok_and(&condition) {
                 return;
             }
-            assert!(Instant::now() < deadline, "never: {what}\n{status:?}\n{}", self.logs());
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for: {what}\n{status:?}\n{}",
+                self.logs()
+            );
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -219,8 +223,9 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
 
     for port in [world.source, world.replica, world.leader, world.admin, world.metrics] {
         for identity in [None, Some("other"), Some("expired")] {
-            let error =
-                get(port, "/status", client(dir, identity)).await.expect_err("nobody is let in");
+            let error = get(port, "/status", client(dir, identity))
+                .await
+                .expect_err("the connection should be rejected");
             assert!(error.to_string().contains("alert"), "{port}, {identity:?}: {error}");
         }
         let (response, _) = get(port, "/livez", client(dir, Some("stranger"))).await.unwrap();
@@ -229,7 +234,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
         plain.write_all(b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
         let mut response = Vec::new();
         let _ = timeout(TIMEOUT, plain.read_to_end(&mut response)).await.unwrap();
-        assert!(!response.starts_with(b"HTTP"), "{port} answers in plain text");
+        assert!(!response.starts_with(b"HTTP"), "{port} responds in plain text");
     }
     let (response, _) = get(world.admin, "/status", client(dir, Some("viewer"))).await.unwrap();
     assert!(
@@ -336,7 +341,11 @@ async fn check_roles(world: &World) {
     denied(viewer.get_cdc_records(GetCdcRecordsRequest::default()).await.unwrap_err());
     let mut operator = CdcServiceClient::new(channel("operator", world.source));
     let error = operator.get_cdc_records(GetCdcRecordsRequest::default()).await.unwrap_err();
-    assert_eq!(error.code(), Code::InvalidArgument, "let in, and asked for a reader's name");
+    assert_eq!(
+        error.code(),
+        Code::InvalidArgument,
+        "the call should be authorized, and fail only for lack of a reader name"
+    );
 
     let mut viewer = TransactionServiceClient::new(channel("viewer", world.leader));
     let nobody = GetTransactionRecordRequest { transaction_id: u64::MAX };
@@ -375,7 +384,7 @@ async fn until_all_progress(load: &mut JoinSet<()>, calls: &[Arc<AtomicU64>; 2])
     let before = counts();
     while counts().iter().zip(before).any(|(now, before)| *now == before) {
         if let Some(result) = load.try_join_next() {
-            panic!("a caller ended: {:?}", result.map_err(|error| error.to_string()));
+            panic!("a caller exited: {:?}", result.map_err(|error| error.to_string()));
         }
         sleep(Duration::from_millis(1)).await;
     }
@@ -431,14 +440,14 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     let (metrics, _) = get(world.metrics, "/metrics", client(dir, Some("viewer"))).await.unwrap();
     let reopened =
         |line: &&str| line.starts_with("untorn_stream_reconnects_total{") && !line.ends_with(" 0");
-    assert_eq!(metrics.lines().find(reopened), None, "a stream was opened again");
+    assert_eq!(metrics.lines().find(reopened), None, "a stream was reopened");
 
     // The old CAs are removed. A peer whose connection relies on one of them is disconnected,
     // reconnects, and continues.
     write_atomically(&dir.join("ca.crt"), &authority.pem);
     let deadline = Instant::now() + TIMEOUT;
     while !world.logs().contains("a connection ends: its peer is not trusted any more") {
-        assert!(Instant::now() < deadline, "connections outlive their authority\n{}", world.logs());
+        assert!(Instant::now() < deadline, "connections outlive their CA\n{}", world.logs());
         sleep(Duration::from_millis(50)).await;
     }
     world.caught_up().await;

@@ -1,6 +1,7 @@
-"""librdkafka's mock cluster. Prints its address, then creates a topic for each line `NAME PARTITIONS`, and answers it.
+"""Runs librdkafka's mock cluster and prints its address.
 
-It speaks Kafka's protocol, keeps 5 MB of a partition, and deletes no records on request.
+For each input line `NAME PARTITIONS`, it creates a topic and prints the result code. The mock
+speaks Kafka's protocol, retains 5 MB per partition, and does not delete records on request.
 """
 
 import ctypes

@@ -58,7 +58,7 @@ async fn run_seed(seed: u64, damages: u64, counts: &mut Counts) {
     if seed % 4 < 2 {
         daemon.kill();
     } else {
-        assert!(daemon.terminate().success(), "it does not drain");
+        assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
     }
     let intact = daemon.data().with_extension("whole");
     fs::rename(daemon.data(), &intact).unwrap();
@@ -105,7 +105,7 @@ async fn outcome(
             );
             assert!(
                 last.contains(&dir),
-                "{description}: it does not name the folder: {last}\n{log}"
+                "{description}: the error does not name the directory: {last}\n{log}"
             );
             return "refused_at_start";
         }
@@ -119,7 +119,7 @@ async fn outcome(
         // an explicit error.
         let panics =
             log.lines().filter(|line| line.contains("panicked at") && !line.contains("/fjall-"));
-        assert_eq!(panics.count(), 0, "{description}: a panic\n{log}");
+        assert_eq!(panics.count(), 0, "{description}: the daemon panicked\n{log}");
         if streams.iter().any(|stream| stream["state"] == "stopped") {
             // A read would now block forever.
             daemon.kill();
@@ -137,7 +137,7 @@ async fn outcome(
         }
         assert!(
             Instant::now() < deadline,
-            "{description}: neither right nor refused: {status:?}\n{log}"
+            "{description}: neither correct data nor a refusal to start: {status:?}\n{log}"
         );
         sleep(Duration::from_millis(50)).await;
     }
@@ -188,7 +188,7 @@ fn damage(dir: &Path, rng: &mut SmallRng, counts: &mut Counts) -> String {
         1 => {
             file.write_all_at(&vec![0; size as usize], at).unwrap();
             count(counts, "zeroed");
-            format!("{name} of {length} bytes zeroed from {at} on, {size} bytes")
+            format!("{name} of {length} bytes: {size} bytes at {at} zeroed")
         }
         2 => {
             let mut bytes = vec![0; size as usize];

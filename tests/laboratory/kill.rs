@@ -68,10 +68,11 @@ async fn run_seed(seed: u64, kills: u64, counts: &mut Counts) {
         until_equal(&daemon, &bank, table).await;
     }
     oracle.check(&daemon, bank.len(), counts);
-    let status =
-        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status = daemon
+        .until_status("no transaction is waiting", |s| s["transactions"]["waiting_to_commit"] == 0)
+        .await;
     assert_eq!(status["transactions"]["pending"], 0, "provisional records are left");
-    assert!(daemon.terminate().success(), "it does not drain");
+    assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
 }
 
 /// Waits until some rows are copied. Returns whether the copy has already finished.

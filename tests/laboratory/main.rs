@@ -2,11 +2,7 @@
 //! per file. They run the ordinary binary, and use the integration tests' helpers for servers,
 //! daemons and disks.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a campaign that cannot set itself up has failed"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign fails if its setup fails")]
 
 mod damage;
 mod kill;

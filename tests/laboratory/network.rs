@@ -121,5 +121,5 @@ async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
     for table in ["public.accounts", "public.legs", "public.filler"] {
         until_equal(&daemon, &bank, table).await;
     }
-    assert!(daemon.terminate().success(), "it does not drain");
+    assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
 }

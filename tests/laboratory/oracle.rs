@@ -27,13 +27,13 @@ impl Oracle {
             return;
         };
         if let Some((newest, _)) = self.states.last_key_value() {
-            assert!(safe >= *newest, "safe time went back from {newest} to {safe}");
+            assert!(safe >= *newest, "safe time moved backward from {newest} to {safe}");
         }
         for time in self.states.keys().copied().chain([safe]).collect::<Vec<_>>() {
             match daemon.scan("public.accounts", &time.to_string(), "csv") {
                 Ok(rows) => {
                     let before = self.states.entry(time).or_insert_with(|| rows.clone());
-                    assert_eq!(*before, rows, "at {time} another state is shown than before");
+                    assert_eq!(*before, rows, "the state visible at {time} has changed");
                     count(counts, "scans_of_older_times");
                 }
                 // The daemon is starting or shutting down.

@@ -64,7 +64,7 @@ async fn cut_daemon_power(seed: u64, cuts: u64, counts: &mut Counts) {
         sleep(Duration::from_millis(rng.random_range(0..500))).await;
         switch.cut();
         let exit_status = daemon.until_exit().await;
-        assert_eq!(exit_status.code(), Some(1), "an I/O error is final: {}", daemon.log());
+        assert_eq!(exit_status.code(), Some(1), "an I/O error must be fatal: {}", daemon.log());
         disk.mount_again();
     }
     daemon.start();
@@ -74,5 +74,5 @@ async fn cut_daemon_power(seed: u64, cuts: u64, counts: &mut Counts) {
         until_equal(&daemon, &bank, table).await;
     }
     oracle.check(&daemon, bank.len(), counts);
-    assert!(daemon.terminate().success(), "it does not drain");
+    assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
 }

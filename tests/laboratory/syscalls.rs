@@ -65,7 +65,7 @@ async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts)
     let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"{log}\"\n", source_of(&bank)));
     daemon.start();
     daemon.until_ready().await;
-    assert!(daemon.terminate().success(), "it does not drain");
+    assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
     let mut oracle = Oracle::default();
     for point in 0..points {
         let fault = faults[((point + seed / STEP) % faults.len() as u64) as usize];
@@ -76,16 +76,19 @@ async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts)
         let transfer = format!("{seed}-{point}");
         let exit_status = load(&mut daemon, &bank, &transfer).await;
         let output = daemon.log().split_off(log_start);
-        assert!(!output.contains("panicked at"), "{context}: a panic\n{output}");
+        assert!(!output.contains("panicked at"), "{context}: the daemon panicked\n{output}");
         let outcome = match exit_status.map(|ended| ended.code()) {
             Some(None) if fault == Fault::Killed => "killed",
             Some(Some(1)) if fault != Fault::Killed => {
                 let last = output.lines().last().unwrap_or_default();
                 let names_dir = last.contains(&daemon.data().display().to_string());
-                assert!(names_dir, "{context}: it does not name the folder: {last}\n{output}");
+                assert!(
+                    names_dir,
+                    "{context}: the error does not name the directory: {last}\n{output}"
+                );
                 "ended_by_name"
             }
-            Some(code) => panic!("{context}: it ended with {code:?}\n{output}"),
+            Some(code) => panic!("{context}: the daemon exited with {code:?}\n{output}"),
             None => {
                 daemon.kill();
                 "went_on"
@@ -143,7 +146,11 @@ async fn load(
         if find_transfer(daemon, transfer).is_some() {
             return None;
         }
-        assert!(Instant::now() < deadline, "neither shown nor ended\n{}", daemon.log());
+        assert!(
+            Instant::now() < deadline,
+            "the transfer is not visible, and the daemon has not exited\n{}",
+            daemon.log()
+        );
         sleep(Duration::from_millis(50)).await;
     }
 }

@@ -43,7 +43,7 @@ pub fn run_all(
         report.n += trials;
         let failed = FIRST_PANIC.lock().unwrap().take();
         if let Some(message) =
-            failed.or_else(|| result.err().map(|_| "it panicked without a word".to_owned()))
+            failed.or_else(|| result.err().map(|_| "panicked without a message".to_owned()))
         {
             let replay = format!("tests/prove {} --n {trials} --seed {seed}", options.campaign);
             report.failures.push((format!("seed {seed}: {message}"), replay));

@@ -41,8 +41,7 @@ const KINDS: [(Replica, &str); 4] = [
 
 /// Runs the campaign. `--n` is the number of upgrades, by default one of each kind.
 pub fn run(options: &Options) -> Report {
-    let old = std::env::var(OLD)
-        .expect("tests/upgrade OLD_PROGRAM runs this campaign, and names the older program");
+    let old = std::env::var(OLD).expect("run this campaign with tests/upgrade OLD_PROGRAM");
     // A wrapper that runs the older program in place of the current one.
     let old = ["sh", "-c", "old=$1; shift 2; exec \"$old\" \"$@\"", "sh", &old].map(str::to_owned);
     let one = async |seed: u64, _: u64, counts: &mut Counts| {
@@ -117,5 +116,5 @@ async fn run_seed(seed: u64, (replica, log): (Replica, &str), old: &[String], co
     if let Some(auditor) = auditor {
         *counts.entry("scans").or_default() += auditor.stop().await;
     }
-    assert!(daemon.terminate().success(), "it does not drain");
+    assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
 }

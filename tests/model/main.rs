@@ -4,11 +4,7 @@
 //! tablets crash at any time. The leader is the product's own coordinator, recovered from its
 //! snapshot; only its environment is modeled. Then bugs are planted, and each must be found.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a campaign that cannot set itself up has failed"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign fails if its setup fails")]
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -88,7 +84,7 @@ fn run(options: &Options) -> Report {
                 found.insert(format!("{bug:?}"), json!({ "property": property, "steps": steps }));
             }
             None => {
-                report.failures.push((format!("{bug:?}, planted, is not found"), replay.clone()))
+                report.failures.push((format!("planted bug {bug:?} was not found"), replay.clone()))
             }
         }
     }

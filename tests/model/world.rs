@@ -127,7 +127,7 @@ impl World {
             self.pullers[number] = opened.puller;
             self.tablets.iter_mut().for_each(|tablet| tablet.streams[number].0 = opened.puller);
             if batch_at(opened.checkpoint) != self.checkpoints[number] {
-                self.violation = Some(format!("s{number} goes on after {}", opened.checkpoint));
+                self.violation = Some(format!("s{number} resumes after {}", opened.checkpoint));
             }
         }
         self.drain();
@@ -168,7 +168,9 @@ impl World {
                     }
                     (None, Outcome::Abort) => {}
                     (None, Outcome::Commit(_)) => {
-                        self.violation = Some(format!("{transaction} is committed and not held"))
+                        self.violation = Some(format!(
+                            "{transaction} is committed, but the coordinator does not have it"
+                        ))
                     }
                 }
             }
@@ -274,7 +276,7 @@ impl World {
                     .store(self.epoch, puller, (follows, upto), &branches)
                     .is_err()
                 {
-                    self.violation = Some(format!("tablet {tablet} refuses its owner"));
+                    self.violation = Some(format!("tablet {tablet} rejects its owner"));
                 }
             }
             Action::Report { stream } => {
@@ -291,7 +293,7 @@ impl World {
                 let report = self.report(stream, puller, upto - 1, upto);
                 if self.leader.handle_report(self.now(), report).is_ok() {
                     self.violation = Some(format!(
-                        "the report of s{stream} up to {upto} by {puller} is taken again"
+                        "the report of s{stream} up to {upto} by {puller} is accepted twice"
                     ));
                 }
             }
@@ -302,7 +304,7 @@ impl World {
                     in_flight.filter(|decided| decided.position == through).cloned().collect();
                 let follows = self.tablets[tablet].current.received;
                 if self.tablets[tablet].apply(self.epoch, follows, through, &work).is_err() {
-                    self.violation = Some(format!("tablet {tablet} refuses decisions"));
+                    self.violation = Some(format!("tablet {tablet} rejects decisions"));
                 }
             }
             Action::Sync { tablet } => {
@@ -447,11 +449,12 @@ impl Model for Protocol {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("the invariants hold, and nobody is refused", |_, world: &World| {
-                world.violation.is_none()
-            }),
             Property::always(
-                "a decision is the source's, and rests on what is durable",
+                "the invariants hold, and no request is rejected",
+                |_, world: &World| world.violation.is_none(),
+            ),
+            Property::always(
+                "a decision matches the source's, and depends only on durable data",
                 |_, world: &World| {
                     world
                         .decided
@@ -459,12 +462,12 @@ impl Model for Protocol {
                         .all(|(txn, (_, outcome))| world.is_justified(*txn, *outcome))
                 },
             ),
-            Property::always("a read shows whole transactions", |_, world: &World| {
+            Property::always("a read sees only complete transactions", |_, world: &World| {
                 world
                     .read_points()
                     .all(|point| ALL.into_iter().all(|txn| world.is_atomic_at(point, txn)))
             }),
-            Property::always("a safe read shows everything up to its time", |_, world: &World| {
+            Property::always("a safe read sees everything up to its time", |_, world: &World| {
                 let Some(safe) = world.leader.safe() else { return true };
                 let committed =
                     ALL.into_iter().filter(|txn| txn.time().is_some_and(|time| time <= safe.time));
@@ -472,14 +475,9 @@ impl Model for Protocol {
                     committed.map(|txn| world.decided.get(&txn).map(|(position, _)| *position));
                 positions.all(|position| position.is_some_and(|position| position <= safe.position))
             }),
-            Property::always(
-                "nothing stands still before everything has arrived",
-                |_, world: &World| {
-                    world.violation.is_some()
-                        || !world.progress().is_empty()
-                        || world.has_converged()
-                },
-            ),
+            Property::always("nothing stalls before everything has arrived", |_, world: &World| {
+                world.violation.is_some() || !world.progress().is_empty() || world.has_converged()
+            }),
         ]
     }
 }

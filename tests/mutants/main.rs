@@ -10,7 +10,7 @@
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "a tool that cannot read its input has failed"
+    reason = "the tool fails if it cannot read its input"
 )]
 
 mod rewrite;
@@ -62,7 +62,7 @@ fn main() -> ExitCode {
             placed.extend(switches);
         }
         eprintln!(
-            "{} mutants listed, {} placed, {} refused",
+            "{} mutants listed, {} placed, {} rejected",
             listed.len(),
             placed.len(),
             refused.len()
@@ -82,7 +82,7 @@ fn main() -> ExitCode {
         }
         refused.extend(newly_refused);
     }
-    eprintln!("the copy does not build without the mutants that the compiler refused");
+    eprintln!("the copy does not build without the mutants that the compiler rejected");
     ExitCode::FAILURE
 }
 

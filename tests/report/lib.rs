@@ -19,7 +19,11 @@ pub fn main(campaigns: &[Campaign]) -> ExitCode {
     };
     let Some((name, run)) = campaigns.iter().find(|(name, _)| *name == options.campaign) else {
         let names: Vec<&str> = campaigns.iter().map(|(name, _)| *name).collect();
-        eprintln!("no campaign {:?}: {}", options.campaign, names.join(", "));
+        eprintln!(
+            "unknown campaign {:?}; available campaigns: {}",
+            options.campaign,
+            names.join(", ")
+        );
         return ExitCode::from(2);
     };
     run(&options).print(name, &options)

@@ -158,7 +158,7 @@ pub fn audit(daemon: &Daemon, servers: usize) -> u64 {
             assert_eq!(
                 balances.iter().sum::<i64>(),
                 BALANCE * ACCOUNTS * servers as i64,
-                "a torn scan at {at}"
+                "torn scan at {at}"
             );
             scans += 1;
         }

@@ -129,8 +129,9 @@ pub async fn differences(
             quoted.join(", "),
             format_args!("{}{}", if table.only { "ONLY " } else { "" }, table.sql)
         );
-        let expected =
-            rows(source, &format!("{select}{}", table.filter)).await.expect("the source answers");
+        let expected = rows(source, &format!("{select}{}", table.filter))
+            .await
+            .expect("the query on the source failed");
         let actual = match replica {
             Some(replica) => rows(replica, &select).await,
             None => visible_rows(daemon, &table.name, &columns),

@@ -180,7 +180,10 @@ impl Deployment {
             if Instant::now() > deadline {
                 let status =
                     status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                panic!("{what}: not so within {TIMEOUT:?}\n{status}\n{}", self.log_tails());
+                panic!(
+                    "timed out after {TIMEOUT:?} waiting for: {what}\n{status}\n{}",
+                    self.log_tails()
+                );
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -221,7 +224,7 @@ impl Deployment {
                 assert_eq!(
                     versions.insert((account, time), balance),
                     None,
-                    "a version is there twice"
+                    "a version appears twice"
                 );
             }
         }

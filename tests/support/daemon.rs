@@ -70,7 +70,7 @@ impl Daemon {
     pub fn with_same_data_dir(&self, sections: &str) -> Self {
         let other = Self::new(sections);
         let text = format!("data_dir = {:?}\n{sections}{}", self.data(), other.listeners);
-        std::fs::write(other.config(), text).expect("the configuration can be written");
+        std::fs::write(other.config(), text).expect("could not write the configuration");
         other
     }
 
@@ -96,7 +96,7 @@ impl Daemon {
     }
 
     fn of(command: &'static str, admin: u16, metrics: u16, sections: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         let daemon = Self { dir, admin, listeners: String::new(), metrics, command, process: None };
         daemon.configure(sections);
         daemon
@@ -110,7 +110,7 @@ impl Daemon {
     /// Overwrites the configuration file.
     fn configure(&self, sections: &str) {
         let text = format!("data_dir = {:?}\n{sections}", self.data());
-        std::fs::write(self.config(), text).expect("the configuration can be written");
+        std::fs::write(self.config(), text).expect("could not write the configuration");
     }
 
     /// Returns the data directory, which the daemon creates when it starts.
@@ -123,20 +123,20 @@ impl Daemon {
         let status = self
             .process
             .as_mut()
-            .and_then(|process| process.try_wait().expect("it can be waited for"));
+            .and_then(|process| process.try_wait().expect("could not check the process's status"));
         self.process.take_if(|_| status.is_some());
         status
     }
 
     /// Waits until the process exits by itself.
     pub async fn until_exit(&mut self) -> ExitStatus {
-        assert!(self.process.is_some(), "it runs");
+        assert!(self.process.is_some(), "the daemon is not running");
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(status) = self.try_wait() {
                 return status;
             }
-            assert!(Instant::now() < deadline, "it does not end\n{}", self.log());
+            assert!(Instant::now() < deadline, "the daemon did not exit\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -153,12 +153,12 @@ impl Daemon {
     /// Starts the process through a wrapper program, which gets the command line as its last
     /// arguments.
     pub fn start_under(&mut self, wrapper: &[String]) {
-        assert!(self.process.is_none(), "it runs");
+        assert!(self.process.is_none(), "the daemon is already running");
         let log = File::options()
             .create(true)
             .append(true)
             .open(self.dir.path().join("log"))
-            .expect("a log file");
+            .expect("could not open the log file");
         let mut command = match wrapper {
             [] => binary(),
             [program, arguments @ ..] => {
@@ -169,45 +169,52 @@ impl Daemon {
         };
         command.arg(self.command).arg("--config").arg(self.config());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        self.process = Some(command.spawn().expect("the binary starts"));
+        self.process = Some(command.spawn().expect("could not start untorn"));
     }
 
     /// `kill -9`.
     pub fn kill(&mut self) {
-        let mut process = self.process.take().expect("it runs");
-        process.kill().expect("it can be killed");
-        process.wait().expect("it ends");
+        let mut process = self.process.take().expect("the daemon should be running");
+        process.kill().expect("could not kill the daemon");
+        process.wait().expect("could not wait for the daemon");
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: &str) {
-        let process = self.process.as_ref().expect("it runs");
+        let process = self.process.as_ref().expect("the daemon should be running");
         let sent =
             Command::new("kill").arg(format!("-{signal}")).arg(process.id().to_string()).status();
-        assert!(sent.expect("kill runs").success());
+        assert!(sent.expect("could not run kill").success());
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
-        self.process.take().expect("it runs").wait().expect("it ends")
+        self.process
+            .take()
+            .expect("the daemon should be running")
+            .wait()
+            .expect("could not wait for the daemon")
     }
 
     /// Returns the process's resident memory in bytes.
     pub fn resident(&self) -> u64 {
-        let process = self.process.as_ref().expect("it runs");
+        let process = self.process.as_ref().expect("the daemon should be running");
         let status = std::fs::read_to_string(format!("/proc/{}/status", process.id()))
-            .expect("it has a status");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
+            .expect("could not read the process's status");
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .expect("the status should include memory usage");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
         kib << 10
     }
 
     /// The names of its threads.
     pub fn threads(&self) -> Vec<String> {
-        let process = self.process.as_ref().expect("it runs");
+        let process = self.process.as_ref().expect("the daemon should be running");
         let threads = std::fs::read_dir(format!("/proc/{}/task", process.id()))
-            .expect("it has threads")
+            .expect("could not list the threads")
             .flatten();
         let names =
             threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
@@ -216,7 +223,8 @@ impl Daemon {
 
     /// Returns the disk usage of the data directory in bytes.
     pub fn on_disk(&self) -> u64 {
-        let output = Command::new("du").arg("-sB1").arg(self.data()).output().expect("du runs");
+        let output =
+            Command::new("du").arg("-sB1").arg(self.data()).output().expect("could not run du");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).expect("a number")
     }
@@ -234,14 +242,14 @@ impl Daemon {
     pub fn admin_command(&self, arguments: &[&str]) -> Output {
         let mut command = binary();
         command.args(arguments).arg("--admin").arg(self.admin_url());
-        tokio::task::block_in_place(|| command.output().expect("the binary runs"))
+        tokio::task::block_in_place(|| command.output().expect("could not run untorn"))
     }
 
     /// Runs an untorn command with the daemon's configuration file.
     pub fn config_command(&self, arguments: &[&str]) -> Output {
         let mut command = binary();
         command.args(arguments).arg("--config").arg(self.config());
-        tokio::task::block_in_place(|| command.output().expect("the binary runs"))
+        tokio::task::block_in_place(|| command.output().expect("could not run untorn"))
     }
 
     /// Returns the port of the metrics listener on 127.0.0.1.
@@ -268,8 +276,8 @@ impl Daemon {
 
     /// Returns the safe time in the format that `scan --at` accepts.
     pub fn safe_time(&self) -> String {
-        let status = self.status().expect("it answers");
-        status["safe_time"].as_str().expect("there is a safe time").to_owned()
+        let status = self.status().expect("the daemon should respond");
+        status["safe_time"].as_str().expect("there should be a safe time").to_owned()
     }
 
     /// Runs `untorn explain` and returns every matching transaction, or none if the name is
@@ -319,7 +327,7 @@ impl Daemon {
     /// Waits until no transaction of this name waits for anything: each is applied, and perhaps
     /// garbage-collected.
     pub async fn until_finished(&self, transaction: &str) {
-        let what = format!("{transaction} is over");
+        let what = format!("{transaction} has finished");
         self.until(&what, || {
             self.explain(transaction).iter().all(|found| found["waits_for"].is_null()).then_some(())
         })
@@ -337,7 +345,7 @@ impl Daemon {
             if started_at.elapsed() > WAIT_TIMEOUT {
                 let status = self.admin_command(&["status"]);
                 panic!(
-                    "never: {what}\n{}\n{}",
+                    "timed out waiting for: {what}\n{}\n{}",
                     String::from_utf8_lossy(&status.stdout),
                     self.log()
                 );
@@ -386,7 +394,7 @@ pub fn isolate_in(command: &mut Command, dir: &std::path::Path) {
 /// running program's target directory.
 pub fn binary_path() -> PathBuf {
     // Tests are in `target/PROFILE/deps`, and the laboratory is in `target/PROFILE/examples`.
-    let program = std::env::current_exe().expect("a program has a path");
+    let program = std::env::current_exe().expect("could not find the test program's path");
     program.ancestors().nth(2).expect("the target directory").join("untorn")
 }
 
@@ -394,8 +402,6 @@ pub fn binary_path() -> PathBuf {
 pub fn json_lines(output: &Output) -> Vec<Value> {
     let lines = output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     lines
-        .map(|line| {
-            serde_json::from_slice(line).expect("standard output carries JSON and nothing else")
-        })
+        .map(|line| serde_json::from_slice(line).expect("standard output should contain only JSON"))
         .collect()
 }

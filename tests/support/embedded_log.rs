@@ -9,7 +9,7 @@ pub fn log(name: &str, dir: &Path) -> Box<dyn TransactionLog> {
     let config = match name {
         "sled" => EngineConfig::Sled { dir: dir.join("log") },
         "sqlite" => EngineConfig::Sqlite { file: dir.join("log.sqlite") },
-        other => panic!("no engine {other}"),
+        other => panic!("unknown engine {other}"),
     };
     engine(config).unwrap()
 }

@@ -187,7 +187,7 @@ impl<'a> ScriptRun<'a> {
             }
             Action::Restart => {
                 for (_, daemon) in &mut self.daemons {
-                    daemon.until("it answers", || daemon.status()).await;
+                    daemon.until("the daemon responds", || daemon.status()).await;
                     daemon.kill();
                     daemon.start();
                 }
@@ -449,7 +449,7 @@ fn check_errors(daemon: &Daemon) -> String {
     let output = daemon.config_command(&["check", "--connect", "--format", "json"]);
     let report: Value = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {output:?}"));
-    let errors = report["faults"].as_array().expect("a list of faults");
+    let errors = report["faults"].as_array().expect("a list of errors");
     let what = |entry: &Value| {
         format!("{} ({})", entry["what"].as_str().unwrap_or_default(), entry["sql"])
     };

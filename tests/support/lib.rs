@@ -3,7 +3,7 @@
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "tests: a call that fails is a failed test"
+    reason = "in tests, a failed call fails the test"
 )]
 
 pub mod authority;
@@ -34,5 +34,5 @@ pub mod upstream;
 /// Returns the root directory of the repository.
 pub fn repository() -> &'static std::path::Path {
     let package = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.ancestors().nth(2).expect("this package is tests/support")
+    package.ancestors().nth(2).expect("this package should be in tests/support")
 }

@@ -37,7 +37,7 @@ pub fn rows<T: ToString, const N: usize>(
 /// Waits until a daemon responds, and returns a client for it.
 pub async fn client_of(daemon: &Daemon) -> LocalClient {
     let client = LocalClient::new(&daemon.admin_url()).unwrap();
-    daemon.until("it answers", || daemon.status()).await;
+    daemon.until("the daemon responds", || daemon.status()).await;
     client
 }
 
@@ -80,7 +80,7 @@ pub async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> 
         if let Some(value) = attempt().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }

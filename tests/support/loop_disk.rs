@@ -94,7 +94,7 @@ impl LoopDisk {
             // Some process still has a file open.
             std::thread::sleep(Duration::from_millis(20));
         }
-        panic!("{} stays busy", self.mounted.display());
+        panic!("{} is still busy", self.mounted.display());
     }
 }
 

@@ -35,7 +35,7 @@ pub struct Running(Child);
 impl Running {
     /// Waits for the process to exit, and asserts that it succeeded.
     pub fn wait(mut self) {
-        assert!(self.0.wait().expect("it can be waited for").success());
+        assert!(self.0.wait().expect("could not check the process's status").success());
     }
 }
 
@@ -109,20 +109,23 @@ impl Postgres {
         for setting in &self.settings {
             command.arg("-c").arg(setting);
         }
-        let log = std::fs::File::create(self.dir.path().join("log")).expect("a log file");
+        let log = std::fs::File::create(self.dir.path().join("log"))
+            .expect("could not open the log file");
         command.stdout(Stdio::null()).stderr(log).stdin(Stdio::null());
-        let process = self.server.insert(command.spawn().expect("postgres starts")).id();
+        let process = self.server.insert(command.spawn().expect("could not start postgres")).id();
         let deadline = Instant::now() + START_DEADLINE;
         loop {
-            if let Some(status) =
-                self.server.as_mut().and_then(|server| server.try_wait().expect("it is a child"))
+            if let Some(status) = self
+                .server
+                .as_mut()
+                .and_then(|server| server.try_wait().expect("could not check the server's status"))
             {
                 self.server = None;
                 // The server's messages are not translated: its cluster has the locale C.
                 let log = self.log();
                 assert!(
                     log.contains("could not create any TCP/IP sockets"),
-                    "the server ended: {status}\n{log}"
+                    "the server exited: {status}\n{log}"
                 );
                 return Err(PortInUse);
             }
@@ -135,7 +138,7 @@ impl Postgres {
             }
             assert!(
                 Instant::now() < deadline,
-                "set-up failed: the server does not start\n{}",
+                "set-up failed: the server did not start\n{}",
                 self.log()
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -144,7 +147,7 @@ impl Postgres {
 
     /// Starts a standby of this server, which streams from it.
     pub async fn standby(&self) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         chown_to_server(dir.path());
         let mut backup = as_server(Command::new(program("pg_basebackup")));
         backup.args([
@@ -167,7 +170,7 @@ impl Postgres {
 
     /// Takes a base backup without WAL.
     pub fn base_backup(&self) -> TempDir {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         chown_to_server(dir.path());
         let mut backup = as_server(Command::new(program("pg_basebackup")));
         backup.args(["-h", "127.0.0.1", "-U", "postgres", "-N", "-X", "none", "-c", "fast", "-p"]);
@@ -182,13 +185,13 @@ impl Postgres {
     /// Recovers a copy of a base backup from an archive, with the settings in a file, and waits
     /// until it is promoted.
     pub async fn recover(backup: &Path, archive: &Path, settings: &Path) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         let data = dir.path().join("data");
         run(Command::new("cp").arg("-a").arg(backup.join("data")).arg(&data));
         chown_to_server(dir.path());
-        let settings = std::fs::read(settings).expect("the settings are there");
+        let settings = std::fs::read(settings).expect("could not read the settings");
         for (name, text) in [("postgresql.auto.conf", settings), ("recovery.signal", Vec::new())] {
-            std::fs::write(data.join(name), text).expect("it can be written");
+            std::fs::write(data.join(name), text).expect("could not write the settings");
             chown_to_server(&data.join(name));
         }
         let restore = format!("restore_command=cp {}/%f %p", archive.display());
@@ -207,7 +210,7 @@ impl Postgres {
             .arg(script)
             .arg(self.url(database))
             .output()
-            .expect("psql runs");
+            .expect("could not run psql");
         if output.status.success() {
             Ok(())
         } else {
@@ -228,7 +231,7 @@ impl Postgres {
 
     /// Like `take_over_slot`, but without the snapshots from which the slot's decoding starts.
     pub fn take_over_bare_slot(&self, from: &Self, slot: &str) {
-        assert!(self.server.is_none(), "it is shut down");
+        assert!(self.server.is_none(), "the server must be shut down");
         let slots_dir = |of: &Self| of.dir.path().join("data/pg_replslot");
         run(Command::new("cp").arg("-a").arg(slots_dir(from).join(slot)).arg(slots_dir(self)));
     }
@@ -236,11 +239,11 @@ impl Postgres {
     /// Replaces this cluster, which must be shut down, with the result of pg_upgrade. In version 15
     /// the slots are lost.
     pub fn upgrade(&self) {
-        assert!(self.server.is_none(), "it is shut down");
+        assert!(self.server.is_none(), "the server must be shut down");
         let (old, new) = (self.dir.path().join("data"), self.dir.path().join("new"));
         initdb(&new);
         let mut upgrade = as_server(Command::new(program("pg_upgrade")));
-        let programs = program("postgres").parent().expect("a folder").to_owned();
+        let programs = program("postgres").parent().expect("a directory").to_owned();
         upgrade.arg("-b").arg(&programs).arg("-B").arg(&programs).args([
             "-U",
             "postgres",
@@ -253,7 +256,7 @@ impl Postgres {
         run(upgrade.current_dir(self.dir.path()).stdout(Stdio::null()));
         std::fs::remove_dir_all(&old)
             .and_then(|()| std::fs::rename(&new, &old))
-            .expect("it takes the old one's place");
+            .expect("could not replace the old directory");
     }
 
     /// Starts pgbench against the server.
@@ -264,7 +267,7 @@ impl Postgres {
             .arg(self.port.to_string())
             .args(arguments);
         pgbench.arg("postgres").stdout(Stdio::null()).stderr(Stdio::null());
-        Running(pgbench.spawn().expect("pgbench starts"))
+        Running(pgbench.spawn().expect("could not start pgbench"))
     }
 
     /// Shuts the server down and starts it again.
@@ -287,7 +290,10 @@ impl Postgres {
         let deadline = Instant::now() + START_DEADLINE;
         let until = async |what: &str| {
             while self.execute(&format!("SELECT active {slots}")).await != [what] {
-                assert!(Instant::now() < deadline, "slot {slot} is not taken from {before:?}");
+                assert!(
+                    Instant::now() < deadline,
+                    "slot {slot} was not taken over from {before:?}"
+                );
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -308,7 +314,7 @@ impl Postgres {
         command
             .args(["-o", "proto_version=3", "-o", "publication_names=untorn"])
             .stderr(Stdio::null());
-        let taker = command.spawn().expect("pg_recvlogical starts");
+        let taker = command.spawn().expect("could not start pg_recvlogical");
         until("t").await;
         taker
     }
@@ -322,7 +328,7 @@ impl Postgres {
     /// Simulates a crash by killing the server and all its processes. None is left when this
     /// returns: one that still wrote concurrently with the next server would corrupt the cluster.
     pub fn kill(&mut self) {
-        let server = self.server.as_ref().expect("the server runs").id();
+        let server = self.server.as_ref().expect("the server should be running").id();
         // A stopped postmaster forks no more children.
         self.signal("STOP");
         let children = children(server);
@@ -337,7 +343,7 @@ impl Postgres {
         self.wait();
         let deadline = Instant::now() + START_DEADLINE;
         while children.iter().any(|child| is_running(*child)) {
-            assert!(Instant::now() < deadline, "a process of the server does not end");
+            assert!(Instant::now() < deadline, "a server process did not exit");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -382,7 +388,7 @@ impl Postgres {
              host all all all scram-sha-256\nlocal replication all scram-sha-256\nhost \
              replication all all scram-sha-256\n";
         std::fs::write(self.dir.path().join("data/pg_hba.conf"), rules)
-            .expect("the rules can be written");
+            .expect("could not write the rules");
         self.execute("SELECT pg_reload_conf()").await;
     }
 
@@ -390,11 +396,11 @@ impl Postgres {
     /// this CA (PEM). The server must offer TLS.
     pub async fn require_certificates(&self, ca: &str) {
         let data = self.dir.path().join("data");
-        std::fs::write(data.join("clients.crt"), ca).expect("the authority can be written");
+        std::fs::write(data.join("clients.crt"), ca).expect("could not write the CA certificate");
         chown_to_server(&data.join("clients.crt"));
         let rules = "local all postgres trust\nhost all postgres all trust\nhostssl all all all cert\n\
              hostssl replication all all cert\n";
-        std::fs::write(data.join("pg_hba.conf"), rules).expect("the rules can be written");
+        std::fs::write(data.join("pg_hba.conf"), rules).expect("could not write the rules");
         self.execute("ALTER SYSTEM SET ssl_ca_file = 'clients.crt'").await;
         self.execute("SELECT pg_reload_conf()").await;
     }
@@ -403,9 +409,9 @@ impl Postgres {
     pub async fn offer_tls(&self, certificate: &str, key: &str) {
         for (name, text) in [("server.crt", certificate), ("server.key", key)] {
             let path = self.dir.path().join("data").join(name);
-            std::fs::write(&path, text).expect("the certificate can be written");
+            std::fs::write(&path, text).expect("could not write the certificate");
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
-                .expect("the key can be hidden");
+                .expect("could not restrict the key's permissions");
             chown_to_server(&path);
         }
         self.execute("ALTER SYSTEM SET ssl = on").await;
@@ -435,19 +441,19 @@ impl Postgres {
             if !rows.is_empty() {
                 return rows;
             }
-            assert!(Instant::now() < deadline, "never a row: {sql}");
+            assert!(Instant::now() < deadline, "timed out waiting for a row: {sql}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     fn signal(&self, signal: &str) {
-        let server = self.server.as_ref().expect("the server runs");
+        let server = self.server.as_ref().expect("the server should be running");
         run(Command::new("kill").arg(format!("-{signal}")).arg(server.id().to_string()));
     }
 
     fn wait(&mut self) {
         if let Some(mut server) = self.server.take() {
-            server.wait().expect("the server ends");
+            server.wait().expect("could not wait for the server");
         }
     }
 }
@@ -480,7 +486,7 @@ fn state_and_parent(process: u32) -> Option<(String, u32)> {
 }
 
 fn children(of: u32) -> Vec<u32> {
-    let processes = std::fs::read_dir("/proc").expect("processes are listed").flatten();
+    let processes = std::fs::read_dir("/proc").expect("could not list processes").flatten();
     let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     processes
         .filter(|process| state_and_parent(*process).is_some_and(|(_, parent)| parent == of))
@@ -511,7 +517,7 @@ pub async fn execute(client: &Client, sql: &str) -> Vec<String> {
 }
 
 fn new_cluster() -> TempDir {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("could not create a temporary directory");
     run(Command::new("cp").arg("-a").arg(template()).arg(dir.path().join("data")));
     chown_to_server(dir.path());
     dir
@@ -524,7 +530,7 @@ fn template() -> PathBuf {
     let version = format!("{server:?} {installed_at:?} {:?}", server_user());
     crate::cache::cached("initdb", &version, |template| {
         // The server's user may have no access to the repository.
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         chown_to_server(dir.path());
         initdb(&dir.path().join("data"));
         run(Command::new("cp").arg("-a").arg(dir.path().join("data")).arg(template));
@@ -565,14 +571,14 @@ pub fn as_server(mut command: Command) -> Command {
 pub fn chown_to_server(path: &Path) {
     if let Some((user, group)) = server_user() {
         std::os::unix::fs::chown(path, Some(user), Some(group))
-            .expect("the folder is ours to give away");
+            .expect("could not change the directory's owner");
     }
 }
 
 fn server_user() -> Option<(u32, u32)> {
     static USER: OnceLock<Option<(u32, u32)>> = OnceLock::new();
     let id = |arguments: &[&str]| {
-        let output = Command::new("id").args(arguments).output().expect("id runs");
+        let output = Command::new("id").args(arguments).output().expect("could not run id");
         String::from_utf8_lossy(&output.stdout).trim().parse::<u32>().ok()
     };
     *USER.get_or_init(|| {

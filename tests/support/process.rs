@@ -99,9 +99,9 @@ impl Process {
 
     /// Kills the process with SIGKILL. Panics if it has already exited by itself.
     pub fn kill(&mut self) {
-        let mut child = self.running.take().expect("it runs");
+        let mut child = self.running.take().expect("the process should be running");
         if let Some(status) = child.try_wait().unwrap() {
-            panic!("{} has ended by itself: {status}\n{}", self.name, self.log_tail());
+            panic!("{} exited unexpectedly: {status}\n{}", self.name, self.log_tail());
         }
         child.kill().unwrap();
         child.wait().unwrap();
@@ -109,7 +109,7 @@ impl Process {
 
     /// Sends the named signal to the process.
     pub fn signal(&self, signal: &str) {
-        let id = self.running.as_ref().expect("it runs").id().to_string();
+        let id = self.running.as_ref().expect("the process should be running").id().to_string();
         assert!(
             Command::new("kill").args([&format!("-{signal}"), &id]).status().unwrap().success()
         );
@@ -118,13 +118,13 @@ impl Process {
     /// Waits until the process exits by itself.
     pub async fn ended(&mut self) -> ExitStatus {
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        let child = self.running.as_mut().expect("it runs");
+        let child = self.running.as_mut().expect("the process should be running");
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 self.running = None;
                 return status;
             }
-            assert!(Instant::now() < deadline, "{} does not end\n{}", self.name, self.log_tail());
+            assert!(Instant::now() < deadline, "{} did not exit\n{}", self.name, self.log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -142,7 +142,7 @@ impl Process {
     }
 
     fn log_file(&self) -> PathBuf {
-        self.dir.join("told")
+        self.dir.join("output.log")
     }
 }
 

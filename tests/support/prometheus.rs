@@ -26,9 +26,9 @@ impl Prometheus {
     /// Starts a server that scrapes these ports on 127.0.0.1 and evaluates these rules, once a
     /// second.
     pub async fn start(targets: &[u16], rules: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         let file = |name: &str| dir.path().join(name);
-        std::fs::write(file("rules.yaml"), rules).expect("the rules can be written");
+        std::fs::write(file("rules.yaml"), rules).expect("could not write the rules");
         let targets: Vec<_> = targets.iter().map(|port| format!("'127.0.0.1:{port}'")).collect();
         let config = format!(
             "global: {{ scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s }}\n\
@@ -37,9 +37,9 @@ impl Prometheus {
             file("rules.yaml"),
             targets.join(", ")
         );
-        std::fs::write(file("prometheus.yaml"), config).expect("the configuration can be written");
+        std::fs::write(file("prometheus.yaml"), config).expect("could not write the configuration");
         let port = free_port();
-        let log = std::fs::File::create(file("log")).expect("a log file");
+        let log = std::fs::File::create(file("log")).expect("could not open the log file");
         let mut command = Command::new("prometheus");
         command.arg(format!("--config.file={}", file("prometheus.yaml").display()));
         command.arg(format!("--storage.tsdb.path={}", file("data").display()));
@@ -50,7 +50,7 @@ impl Prometheus {
         let server = Self { process, port, _dir: dir };
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while !server.run_query("up").status.success() {
-            assert!(Instant::now() < deadline, "Prometheus does not start");
+            assert!(Instant::now() < deadline, "Prometheus did not start");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         server
@@ -63,14 +63,15 @@ impl Prometheus {
     fn run_query(&self, query: &str) -> Output {
         let mut command = promtool();
         command.args(["query", "instant", "--format", "json", &self.url(), query]);
-        tokio::task::block_in_place(|| command.output().expect("promtool runs"))
+        tokio::task::block_in_place(|| command.output().expect("could not run promtool"))
     }
 
     /// Runs an instant query, and panics if Prometheus rejects it.
     pub fn query(&self, query: &str) -> Vec<Sample> {
         let output = self.run_query(query);
         assert!(output.status.success(), "{query}: {}", String::from_utf8_lossy(&output.stderr));
-        let result: Value = serde_json::from_slice(&output.stdout).expect("promtool prints JSON");
+        let result: Value =
+            serde_json::from_slice(&output.stdout).expect("promtool should print JSON");
         let series = result.as_array().expect("a vector of series");
         let sample = |series: &Value| Sample {
             labels: serde_json::from_value(series["metric"].clone()).expect("labels"),
@@ -92,7 +93,7 @@ impl Prometheus {
     pub async fn until_fires(&self, alert: &str) {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while !self.firing().contains(alert) {
-            assert!(Instant::now() < deadline, "{alert} never fires: {:?}", self.query("ALERTS"));
+            assert!(Instant::now() < deadline, "{alert} never fired: {:?}", self.query("ALERTS"));
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }

@@ -71,7 +71,7 @@ fn run_sql(servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String>
     let Some((name, server)) = servers.iter().find(|(name, _)| problem["sql_server"] == *name)
     else {
         return Err(format!(
-            "`{sql}` is to run on {}, which is no configured server",
+            "`{sql}` is meant for {}, which is not a configured server",
             problem["sql_server"]
         ));
     };
@@ -85,24 +85,27 @@ fn run_sql(servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String>
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("psql runs");
+        .expect("could not run psql");
     // If psql has already exited, its exit status reports why.
     let _ = psql.stdin.take().expect("a pipe").write_all(sql.as_bytes());
-    succeeded(&format!("`{sql}` on {name}"), &psql.wait_with_output().expect("psql ends"))
+    succeeded(
+        &format!("`{sql}` on {name}"),
+        &psql.wait_with_output().expect("could not wait for psql"),
+    )
 }
 
 fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String> {
     // The program may have any file name, and the line calls it `untorn`.
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let program = program.canonicalize().expect("the program exists");
+    let directory = tempfile::tempdir().expect("could not create a temporary directory");
+    let program = program.canonicalize().expect("the program should exist");
     std::os::unix::fs::symlink(program, directory.path().join("untorn"))
-        .expect("a link can be made");
+        .expect("could not create a symbolic link");
     let path =
         format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap_or_default());
 
     let mut shell = timeout_command();
     shell.args(["sh", "-c", line]).env("PATH", path).env("UNTORN_ADMIN", daemon.admin_url());
-    succeeded(&format!("`{line}`"), &shell.stdin(Stdio::null()).output().expect("sh runs"))
+    succeeded(&format!("`{line}`"), &shell.stdin(Stdio::null()).output().expect("could not run sh"))
 }
 
 /// Returns a `timeout` command, without the developer's `UNTORN*` and `PG*` environment variables.

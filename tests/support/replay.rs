@@ -151,7 +151,7 @@ impl Replay {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, again).await.expect("the stream opens again");
+        tokio::time::timeout(TIMEOUT, again).await.expect("could not reopen the stream");
     }
 
     /// Drops the connection and rewinds to an earlier resume point, discarding the records received
@@ -179,11 +179,14 @@ impl Replay {
     /// Receives and processes one event.
     pub async fn step(&mut self) -> Result<(), SourceError> {
         let event = tokio::time::timeout(TIMEOUT, self.stream().next()).await;
-        match event
-            .unwrap_or_else(|_| panic!("nothing came; so far:\n{}", self.transcript.join("\n")))?
-        {
+        match event.unwrap_or_else(|_| {
+            panic!(
+                "timed out waiting for an event; received so far:\n{}",
+                self.transcript.join("\n")
+            )
+        })? {
             StreamEvent::Notice(notice) => {
-                panic!("a PostgreSQL server gives no notice: {notice:?}")
+                panic!("unexpected notice from a PostgreSQL server: {notice:?}")
             }
             StreamEvent::Batch(batch) => self.process_batch(batch),
             StreamEvent::Chunk(chunk) => {
@@ -239,11 +242,11 @@ impl Replay {
     fn process_batch(&mut self, batch: SourceBatch) {
         assert!(
             batch.head == OpId::ZERO || batch.head >= batch.upto,
-            "head {} below {}",
+            "head {} is below {}",
             batch.head,
             batch.upto
         );
-        assert!(batch.upto >= self.resume.after, "the batch goes back");
+        assert!(batch.upto >= self.resume.after, "the batch's position moved backward");
         let mut last = self.resume.after;
         for (at, record) in &batch.records {
             let is_schema = matches!(record, Record::Schema(_));
@@ -261,9 +264,9 @@ impl Replay {
             writes.sort_by_key(|write| write.at);
             assert!(
                 writes.windows(2).all(|pair| pair[0].at < pair[1].at),
-                "two writes in one place"
+                "two writes at one position"
             );
-            assert_eq!(writes.len() as u64, adopted.records, "the count of the staged writes");
+            assert_eq!(writes.len() as u64, adopted.records, "the number of staged writes");
             self.pending.entry(adopted.transaction).or_default().extend(writes);
         }
         for (at, record) in
@@ -300,7 +303,7 @@ impl Replay {
             }
             Record::Applying { transaction, records, prepared_at, label } => {
                 let received = self.pending.get(&transaction).map_or(0, Vec::len) as u64;
-                assert_eq!(records, Some(received), "the count of {transaction}");
+                assert_eq!(records, Some(received), "the record count of {transaction}");
                 let line = format!("{} applying {received}", stable_name(&transaction));
                 if prepared_at.is_some() {
                     let opened = OpId::new(at.term, 1);
@@ -336,7 +339,7 @@ impl Replay {
                 self.pending.remove(&transaction);
                 format!("{} aborted", stable_name(&transaction))
             }
-            other => panic!("no PostgreSQL stream sends {other:?}"),
+            other => panic!("unexpected record from a PostgreSQL stream: {other:?}"),
         }
     }
 

@@ -69,7 +69,7 @@ impl Auditor {
                     });
                     let row = row.expect("a row");
                     let seen = counting.load(Ordering::Relaxed);
-                    assert!(row == complete || seen == 0 && row == none, "a torn read: {row}");
+                    assert!(row == complete || seen == 0 && row == none, "torn read: {row}");
                     if row == complete {
                         counting.fetch_add(1, Ordering::Relaxed);
                     }
@@ -82,7 +82,7 @@ impl Auditor {
 
     pub async fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("no read is torn");
+        self.task.await.expect("no read should be torn");
         self.seen.load(Ordering::Relaxed)
     }
 }
@@ -145,7 +145,8 @@ pub async fn until_equal_over(
                 let differs = actual.iter().zip(&expected).find(|(held, wanted)| held != wanted);
                 let (actual, expected) = (actual.len(), expected.len());
                 panic!(
-                    "{table}: {actual} rows here, {expected} there, {differs:.200?}\n{}",
+                    "{table}: {actual} rows on the replica, {expected} on the source, \
+                     {differs:.200?}\n{}",
                     daemon.log()
                 );
             }
@@ -172,5 +173,5 @@ pub fn refused(daemon: &Daemon) -> String {
     let status = daemon.status().expect("a status");
     let cause = status["streams"][0]["cause"].as_str().expect("a cause");
     let named = cause.split("transaction ").nth(1).and_then(|rest| rest.split([',', ':']).next());
-    named.expect("its id").to_owned()
+    named.expect("the transaction's ID").to_owned()
 }

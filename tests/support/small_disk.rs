@@ -23,7 +23,11 @@ impl SmallDisk {
 
     /// Makes `user` the owner of the mount point.
     pub fn chown(&self, user: &str) {
-        let done = Command::new("chown").arg(user).arg(&self.mounted).status().expect("chown runs");
+        let done = Command::new("chown")
+            .arg(user)
+            .arg(&self.mounted)
+            .status()
+            .expect("could not run chown");
         assert!(done.success());
     }
 }
@@ -35,6 +39,6 @@ impl Drop for SmallDisk {
 }
 
 fn mount(arguments: &[&str], at: &PathBuf) {
-    let done = Command::new("mount").args(arguments).arg(at).status().expect("mount runs");
+    let done = Command::new("mount").args(arguments).arg(at).status().expect("could not run mount");
     assert!(done.success(), "this test mounts a file system: run it as root on Linux");
 }

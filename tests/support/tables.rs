@@ -22,8 +22,8 @@ pub async fn source_rows(servers: &[Postgres], table: &str) -> Vec<String> {
         let copy = session
             .copy_out(&format!("COPY (TABLE {table}) TO STDOUT (FORMAT csv)"))
             .await
-            .expect("a copy begins");
-        let fragments: Vec<_> = copy.try_collect().await.expect("a copy ends");
+            .expect("a copy should begin");
+        let fragments: Vec<_> = copy.try_collect().await.expect("a copy should end");
         let text = String::from_utf8(fragments.concat()).expect("UTF-8");
         rows.extend(text.lines().map(str::to_owned));
     }
@@ -43,7 +43,7 @@ pub fn has_visible_rows(daemon: &Daemon, table: &str, at: &str, expected: &[Stri
 pub async fn until_equal(daemon: &Daemon, servers: &[Postgres], table: &str) {
     let expected = source_rows(servers, table).await;
     for at in ["safe", "latest"] {
-        let what = format!("{table} equals the servers' at {at}");
+        let what = format!("{table} matches the source servers at {at}");
         daemon.until(&what, || has_visible_rows(daemon, table, at, &expected).then_some(())).await;
     }
 }

@@ -196,7 +196,7 @@ impl Upstream {
                 assert_eq!(
                     versions.insert((account, time), balance),
                     None,
-                    "a version is there twice"
+                    "a version appears twice"
                 );
             }
         }
@@ -222,10 +222,10 @@ pub async fn history_of(
             ReadRequest { table, at, key: None, after, history: true, max_bytes: 1 << 20 };
         let page = tablet.read(request).await.unwrap();
         for row in page.rows {
-            let cells = row.row.expect("nothing is deleted").cells;
+            let cells = row.row.expect("nothing should be deleted").cells;
             let number = |cell: &Cell| match cell {
                 Cell::Text(text) => std::str::from_utf8(text).unwrap().parse::<i64>().unwrap(),
-                other => panic!("{other:?} is no number"),
+                other => panic!("{other:?} is not a number"),
             };
             versions.push((number(&cells[0]) as usize, row.time, number(&cells[1])));
         }
@@ -270,7 +270,7 @@ async fn feed_tablet(history: Arc<History>, tablet: usize, address: Address) {
     let leader = GrpcTablet::new(address, &name(tablet)).unwrap();
     loop {
         match session(&history, tablet, &leader).await {
-            Ok(()) => unreachable!("a session ends only by an error"),
+            Ok(()) => unreachable!("a session ends only with an error"),
             Err(TabletError::Indeterminate(_)) => sleep(Duration::from_millis(50)).await,
             Err(error) => panic!("source tablet {tablet}: {error}"),
         }

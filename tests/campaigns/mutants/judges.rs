@@ -7,132 +7,136 @@ use std::process::{Command, Stdio};
 /// nothing that it observes, each with what covers them instead. `cargo mutants` gives a mutant a
 /// name that ends with `in FUNCTION` or names the function as being replaced.
 const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
-    ("State::fence_laggard", "words of explain: unit tests and tests/it/postgres_waits.rs"),
-    ("OpenFence::laggard", "words of explain: unit tests and tests/it/postgres_waits.rs"),
-    ("Transaction::status", "words of status: the scripts, which show every status"),
-    ("State::unreadable", "refuses a scan by name: tests/it/postgres_copies.rs"),
-    ("history", "histories are read by verify alone: tests/it/damaged_rows.rs"),
+    ("State::fence_laggard", "output of explain: unit tests and tests/it/postgres_waits.rs"),
+    ("OpenFence::laggard", "output of explain: unit tests and tests/it/postgres_waits.rs"),
+    ("Transaction::status", "output of status: the scripts, which cover every status"),
+    ("State::unreadable", "rejects a scan with an explicit error: tests/it/postgres_copies.rs"),
+    ("history", "only verify reads row histories: tests/it/damaged_rows.rs"),
     (
         "TabletState<S>::stats",
-        "figures of the metrics, by which the simulator sees what is left: tests/it/dashboards.rs",
+        "metric values, which the simulator uses to find leftovers: tests/it/dashboards.rs",
     ),
-    ("<impl PartialEq for Transactions>::eq", "used by tests alone"),
-    ("<impl Hash for Transactions>::hash", "used by the model alone"),
-    ("<impl fmt::Debug for Transactions>::fmt", "words for whoever debugs"),
-    ("Transactions::is_empty", "used by the model alone"),
-    ("Coordinator::overfull", "an invariant that always holds: without it nobody looks"),
-    ("check_key", "refuses what no source sends: the conformance suite"),
-    ("check_keys", "refuses what no source sends: the conformance suite"),
-    ("State::check_fact", "refuses what no puller says: the scripts"),
-    ("State::check_counts", "refuses what no source says: the scripts"),
-    ("State::check_rolled_back", "refuses what no source says: the scripts"),
-    ("State::check_branch", "refuses what no source sends: the scripts"),
-    ("State::check_branch_commit", "refuses what no source says: the scripts"),
-    ("State::check_split", "refuses what no source says: the scripts"),
-    ("State::check_commit", "refuses what no source says: the scripts"),
-    ("State::covers", "refuses what no source says: the scripts"),
-    ("check_positions", "refuses what no coordinator sends: unit tests of tablets in memory"),
-    ("State::absent", "refuses a scan by name: tests/it/postgres_copies.rs"),
-    ("State::awaited_stream", "words of explain: the scripts"),
-    ("Missing::stream", "words of explain: the scripts"),
-    ("Delivery::refusal", "words of explain: the scripts"),
-    ("Coordinator::is_read_directly", "words of a message"),
-    ("Window::positions", "figures of status: unit tests"),
-    ("<impl fmt::Display for TransactionStatus>::fmt", "words of status: the scripts"),
+    ("<impl PartialEq for Transactions>::eq", "used only by tests"),
+    ("<impl Hash for Transactions>::hash", "used only by the model checker"),
+    ("<impl fmt::Debug for Transactions>::fmt", "debug output"),
+    ("Transactions::is_empty", "used only by the model checker"),
     (
-        "Truncations::switched_since",
-        "of PostgreSQL replicas alone: unit tests of `engine::staging`",
+        "Coordinator::overfull",
+        "checks an invariant that always holds, so removing the check has no effect",
     ),
-    ("Shared<S>::probe_record", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
-    ("Runs::is_continued", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
-    ("Runs::mark_continued", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
-    ("StoredRecord<T>::len", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
-    ("Discovery::thin_out", "a bound on memory, which unit tests look at"),
+    ("check_key", "rejects invalid input from a source: the conformance suite"),
+    ("check_keys", "rejects invalid input from a source: the conformance suite"),
+    ("State::check_fact", "rejects invalid reports from a puller: the scripts"),
+    ("State::check_counts", "rejects invalid input from a source: the scripts"),
+    ("State::check_rolled_back", "rejects invalid input from a source: the scripts"),
+    ("State::check_branch", "rejects invalid input from a source: the scripts"),
+    ("State::check_branch_commit", "rejects invalid input from a source: the scripts"),
+    ("State::check_split", "rejects invalid input from a source: the scripts"),
+    ("State::check_commit", "rejects invalid input from a source: the scripts"),
+    ("State::covers", "rejects invalid input from a source: the scripts"),
+    (
+        "check_positions",
+        "rejects invalid input from the coordinator: unit tests of in-memory tablets",
+    ),
+    ("State::absent", "rejects a scan with an explicit error: tests/it/postgres_copies.rs"),
+    ("State::awaited_stream", "output of explain: the scripts"),
+    ("Missing::stream", "output of explain: the scripts"),
+    ("Delivery::refusal", "output of explain: the scripts"),
+    ("Coordinator::is_read_directly", "affects only the text of a message"),
+    ("Window::positions", "numbers in the status: unit tests"),
+    ("<impl fmt::Display for TransactionStatus>::fmt", "output of status: the scripts"),
+    ("Truncations::switched_since", "PostgreSQL replicas only: unit tests of `engine::staging`"),
+    ("Shared<S>::probe_record", "PostgreSQL replicas only: tests/it/replica_postgres.rs"),
+    ("Runs::is_continued", "PostgreSQL replicas only: tests/it/replica_postgres.rs"),
+    ("Runs::mark_continued", "PostgreSQL replicas only: tests/it/replica_postgres.rs"),
+    ("StoredRecord<T>::len", "PostgreSQL replicas only: tests/it/replica_postgres.rs"),
+    ("Discovery::thin_out", "a memory limit: unit tests"),
     ("hash", "a worse hash is only slower"),
     ("Window::is_ordered", "an assertion that always holds"),
-    ("Removals::check", "refuses what follows lost rows: unit tests of removals"),
-    ("RunBuilder::try_add", "which records stand in a run: unit tests of runs"),
-    ("RunBuilder::write", "how large runs are: unit tests of runs"),
+    ("Removals::check", "rejects changes that follow lost rows: unit tests of removals"),
+    ("RunBuilder::try_add", "which records go into a run: unit tests of runs"),
+    ("RunBuilder::write", "the size of runs: unit tests of runs"),
     (
         "Runs::evict",
-        "when runs leave memory, and how much of one that is dissolved: unit tests of runs",
+        "when runs are evicted from memory, and how much of a dissolved run: unit tests of runs",
     ),
-    ("Runs::finish_removal", "when memory is given back, and how much"),
+    ("Runs::finish_removal", "affects only when memory is freed, and how much"),
 ];
 
 /// Individual mutants that change nothing that the simulator observes; most affect only
 /// performance. Each was reviewed by hand.
 const EXEMPT_MUTANTS: [(&str, &str); 25] = [
-    ("replace Runs::has -> bool with false", "a key that is not there is deleted, too"),
+    ("replace Runs::has -> bool with false", "also deletes a key that does not exist"),
     ("replace Runs::keep_in_memory with ()", "runs are read from disk"),
-    ("replace >= with < in Removals::standing", "what is remembered is looked for again"),
-    ("replace Truncations::is_empty -> bool with false", "a longer way to the same answer"),
-    ("replace Truncations::remove with ()", "memory until the next start"),
+    ("replace >= with < in Removals::standing", "repeats a lookup whose result is cached"),
+    ("replace Truncations::is_empty -> bool with false", "a slower path to the same result"),
+    ("replace Truncations::remove with ()", "keeps memory until the next restart"),
     (
         "replace Carried::is_nothing -> bool with false",
-        "whether a stream stops or its transaction waits where its writes were lost: the scripts",
+        "whether lost writes stop the stream or make the transaction wait: the scripts",
     ),
     (
         "replace && with || in TabletState<S>::apply_write",
-        "a row is looked for that nothing is filled from",
+        "looks up a row that is not needed for unchanged columns",
     ),
     (
         "replace && with || in TabletState<S>::undo_writes",
-        "an ordinary key is looked for as a content, and is all that is found",
+        "looks up an ordinary key as row content, and finds only that key",
     ),
     (
         "replace && with || in Truncations::is_in_copy",
-        "what lies below a copy's base is replaced anyway",
+        "rows below a copy's base are replaced anyway",
     ),
     (
         "replace < with <= in Truncations::removed",
-        "no commit has the time at which a copy is shown",
+        "no commit has the timestamp at which a copy becomes visible",
     ),
     (
         "replace Round::covers -> bool with false",
-        "a commit waits for the next round, which proves it because it was heard: unit tests of \
-         rounds",
+        "a commit waits for the next round, which covers it because it was already received: unit \
+         tests of rounds",
     ),
     (
         "replace == with != in Coordinator::show_copies",
-        "which copies a PostgreSQL replica shows at once: the scripts",
+        "which copies a PostgreSQL replica makes visible together: the scripts",
     ),
-    (
-        "replace CopyRequests<'_>::ask_for_others with ()",
-        "of PostgreSQL replicas alone: the scripts",
-    ),
+    ("replace CopyRequests<'_>::ask_for_others with ()", "PostgreSQL replicas only: the scripts"),
     (
         "replace State::carrier -> Option<SourceTabletId> with None",
-        "whom to ask about orphans: without it all are asked, and the answer is the same",
+        "which stream is asked about orphans: asking all of them gives the same result",
     ),
     (
         "delete ! in State::carrier",
-        "whom to ask about orphans: all are asked, and the answer is the same",
+        "which stream is asked about orphans: asking all of them gives the same result",
     ),
     (
         "replace State::earlier_use -> Option<&Transaction> with None",
-        "waits for what no server that keeps to two-phase commit can change any more: the scripts",
+        "waits for something that a server with correct two-phase commit cannot change: the \
+         scripts",
     ),
-    ("replace Window::may_store -> bool with true", "a bound on memory, which unit tests look at"),
-    ("replace && with || in Window::may_store", "a bound on memory, which unit tests look at"),
-    ("replace < with <= in Window::may_store", "a bound on memory, which unit tests look at"),
-    ("replace Window::acknowledged with ()", "a figure of status"),
+    ("replace Window::may_store -> bool with true", "a memory limit: unit tests"),
+    ("replace && with || in Window::may_store", "a memory limit: unit tests"),
+    ("replace < with <= in Window::may_store", "a memory limit: unit tests"),
+    ("replace Window::acknowledged with ()", "a number in the status"),
     (
         "replace State::may_be_forgotten_in_part -> bool with true",
-        "refuses less of what no source says",
+        "rejects less of the invalid input from a source",
     ),
-    ("replace Branch::is_miscounted -> bool with false", "refuses less of what no source says"),
+    (
+        "replace Branch::is_miscounted -> bool with false",
+        "rejects less of the invalid input from a source",
+    ),
     (
         "replace Delivery::held_back -> Option<ReplicaTabletId> with None",
-        "streams do not pause for a tablet that is away: tests/it/pullers.rs",
+        "streams do not pause for an unreachable tablet: tests/it/pullers.rs",
     ),
     (
         "replace > with < in TabletState<S>::write_provisional",
-        "whether small records stand together in a run: unit tests of runs",
+        "whether small records share a run: unit tests of runs",
     ),
     (
         "replace && with || in State::fold_left",
-        "discards what a stream that left wrote, which nobody sees",
+        "discards a removed stream's writes, which are invisible anyway",
     ),
 ];
 
@@ -172,6 +176,6 @@ pub fn first_failing_test(manifest: &Value, number: u64) -> Option<String> {
         let stdout = String::from_utf8_lossy(&run.stdout);
         let failed =
             stdout.lines().find_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
-        Some(failed.unwrap_or("tests that do not end").to_owned())
+        Some(failed.unwrap_or("tests that hang").to_owned())
     })
 }

@@ -94,7 +94,7 @@ fn sample(manifest: &Value, options: &Options) -> Vec<Mutant> {
 /// Runs the campaign.
 pub fn run(options: &Options) -> Report {
     let Some(manifest) = read_manifest() else {
-        let message = "this program holds no mutants".to_owned();
+        let message = "this program was built without mutants".to_owned();
         return Report {
             failures: vec![(message, "tests/prove mutants".into())],
             ..Report::default()
@@ -107,12 +107,12 @@ pub fn run(options: &Options) -> Report {
         Ok(survey) => survey,
         // A run that fails without any mutant proves nothing.
         Err((index, violation)) => {
-            let message = format!("run {index} fails without any mutant, too: {violation}");
+            let message = format!("run {index} also fails without any mutant: {violation}");
             return Report { failures: vec![(message, replay(0))], ..Report::default() };
         }
     };
     if let Some(test) = judges::first_failing_test(&manifest, 0) {
-        let message = format!("the tests fail without any mutant, too: {test}");
+        let message = format!("the tests also fail without any mutant: {test}");
         return Report { failures: vec![(message, replay(0))], ..Report::default() };
     }
     let results = Mutex::<Results>::default();
@@ -220,7 +220,7 @@ pub fn run_one(options: &Options) -> Report {
             let current = CURRENT_RUN.load(Ordering::Relaxed);
             seen = if current == seen.0 { (current, seen.1 + 1) } else { (current, 0) };
             if seen.1 > HANG_SECONDS {
-                eprintln!("in run {current}: it does not end");
+                eprintln!("in run {current}: the run hangs");
                 std::process::exit(HANGS);
             }
         }

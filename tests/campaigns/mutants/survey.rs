@@ -28,9 +28,7 @@ pub fn load_or_run(options: &Options) -> Result<Survey, (u64, String)> {
     {
         return Ok(survey);
     }
-    options.log(&format!(
-        "looking in which of {SURVEY_RUNS} runs each mutant would make a difference"
-    ));
+    options.log(&format!("finding out which of {SURVEY_RUNS} runs each mutant affects"));
     let cores = std::thread::available_parallelism().map_or(2, |cores| cores.get() as u64);
     let parts = Mutex::new(Vec::new());
     // Processes: what would make a difference is noted for all of a process.

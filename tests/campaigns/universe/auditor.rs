@@ -78,11 +78,11 @@ impl Auditor {
         let snapshot = match self.scan(reader, point).await {
             Ok(snapshot) => snapshot,
             Err(TabletError::Refused(reason)) => {
-                self.world.report_violation(format!("a read at {point:?} was refused: {reason}"));
+                self.world.report_violation(format!("a read at {point:?} was rejected: {reason}"));
                 return None;
             }
             Err(error) => {
-                self.world.event((), || format!("a read at {point:?} came to nothing: {error}"));
+                self.world.event((), || format!("a read at {point:?} failed: {error}"));
                 return None;
             }
         };
@@ -223,14 +223,14 @@ impl Auditor {
             if !(corruption.apply)(&mut corrupted) {
                 continue;
             }
-            self.world.reached("what a reader saw is damaged, and is told from what is right");
+            self.world.reached("a read result is corrupted to test the checkers");
             let results = [
                 ("the oracle", model::violation(&corrupted, &history, guarantee, parts)),
                 ("the property", (corruption.check)(&corrupted, self.total(snapshot))),
             ];
             for (checker, _) in results.iter().filter(|(_, violation)| violation.is_none()) {
                 self.world.report_violation(format!(
-                    "{checker} does not notice that {}",
+                    "{checker} does not detect that {}",
                     corruption.description
                 ));
             }
@@ -287,7 +287,7 @@ impl Auditor {
             if is_violated {
                 let lost = before.difference(&visible).next();
                 self.world.report_violation(format!(
-                    "a read at {other:?} showed other transactions than one at {point:?}: {lost:?}"
+                    "reads at {other:?} and {point:?} returned different transactions: {lost:?}"
                 ));
                 break;
             }
@@ -309,7 +309,7 @@ impl Auditor {
                 && now.position < before.position
             {
                 self.world.report_violation(format!(
-                    "the owner before had shown {before:?}, and this one shows {now:?}"
+                    "the previous owner made {before:?} visible, but this one is at {now:?}"
                 ));
             }
         }
@@ -322,8 +322,9 @@ impl Auditor {
                 && (now.position < before.position
                     || (now.time < before.time && before.time < HybridTime::MAX))
             {
-                self.world
-                    .report_violation(format!("a read point went back from {before:?} to {now:?}"));
+                self.world.report_violation(format!(
+                    "a read point moved backward from {before:?} to {now:?}"
+                ));
             }
             self.newest[index] = point.or(self.newest[index]);
         }

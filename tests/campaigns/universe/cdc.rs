@@ -113,7 +113,7 @@ impl CdcTablet {
         self.log(WalEntry::Other(Record::Split {
             children: into.iter().map(|child| child.name.clone()).collect(),
         }));
-        assert!(self.children.set(into).is_ok(), "a tablet is split once");
+        assert!(self.children.set(into).is_ok(), "a tablet can be split only once");
     }
 
     /// Locks the tablet's state.
@@ -123,7 +123,7 @@ impl CdcTablet {
 
     /// Appends to the tablet's WAL.
     pub fn log(&self, entry: WalEntry) {
-        assert!(self.children.get().is_none(), "{} was split, and writes {entry:?}", self.name);
+        assert!(self.children.get().is_none(), "{} was split, but writes {entry:?}", self.name);
         let state = &mut *self.state();
         state.last += 1;
         let last = state.last;
@@ -235,11 +235,11 @@ impl Source for SimCdc {
             // discarded.
             if !wal_lost && !self.node.is_checkpointed(&self.tablet.name, OpId::new(1, trimmed)) {
                 self.world.report_violation(format!(
-                    "{} forgot what lies below {trimmed}, and is asked to go on after {}",
+                    "{} has discarded its records below {trimmed}, but is asked to resume after {}",
                     self.tablet.name, resume.after
                 ));
             }
-            return Err(SourceError::Stop("the tablet has forgotten what comes next".into()));
+            return Err(SourceError::Stop("the tablet has discarded the next records".into()));
         }
         let stream = SimCdcStream {
             world: self.world.clone(),
@@ -269,7 +269,7 @@ impl Probe for SimCdc {
         let finished: Vec<_> =
             transactions.into_iter().filter(|id| !running.contains(id)).collect();
         if !finished.is_empty() {
-            self.world.reached("an orphan is found by asking");
+            self.world.reached("an orphan is found by querying the source");
         }
         Ok((finished, OpId::new(1, self.tablet.state().last)))
     }
@@ -383,7 +383,7 @@ impl Stream for SimCdcStream {
         {
             self.acknowledged = upto.index;
             self.world.event(("confirmed", self.tablet.number, upto), || {
-                format!("{} may forget {upto}", self.tablet.name)
+                format!("{} may discard records up to {upto}", self.tablet.name)
             });
             self.node.check_ack_cdc(&self.world, &self.tablet.name, upto);
             self.tablet.acknowledge(upto.index);

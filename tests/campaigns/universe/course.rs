@@ -97,7 +97,7 @@ impl Universe {
         }
         while let Some(user) = users.join_next().await {
             if let Err(error) = user {
-                self.world.report_violation(format!("a user of the simulator failed: {error}"));
+                self.world.report_violation(format!("a simulated client failed: {error}"));
             }
         }
         self.heal();
@@ -115,8 +115,8 @@ impl Universe {
         if !converged && !wal_lost && self.world.violations().is_empty() {
             let diagnosis = self.diagnose(auditor).await;
             self.world.report_violation(format!(
-                "converged: the replica did not come to the source's head within {within} s: \
-                     {diagnosis}"
+                "converged: the replica did not catch up with the source within {within} s: \
+                 {diagnosis}"
             ));
         }
     }
@@ -199,7 +199,7 @@ impl Universe {
                 return;
             }
         }
-        self.world.reached("what the replica carries on is read");
+        self.world.reached("the replica's own change log is read");
         let history = self.workload.history.lock().unwrap();
         let mut times = vec![HybridTime::MAX];
         times.extend((0..20).map(|_| self.world.with_rng(|rng| rng.pick(&history.txns).time)));
@@ -212,7 +212,7 @@ impl Universe {
         for tablet in &self.tablets {
             let violation = swept::violation(&tablet.disk()).await;
             let violation = violation.unwrap_or_else(|error| {
-                Some(format!("swept: a copy of the disk answers: {error}"))
+                Some(format!("swept: a copy of the disk returned an error: {error}"))
             });
             violation.into_iter().for_each(|broken| self.world.report_violation(broken));
         }
@@ -227,14 +227,16 @@ impl Universe {
             (machine.state().transactions.len(), copying, invariants::leaked(machine.state()))
         });
         let Some((transactions, copying, left_over)) = query.await.ok() else {
-            return Some("the leader does not answer".into());
+            return Some("the leader does not respond".into());
         };
         if let Some(copy) = copying {
-            return Some(format!("a copy is not over: {copy:?}"));
+            return Some(format!("a copy has not finished: {copy:?}"));
         }
         let mut stats = Vec::new();
         for tablet in &self.tablets {
-            let Some(engine) = tablet.engine() else { return Some("a tablet does not run".into()) };
+            let Some(engine) = tablet.engine() else {
+                return Some("a tablet is not running".into());
+            };
             match engine.stats().await {
                 Ok(tablet) => stats.push(tablet),
                 Err(error) => return Some(error.to_string()),
@@ -254,7 +256,9 @@ impl Universe {
 
     /// Describes why the replica does not converge.
     async fn diagnose(&self, auditor: &tokio::sync::Mutex<Auditor>) -> String {
-        let Some((reader, inspector, _)) = self.reader() else { return "nobody leads".into() };
+        let Some((reader, inspector, _)) = self.reader() else {
+            return "there is no leader".into();
+        };
         let query = inspector.query(|machine, _| {
             let oldest = machine.oldest_waiting();
             let transactions = machine
@@ -302,7 +306,7 @@ impl Universe {
                     missing.clone().next()
                 )
             }
-            None => "no read comes to its end".into(),
+            None => "no read completes".into(),
         };
         format!("{missing}; {left:?}; {query:?}; {streams:?}")
     }

@@ -58,13 +58,15 @@ impl LeaderClient {
             let leader = current.lock().unwrap().clone();
             match leader {
                 Some(leader) => run(leader),
-                None => Box::pin(async { Err(LeaderError::Unavailable("nobody leads".into())) }),
+                None => {
+                    Box::pin(async { Err(LeaderError::Unavailable("there is no leader".into())) })
+                }
             }
         };
         let response =
             self.network.call(self.node.endpoint(), Endpoint::Leader, label, deliver).await;
         self.node.io_point().await;
-        response.unwrap_or_else(|| Err(LeaderError::Unavailable("no answer came".into())))
+        response.unwrap_or_else(|| Err(LeaderError::Unavailable("no response was received".into())))
     }
 }
 

@@ -482,10 +482,10 @@ impl Universe {
                     self.lead_until_exit(applier, &node).await
                 }
                 Some(Err(StartError::Configuration(reason))) => {
-                    self.world.report_violation(format!("an applier does not start: {reason}"))
+                    self.world.report_violation(format!("an applier failed to start: {reason}"))
                 }
                 Some(Err(error)) => {
-                    self.world.event((), || format!("an applier does not start: {error}"))
+                    self.world.event((), || format!("an applier failed to start: {error}"))
                 }
                 None => {}
             }
@@ -535,7 +535,7 @@ impl Universe {
                         tokio::select! {
                             biased;
                             () = node.died() => {}
-                            _ = applier.wait() => world.reached("an old owner learns that it is fenced"),
+                            _ = applier.wait() => world.reached("a previous owner learns that it is fenced"),
                         }
                     });
                     survives.await.ok();
@@ -543,9 +543,9 @@ impl Universe {
                 return;
             }
         };
-        self.world.event((), || format!("node {} ends: {exit_reason}", node.number()));
+        self.world.event((), || format!("node {} exits: {exit_reason}", node.number()));
         if matches!(&exit_reason, ExitReason::Failed(reason) if reason.contains("a task failed")) {
-            self.world.report_violation(format!("an applier ended: {exit_reason}"));
+            self.world.report_violation(format!("an applier exited: {exit_reason}"));
         }
     }
 

@@ -114,7 +114,7 @@ impl Universe {
                 });
                 if let Some(other) = other {
                     world.report_violation(format!(
-                        "{stream:?} and {table:?} were to be copied, and {other:?} is"
+                        "requested a copy of {stream:?} and {table:?}, but got {other:?}"
                     ));
                 }
             });
@@ -144,7 +144,7 @@ impl Universe {
                 .world
                 .with_rng(|rng| (Arc::clone(rng.pick(servers)), *rng.pick(&LATER_TABLES)));
             if server.replace_table(table) {
-                self.world.reached("a table is another one of its name");
+                self.world.reached("a table is replaced by another with the same name");
             }
         }
         if self.world.should_inject(FaultKind::TableAltered, 0.4) {
@@ -246,7 +246,7 @@ impl Universe {
 
     /// Stops injecting faults, and repairs those in effect.
     pub(super) fn heal(&self) {
-        self.world.event("healed", || "everything is healed".into());
+        self.world.event("healed", || "all faults are healed".into());
         self.world.heal();
         self.network.restore_all();
         self.tablets.iter().for_each(|tablet| tablet.set_stopped(false));

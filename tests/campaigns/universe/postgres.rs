@@ -185,7 +185,7 @@ impl CopyReader for SimCopyReader {
             .sleep_ms(1, if self.world.is_active(FaultKind::LateBranch) { 3_000 } else { 50 })
             .await;
         if self.world.should_inject(FaultKind::ConnectionLost, 0.1) {
-            return Err(SourceError::Retry("the connection of the copy was lost".into()));
+            return Err(SourceError::Retry("the copy's connection was lost".into()));
         }
         Ok(self.pages.next().map(|page| (page, 4096)))
     }
@@ -201,7 +201,7 @@ impl Source for SimPostgres {
         self.node.io_point().await;
         let responsive =
             tokio::time::timeout(Duration::from_secs(10), self.server.wait_responsive());
-        responsive.await.map_err(|_| SourceError::Retry("the server does not answer".into()))?;
+        responsive.await.map_err(|_| SourceError::Retry("the server does not respond".into()))?;
         Ok(self.server.state().slot.then(|| "the slot".to_owned()))
     }
 
@@ -209,7 +209,7 @@ impl Source for SimPostgres {
         self.server.wait_responsive().await;
         let Some((state, making)) = Arc::clone(&self.server).create_slot().await else {
             return Err(SourceError::Retry(
-                "another process is making the slot, or reads it".into(),
+                "another process is creating or reading the slot".into(),
             ));
         };
         let (start, identity) = (OpId::end_of_term(state.0), self.server.name.clone());
@@ -247,19 +247,22 @@ impl Source for SimPostgres {
                 {
                     let trimmed = state.trimmed;
                     self.world.report_violation(format!(
-                        "{} forgot what lies below {trimmed}, and is asked to go on after {}",
+                        "{} has discarded its records below {trimmed}, but is asked to resume \
+                         after {}",
                         self.server.name, resume.after
                     ));
                 }
-                return Err(SourceError::Stop("the server has forgotten what comes next".into()));
+                return Err(SourceError::Stop("the server has discarded the next records".into()));
             }
             if state.slot && state.confirmed > after {
                 return Err(SourceError::Stop(
-                    "the slot was confirmed beyond what the log knows".into(),
+                    "the slot was confirmed beyond the checkpoint in the transaction log".into(),
                 ));
             }
             if !state.slot {
-                return Err(SourceError::Retry("the slot is gone, or being made".into()));
+                return Err(SourceError::Retry(
+                    "the slot no longer exists, or is being created".into(),
+                ));
             }
             state.connection = connection;
             after
@@ -476,7 +479,7 @@ impl SimStream {
         self.send(from, at, Message::StreamStart { xid, first_segment: false })?;
         self.send_changes(at, rest, xid, wal_at + part.changes.len() as u64)?;
         self.send(from, at, Message::StreamStop)?;
-        self.world.reached("a transaction sent before its end");
+        self.world.reached("a transaction is streamed before it ends");
         Ok(())
     }
 
@@ -572,7 +575,7 @@ impl SimStream {
         {
             self.confirmed = upto;
             self.world.event(("confirmed", self.server.number, upto), || {
-                format!("{} may forget {upto}", self.server.name)
+                format!("{} may discard records up to {upto}", self.server.name)
             });
             self.node.check_ack(&self.world, &self.server, upto);
             self.server.confirm(upto);
@@ -608,7 +611,7 @@ impl Stream for SimStream {
             }
             self.server.wait_responsive().await;
             if self.server.state().connection != self.connection {
-                return Err(SourceError::Retry("another connection has the slot".into()));
+                return Err(SourceError::Retry("another connection is using the slot".into()));
             }
             self.stall.inject(&self.world).await?;
             self.register_relations().await?;

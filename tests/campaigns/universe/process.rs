@@ -103,7 +103,8 @@ impl Node {
         let checkpoint = self.watch.lock().unwrap().checkpoint(tablet);
         if upto > checkpoint {
             world.report_violation(format!(
-                "{tablet} may forget {upto}, and only {checkpoint} is durable in the log"
+                "{tablet} was acknowledged up to {upto}, but only {checkpoint} is durable in the \
+                 transaction log"
             ));
         }
     }

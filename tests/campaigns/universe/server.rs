@@ -351,7 +351,7 @@ impl Server {
             }
             let existed = state.slot;
             self.world.event(("drops", self.number, existed), || {
-                format!("{} drops what stands under the slot's name: {existed}", self.name)
+                format!("{} drops the slot, which existed: {existed}", self.name)
             });
             (state.slot, state.connection, state.wal_lost) = (false, 0, false);
             state.wal.clear();

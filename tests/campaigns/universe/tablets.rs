@@ -102,7 +102,7 @@ impl TabletProcess {
                 true
             }
             Err(error) => {
-                self.world.event((), || format!("tablet {} does not start: {error}", self.number));
+                self.world.event((), || format!("tablet {} failed to start: {error}", self.number));
                 false
             }
         }
@@ -155,7 +155,7 @@ impl TabletProcess {
         };
         if let Some((_, seen)) = seen.iter().find(too_many) {
             return Some(format!(
-                "idle: tablet {} keeps what {seen} snapshots of one part see",
+                "idle: tablet {} retains {seen} snapshots of one table part",
                 self.number
             ));
         }
@@ -195,7 +195,7 @@ impl TabletProcess {
         };
         let millis = self.world.with_rng(|rng| rng.skewed(500, 30_000));
         refusing.get_or_insert((position, Instant::now() + Duration::from_millis(millis)));
-        let problem = format!("replica-{} refuses transaction {transaction}", self.number).into();
+        let problem = format!("replica-{} rejects transaction {transaction}", self.number).into();
         Some(RefusedWrite { transaction, position, key: String::new(), problem })
     }
 
@@ -294,7 +294,7 @@ impl TabletClient {
         let deliver = move || -> BoxFuture<'static, Result<T, TabletError>> {
             let Some(engine) = process.engine() else {
                 return Box::pin(async {
-                    Err(TabletError::Indeterminate("nobody listens".into()))
+                    Err(TabletError::Indeterminate("nothing is listening".into()))
                 });
             };
             let (call, world, mut stopped) =
@@ -311,7 +311,9 @@ impl TabletClient {
             Some(network) => {
                 let to = Endpoint::Tablet(self.process.number);
                 let result = network.call(self.node.endpoint(), to, label, deliver).await;
-                result.unwrap_or_else(|| Err(TabletError::Indeterminate("no answer came".into())))
+                result.unwrap_or_else(|| {
+                    Err(TabletError::Indeterminate("no response was received".into()))
+                })
             }
             None => deliver().await,
         };
@@ -337,9 +339,10 @@ impl TabletLeader for TabletClient {
                     process.check_fencing(epochs, engine.announce(&log_id, tablet, owner)).await;
                 // Simulate an operator who starts the applier with another log's directory.
                 if result.is_ok() && engine.announce("another", tablet, owner).await.is_ok() {
-                    process
-                        .world
-                        .report_violation(format!("tablet {} serves two logs", process.number));
+                    process.world.report_violation(format!(
+                        "tablet {} serves two transaction logs",
+                        process.number
+                    ));
                 }
                 result.inspect(|_| process.admit(epochs))
             })

@@ -39,7 +39,10 @@ impl SimLog {
         if result.is_ok() {
             self.world.event((at, epoch, &entry[..]), || {
                 let items = Entry::decode(&entry).map(|entry| entry.items);
-                format!("the log takes {at} of {epoch}: {:?}", items.unwrap_or_default())
+                format!(
+                    "the transaction log accepts {at} of {epoch}: {:?}",
+                    items.unwrap_or_default()
+                )
             });
             self.watch.lock().unwrap().on_append(&self.world, at, epoch, &entry);
         }
@@ -50,7 +53,9 @@ impl SimLog {
         self.node.io_point().await;
         self.world.sleep_ms(1, self.delay_ms).await;
         if self.world.should_inject(FaultKind::LogUnavailable, 0.3) {
-            return Err(LogError::Unavailable("the simulated log does not answer".into()));
+            return Err(LogError::Unavailable(
+                "the simulated transaction log does not respond".into(),
+            ));
         }
         Ok(())
     }
@@ -89,7 +94,7 @@ impl TransactionLog for SimLog {
                 late.world.sleep_ms(10, 20_000).await;
                 late.do_append(expected, epoch, entry).await.ok();
             });
-            return Err(LogError::Indeterminate("no answer came".into()));
+            return Err(LogError::Indeterminate("no response was received".into()));
         }
         if self.world.should_inject(FaultKind::FailedBarrier, 0.002) {
             if self.world.with_rng(|rng| rng.happens(0.5)) {
@@ -100,7 +105,7 @@ impl TransactionLog for SimLog {
         let result = self.do_append(expected, epoch, entry).await;
         self.node.io_point().await;
         if self.world.should_inject(FaultKind::LostAppend, 0.2) {
-            return Err(LogError::Indeterminate("the answer was lost".into()));
+            return Err(LogError::Indeterminate("the response was lost".into()));
         }
         result
     }
@@ -117,7 +122,7 @@ impl TransactionLog for SimLog {
 
     async fn write_snapshot(&mut self, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
         self.simulate_request().await?;
-        self.world.reached("a snapshot of the fold's state");
+        self.world.reached("a snapshot of the coordinator's state");
         let stored = self.engine.write_snapshot(epoch, snapshot).await;
         self.node.io_point().await;
         stored

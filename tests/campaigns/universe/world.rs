@@ -166,7 +166,7 @@ impl World {
         drop(inner);
         if is_busy_loop {
             self.report_violation(format!(
-                "{BUSY_LOOP_EVENTS} events at one moment: somebody asks again without waiting"
+                "{BUSY_LOOP_EVENTS} events at one instant: something retries without a delay"
             ));
         }
     }

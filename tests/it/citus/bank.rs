@@ -22,7 +22,7 @@ pub fn assert_balanced<'a>(balances: impl Iterator<Item = &'a str>) {
     assert_eq!(
         (balances.len(), balances.iter().sum()),
         (IDS, 100 * IDS as i64),
-        "a torn read: {balances:?}"
+        "torn read: {balances:?}"
     );
 }
 
@@ -41,12 +41,12 @@ pub async fn watch(daemon: &Daemon, read: impl Fn() -> Option<String>) -> usize 
         reads.extend(read());
         (reads.windows(2).filter(|two| two[0] != two[1]).count() >= 10).then_some(reads.len())
     };
-    daemon.until("transfers are shown", has_changed).await
+    daemon.until("transfers are visible", has_changed).await
 }
 
 pub async fn until_verified(daemon: &Daemon) {
     daemon
-        .until("verify finds all equal", || {
+        .until("verify finds no difference", || {
             daemon.admin_command(&["verify"]).status.success().then_some(())
         })
         .await;

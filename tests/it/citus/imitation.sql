@@ -1,4 +1,5 @@
--- As much of Citus's catalog as untorn reads. A number is its own hash, and the server is its own only worker.
+-- The part of Citus's catalog that untorn reads. A number hashes to itself, and the server is its
+-- own only worker.
 SET allow_system_table_mods = on;
 INSERT INTO pg_extension VALUES (16383, 'citus', 10, 11, false, '12.1-1');
 CREATE TABLE pg_catalog.pg_dist_local_group (groupid int);

@@ -223,5 +223,5 @@ async fn what_would_corrupt_the_replica_is_reported() {
         execute(&by_hand, &repair).await;
     }
     daemon.start();
-    daemon.until("all is mended", || balanced_rows(&daemon, "accounts")).await;
+    daemon.until("all problems are fixed", || balanced_rows(&daemon, "accounts")).await;
 }

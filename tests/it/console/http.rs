@@ -117,7 +117,7 @@ async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
     assert_eq!(
         send(json!({ "query": "SHOW COMMANDS" })).1["results"][0]["rows"],
         json!([]),
-        "it was rolled back"
+        "the transaction should have been rolled back"
     );
     for bad in [
         json!({}),

@@ -138,7 +138,7 @@ async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
         for kill in 0..=4 {
             for counter in &load.iterations {
                 let target = counter.load(Relaxed) + 5;
-                eventually("each client goes on", async || {
+                eventually("each client makes progress", async || {
                     (counter.load(Relaxed) >= target).then_some(())
                 })
                 .await;

@@ -78,6 +78,6 @@ impl Console {
 }
 
 fn code<T>(result: Result<T, tokio_postgres::Error>) -> String {
-    let error = result.err().expect("it fails");
+    let error = result.err().expect("the statement should fail");
     error.code().unwrap_or_else(|| panic!("{error:?}")).code().to_owned()
 }

@@ -88,7 +88,10 @@ async fn a_client_of_several_hosts_finds_the_leader() {
     let standby = Console::spawn(&sections);
     let refuses =
         || standby.psql("", &["SHOW STREAMS"]).contains("this is a standby").then_some(());
-    standby.daemon.until("it refuses what only the leader knows", refuses).await;
+    standby
+        .daemon
+        .until("the standby rejects queries that only the leader can answer", refuses)
+        .await;
     let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{}", standby.port, leader.port);
     let in_hot_standby = |attrs| {
         standby.psql(&format!("{hosts} target_session_attrs={attrs}"), &["SHOW in_hot_standby"])
@@ -104,12 +107,14 @@ async fn a_client_of_several_hosts_finds_the_leader() {
     leader.daemon.signal("STOP");
     standby
         .daemon
-        .until("it leads", || (standby.psql("", &["SHOW in_hot_standby"]) == "off\n").then_some(()))
+        .until("the daemon is the leader", || {
+            (standby.psql("", &["SHOW in_hot_standby"]) == "off\n").then_some(())
+        })
         .await;
     leader.daemon.signal("CONT");
     leader
         .daemon
-        .until("it stands by", || {
+        .until("the daemon is a standby", || {
             (leader.psql("", &["SHOW in_hot_standby"]) == "on\n").then_some(())
         })
         .await;

@@ -110,7 +110,7 @@ impl Raw {
     pub fn next_token(&mut self) -> String {
         let mut head = [0; 5];
         if let Err(error) = self.tcp.read_exact(&mut head) {
-            assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "no answer comes");
+            assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "no response was received");
             return "<closed>".into();
         }
         let mut body = vec![0; u32::from_be_bytes(head[1..].try_into().unwrap()) as usize - 4];

@@ -96,7 +96,7 @@ async fn a_subscription_runs_until_cancel_timeout_or_disconnect() {
     drop((session, socket));
     let is_empty =
         || console.daemon.metrics().contains("\nuntorn_console_sessions 0").then_some(());
-    console.daemon.until("the sessions of those who left are gone", is_empty).await;
+    console.daemon.until("the sessions of disconnected clients have ended", is_empty).await;
 }
 
 #[cfg(feature = "sql")]

@@ -1,4 +1,4 @@
--- As values.sql: questions of the kinds that tools ask when they connect.
+-- Like values.sql, for the queries that tools send when they connect.
 SELECT current_schema(), current_database() = current_catalog, session_user = current_user, (current_schemas(true))[1], version() LIKE 'PostgreSQL %';
 SELECT n.nspname FROM pg_catalog.pg_namespace n LEFT OUTER JOIN pg_catalog.pg_description d ON d.objoid = n.oid AND d.classoid = 'pg_namespace'::regclass WHERE nspname IN ('public', 'pg_catalog');
 SELECT t.oid, typname, typlen, typtype, typcategory, typelem, typarray, typinput = 'pg_catalog.array_in'::regproc, format_type(t.oid, NULL) FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace AND nspname = ANY (current_schemas(true)) WHERE t.oid IN (16, 20, 23, 25, 1007, 1043, 1184, 1700, 3802, 3904);

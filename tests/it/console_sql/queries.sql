@@ -1,4 +1,4 @@
--- As values.sql, for the clauses of a query.
+-- Like values.sql, for the clauses of a query.
 SELECT * FROM accounts WHERE id = 7;
 SELECT owner, id FROM public.accounts a WHERE '7' = a.id LIMIT 1;
 SELECT * FROM accounts WHERE id = 7 AND branch = 1;

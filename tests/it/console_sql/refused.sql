@@ -1,4 +1,4 @@
--- What would not be answered as PostgreSQL does: 0A000.
+-- Statements whose result would differ from PostgreSQL's. Each must fail with 0A000.
 SELECT id FROM others ORDER BY ip;
 SELECT id FROM others ORDER BY m;
 SELECT id FROM others WHERE m = 'sad';

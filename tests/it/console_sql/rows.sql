@@ -1,4 +1,4 @@
--- What both servers are asked about.
+-- The test data for both servers.
 CREATE TABLE accounts (id int8 PRIMARY KEY, owner text, branch int4, balance numeric, opened timestamptz);
 INSERT INTO accounts
 SELECT n, 'owner ' || n % 97, nullif(n % 7, 6), round((n * 7919 % 10007 - 4000) / 7.0, n % 5),

@@ -1,4 +1,5 @@
--- Each statement must give PostgreSQL's names, types and text, or its SQLSTATE. The order of rows counts where it has ORDER BY.
+-- Each statement must return the same names, types and text as PostgreSQL, or the same SQLSTATE.
+-- Row order matters only with ORDER BY.
 TABLE numbers;
 TABLE times;
 TABLE others;

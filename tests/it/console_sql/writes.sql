@@ -1,4 +1,4 @@
--- As values.sql, in this order.
+-- Like values.sql. The statements run in this order.
 CREATE TABLE notes (id int PRIMARY KEY, title varchar(5) NOT NULL DEFAULT 'none', price numeric(6,2) DEFAULT 1 + 0.005, tags text[], at timestamptz DEFAULT '2026-01-01 01:00+01', doc jsonb);
 CREATE TABLE notes (id int);
 CREATE TABLE IF NOT EXISTS notes (id int);

@@ -1,4 +1,4 @@
--- As values.sql, in several time zones. Clocks in Berlin change on 29 March and 25 October 2026.
+-- Like values.sql, in several time zones. Clocks in Berlin change on 29 March and 25 October 2026.
 SELECT id, tz, tz::date, tz::time, tz::timestamp, tz::text, ts::timestamptz, d::timestamptz, tz < ts, concat(tz), to_json(tz), ARRAY[tz], ARRAY[tz]::text, extract(hour FROM tz), extract(timezone FROM tz), extract(epoch FROM tz) FROM times;
 SELECT t, t::timestamptz, t AT TIME ZONE 'America/New_York' FROM generate_series(timestamp '2026-03-29 00:30', '2026-03-29 04:00', '1 hour') t;
 SELECT t, t + interval '1 day', t + interval '24 hours', t - interval '7 months 1 day', date_trunc('hour', t), date_trunc('day', t), date_trunc('day', t, 'Asia/Tokyo'), t::timestamp::timestamptz, t AT TIME ZONE 'Asia/Kathmandu', age(t, '2026-01-01') FROM generate_series(timestamptz '2026-10-24 00:30', '2026-10-26', '1 hour') t;

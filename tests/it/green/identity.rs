@@ -13,7 +13,7 @@ async fn publish_and_update(site: &mut Site, table: &str) {
     .await;
     let name = format!("public.{table}");
     // untorn may report the problem before the first update, or only when the update arrives.
-    site.until("the table is copied, or its identity is refused", |status| {
+    site.until("the table is copied, or its replica identity is rejected", |status| {
         let is_refused = problems(status).iter().any(|problem| problem["table"] == name);
         (is_refused || states_of(status, &name) == ["running"]).then_some(())
     })

@@ -156,7 +156,7 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
     site.assert_wait_fails();
     site.fix_all("transaction-skipped").await;
     site.restart();
-    site.green("the trouble does not come back").await;
+    site.green("the problem does not come back").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

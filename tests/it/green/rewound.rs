@@ -76,7 +76,7 @@ async fn assert_copied_again(site: &mut Site) {
     site.green(&format!("after {problem:#}")).await;
     site.at_source("INSERT INTO entries VALUES (100)").await;
     site.restart();
-    site.green("the stop is lifted for good").await;
+    site.green("the stop is lifted permanently").await;
 }
 
 on_both_replicas!(the_stop_outlasts_new_wal_and_a_restart);

@@ -30,7 +30,7 @@ impl Site {
     }
 
     pub fn replica(&self) -> &Postgres {
-        self.replica.as_ref().expect("the replica is a PostgreSQL server")
+        self.replica.as_ref().expect("the replica should be a PostgreSQL server")
     }
 
     /// Runs SQL at the first source.
@@ -80,7 +80,7 @@ impl Site {
     /// Waits with `status --wait` and then compares both sides once: they must be equal as soon as
     /// it returns.
     pub async fn green(&self, case: &str) {
-        self.daemon.until("the daemon answers", || self.daemon.status()).await;
+        self.daemon.until("the daemon responds", || self.daemon.status()).await;
         let waited = self.daemon.admin_command(&[
             "status",
             "--wait",
@@ -92,7 +92,7 @@ impl Site {
             differences(&self.sources, &self.daemon, self.replica.as_ref(), self.setup.excluded)
                 .await;
         assert!(found.is_empty(), "{case}: green, but {found:#?}\n{}", self.status_text());
-        self.until(&format!("{case}: no trouble is left"), |status| is_green(status).then_some(()))
+        self.until(&format!("{case}: no problem is left"), |status| is_green(status).then_some(()))
             .await;
     }
 
@@ -111,7 +111,7 @@ impl Site {
         let is_match = |problem: &&Value| {
             is_match(problem) && (kind != "type-missing" || remedy::is_actionable(problem))
         };
-        self.until(&format!("a trouble {kind} of {table:?}"), |status| {
+        self.until(&format!("a problem {kind} of {table:?}"), |status| {
             let problem = problems(status).iter().find(is_match)?;
             assert_not_green(status, problem);
             Some(problem.clone())
@@ -125,7 +125,7 @@ impl Site {
         let mut servers: Vec<_> = SOURCE_NAMES.into_iter().zip(&self.sources).collect();
         servers.extend(self.replica.iter().map(|server| (REPLICA_NAME, server)));
         if let Err(error) = remedy::follow(&mut self.daemon, &servers, problem).await {
-            panic!("the remedy fails: {error}\n{problem:#}");
+            panic!("the remedy failed: {error}\n{problem:#}");
         }
     }
 
@@ -167,7 +167,11 @@ impl Site {
             if let Some(value) = self.daemon.status().as_ref().and_then(&probe) {
                 return value;
             }
-            assert!(started_at.elapsed() < TIMEOUT, "never: {what}\n{}", self.status_text());
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "timed out waiting for: {what}\n{}",
+                self.status_text()
+            );
             untorn_support::pace::back_off(started_at, polled_at).await;
         }
     }
@@ -184,7 +188,7 @@ impl Site {
 pub async fn until_true(server: &Postgres, query: &str) {
     let started_at = Instant::now();
     while server.execute(query).await != ["t"] {
-        assert!(started_at.elapsed() < TIMEOUT, "never: {query}");
+        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting for: {query}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -4,7 +4,7 @@ use serde_json::Value;
 use untorn_support::remedy::is_actionable;
 
 pub fn problems(status: &Value) -> &[Value] {
-    status["replication"]["troubles"].as_array().expect("a list of troubles")
+    status["replication"]["troubles"].as_array().expect("a list of problems")
 }
 
 /// Returns a table's state in each stream that carries it.

@@ -84,7 +84,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         }
         "subscribe" | "adopt" | "tables" => notice(world, word, rest)?,
         "dispute" => {
-            let (cause, dispute) = world.disputed.take().ok_or("no report was refused")?;
+            let (cause, dispute) = world.disputed.take().ok_or("no report was rejected")?;
             world.machine().handle_disputed(now, &cause, dispute);
         }
         "skip" => {
@@ -309,7 +309,8 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
 }
 
 fn notice(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
-    let (name, rest) = rest.split_once([' ', ':']).ok_or("a stream, and what its service says")?;
+    let (name, rest) =
+        rest.split_once([' ', ':']).ok_or("expected a stream and its service's report")?;
     let (Stream { number, puller, .. }, now) = (world.stream(name)?.clone(), world.now);
     let names: Vec<_> = rest.split_whitespace().map(str::to_owned).collect();
     let (notice, opened) = match (word, rest.split_once(" since ")) {
@@ -326,7 +327,8 @@ fn notice(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             names,
         ),
         _ => {
-            let time = world.machine().terms(number).to_copy.ok_or("it has nothing to copy")?;
+            let time =
+                world.machine().terms(number).to_copy.ok_or("the stream has nothing to copy")?;
             world.stream(name)?.base = time;
             (Notice::Tables(time, names), Vec::new())
         }
@@ -372,7 +374,7 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
             ["window", count] => settings.apply_window = number(count)? as usize,
             ["held", count] => settings.max_transactions = number(count)? as usize,
             ["started"] => started = true,
-            _ => return Err(format!("what is {part}?")),
+            _ => return Err(format!("unknown option: {part}")),
         }
     }
     world.settings = settings;
@@ -471,7 +473,7 @@ fn round(world: &mut World, rest: &str) -> Result<(), String> {
             let (after, rest) = rest.split_once(' ').ok_or("after pN a=5")?;
             (LogPosition(number(after)?), rest)
         }
-        None => (requested.ok_or("no round was asked for")?, rest),
+        None => (requested.ok_or("no round was requested")?, rest),
     };
     let mut positions = Vec::new();
     for word in rest.split_whitespace() {
@@ -678,7 +680,7 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             let opened = if verb == "prepare" {
                 at
             } else {
-                *stream.opened.get(name).ok_or("it wrote nothing")?
+                *stream.opened.get(name).ok_or("the transaction wrote nothing")?
             };
             stream.opened.insert(name.to_owned(), opened);
             let applying = Some(ApplyingFact { at, prepared_at, ..ApplyingFact::default() });
@@ -765,7 +767,7 @@ fn source(name: &str) -> SourceTransactionId {
 }
 
 fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{text} is no number"))
+    text.parse().map_err(|_| format!("{text} is not a number"))
 }
 
 fn position(text: &str) -> Result<OpId, String> {

@@ -53,7 +53,7 @@ fn every_script_gives_its_trace() {
     for path in files.iter().filter(|path| path.to_string_lossy().contains(&only)) {
         let name = path.file_stem().unwrap().to_string_lossy();
         let text = std::fs::read_to_string(path).unwrap();
-        assert!(text.starts_with("# "), "{name} does not say what it shows");
+        assert!(text.starts_with("# "), "{name} does not start with a comment");
         match run(&text) {
             Err(e) => failures.push(format!("{name}: {e}")),
             Ok(traced) if traced == text => {}

@@ -89,7 +89,7 @@ impl Default for World {
 
 impl World {
     pub fn machine(&mut self) -> &mut Coordinator {
-        self.machine.as_mut().expect("the script begins with `open`")
+        self.machine.as_mut().expect("the script must begin with `open`")
     }
 
     pub fn stream(&mut self, name: &str) -> Result<&mut Stream, String> {
@@ -226,7 +226,7 @@ impl World {
         Decided { position, work }: Decided,
     ) -> Result<(), String> {
         if position.0 > self.log.len() as u64 {
-            return Err(format!("tablet {tablet} was told of {position}, which is not durable"));
+            return Err(format!("tablet {tablet} received {position}, which is not durable"));
         }
         let Work::Commit { transaction, time, branches: _, tablets } = work else { return Ok(()) };
         let commit = Committed { time, position, tablets };
@@ -248,7 +248,7 @@ impl World {
                 && (now.position < before.position
                     || (now.time < before.time && before.time < HybridTime::MAX))
             {
-                return Err(format!("a read point went back from {before:?} to {now:?}"));
+                return Err(format!("a read point moved backward from {before:?} to {now:?}"));
             }
         }
         self.read = (read.0.or(self.read.0), read.1.or(self.read.1));
@@ -267,7 +267,8 @@ impl World {
                 known.state().stream_named(&name).map_or(OpId::ZERO, |stream| stream.checkpoint);
             if durable_checkpoint < promise.value {
                 return Err(format!(
-                    "{name} was told that {} is durable, and the log says {durable_checkpoint}",
+                    "{name} was informed that {} is durable, but its durable checkpoint is \
+                     {durable_checkpoint}",
                     promise.value
                 ));
             }
@@ -305,14 +306,16 @@ impl World {
         equal(
             machine.state(),
             replay(&self.settings, None, &entries)?.state(),
-            "a fold of the whole log",
+            "a replay of the entire log",
         )
     }
 
     /// Checks at the end that a snapshot at any position plus the later entries yields the live
     /// state, and that nothing was torn.
     pub fn check_end(&mut self) -> Result<(), String> {
-        let Some(machine) = &self.machine else { return Err("the script opens nothing".into()) };
+        let Some(machine) = &self.machine else {
+            return Err("the script has no `open` command".into());
+        };
         let entries: Vec<Entry> = self.log.iter().chain(&self.unsynced).cloned().collect();
         for at in 0..entries.len() {
             let mut before = replay(&self.settings, None, &entries[..at])?;
@@ -321,7 +324,7 @@ impl World {
             equal(
                 machine.state(),
                 after.state(),
-                &format!("a fold from a snapshot at {position}"),
+                &format!("a replay from a snapshot at {position}"),
             )?;
         }
         for (transaction, committed) in &self.committed {
@@ -330,7 +333,7 @@ impl World {
                 .iter()
                 .find(|tablet| !self.received.contains(&(*transaction, **tablet)));
             if let Some(tablet) = lacks {
-                return Err(format!("{transaction} was applied, and not to {tablet}"));
+                return Err(format!("{transaction} was applied, but not to {tablet}"));
             }
         }
         let decisions =

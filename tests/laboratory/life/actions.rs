@@ -44,13 +44,13 @@ impl World {
             }
             Action::Resume => self.resume().await,
             Action::CrashReplica => {
-                self.note("replica: crashes, and starts again");
+                self.note("replica: crashes and restarts");
                 let replica = self.replica.as_mut().expect("a PostgreSQL replica");
                 replica.kill();
                 replica.start_server().await;
             }
             Action::Crash(source) => {
-                self.restart(*source, "crashes, and starts again", Source::crash).await
+                self.restart(*source, "crashes and restarts", Source::crash).await
             }
             Action::TakeImage(source) => {
                 self.restart(*source, "an image is taken", Source::take_image).await
@@ -69,7 +69,9 @@ impl World {
             }
             Action::AddServer => self.add_server().await,
             Action::RemoveServer(source) => self.remove_server(*source).await,
-            Action::Finish | Action::Checkpoint => unreachable!("the player knows the open events"),
+            Action::Finish | Action::Checkpoint => {
+                unreachable!("the player handles the open events")
+            }
         }
         Ok(())
     }
@@ -115,7 +117,7 @@ impl World {
             if ![SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED]
                 .contains(error.code())
             {
-                self.note(format!("  -- {name} refuses: {}", error.message()));
+                self.note(format!("  -- {name} returned an error: {}", error.message()));
                 self.count("refused_by_a_server");
                 return Ok(false);
             }
@@ -129,7 +131,7 @@ impl World {
 
     fn command(&mut self, line: &str) {
         if self.untorn.state() == State::Running {
-            let refusal = self.untorn.run(line).err().map(|error| format!("  -- refused: {error}"));
+            let refusal = self.untorn.run(line).err().map(|error| format!("  -- failed: {error}"));
             self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         }
     }
@@ -180,7 +182,7 @@ impl World {
         self.stop().await;
         let source = self.sources.remove(source % self.sources.len());
         let line = format!("source drop --config FILE --server {}", source.name);
-        let refusal = self.untorn.run(&line).err().map(|error| format!("  -- refused: {error}"));
+        let refusal = self.untorn.run(&line).err().map(|error| format!("  -- failed: {error}"));
         self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         self.note(format!("{}: is removed", source.name));
         self.removed.push(source.number);

@@ -136,7 +136,7 @@ async fn follow(
     }
     world.note(format!(
         "  remedy for {}: {remedy}",
-        problem["kind"].as_str().unwrap_or("a trouble")
+        problem["kind"].as_str().unwrap_or("a problem")
     ));
     world.count("remedies");
     let mut servers: Vec<_> =

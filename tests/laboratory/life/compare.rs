@@ -70,7 +70,7 @@ async fn compare(
     }
     let summarize = |rows: &[&&String]| format!("{} {:?}", rows.len(), &rows[..rows.len().min(2)]);
     Err(format!(
-        "of {} rows ({list}), missing {}, extra {}",
+        "out of {} rows ({list}), missing {}, extra {}",
         expected.len(),
         summarize(&missing),
         summarize(&extra)
@@ -124,9 +124,9 @@ async fn scan_rows(
             Err(error) => return Err(error),
         };
         if let Some(first) = text.lines().next() {
-            let first: Value = serde_json::from_str(first).expect("a row is JSON");
+            let first: Value = serde_json::from_str(first).expect("a row should be JSON");
             if let Some(absent) = columns.iter().find(|column| first.get(column).is_none()) {
-                return Err(format!("the column {absent} is absent"));
+                return Err(format!("column {absent} is missing"));
             }
         }
         rows.extend(text.lines().map(str::to_owned));

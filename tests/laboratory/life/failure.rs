@@ -41,7 +41,7 @@ impl Display for Failure {
             Kind::RemedyUseless => "the remedies do not lead to green",
             Kind::Stuck => "not green, and no remedy",
             Kind::Blocked => "a statement is blocked",
-            Kind::Exited => "untorn ended by itself",
+            Kind::Exited => "untorn exited unexpectedly",
         };
         write!(f, "{kind}: {}", self.detail)
     }

@@ -1,4 +1,5 @@
--- The application: it writes to tables whatever migrations have made of them. Nothing here is a table, so nothing is published.
+-- The application, which writes to tables whatever their current schema is. This file creates no
+-- tables, so nothing in it is published.
 CREATE SCHEMA lab;
 CREATE SEQUENCE lab.ids;
 

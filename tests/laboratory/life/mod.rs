@@ -42,7 +42,7 @@ pub fn run(options: &Options) -> Report {
         let names = events::names().join(", ");
         report
             .failures
-            .push((format!("--only takes one of: {names}"), "tests/prove life".to_owned()));
+            .push((format!("--only accepts one of: {names}"), "tests/prove life".to_owned()));
         return report;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();

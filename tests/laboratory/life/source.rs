@@ -88,7 +88,7 @@ impl Source {
 
     /// Restores the image, and reruns the lost migrations so that all sources have the same schema.
     pub async fn restore(&mut self) {
-        let image = self.image.take().expect("an image was taken");
+        let image = self.image.take().expect("an image should have been taken");
         self.server.kill();
         // Keep the directory itself: the server finds its leftover shared memory by the directory's
         // inode.

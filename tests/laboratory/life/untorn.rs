@@ -90,7 +90,8 @@ impl Untorn {
             line.split(' ')
                 .map(|word| if word == "FILE" { self.daemon.config() } else { word.into() }),
         );
-        let output = tokio::task::block_in_place(|| command.output().expect("the program runs"));
+        let output =
+            tokio::task::block_in_place(|| command.output().expect("could not run untorn"));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
@@ -98,7 +99,8 @@ impl Untorn {
     /// Returns the `replication` field of the status, or null if the daemon does not respond.
     pub fn replication(&self) -> Value {
         let parse = |text: String| {
-            serde_json::from_str::<Value>(&text).expect("the status is JSON")["replication"].take()
+            serde_json::from_str::<Value>(&text).expect("the status should be JSON")["replication"]
+                .take()
         };
         self.run("status --format json").map(parse).unwrap_or_default()
     }

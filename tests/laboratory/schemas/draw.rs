@@ -167,7 +167,7 @@ impl Draw {
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        *all.choose(&mut self.rng).expect("there are some")
+        *all.choose(&mut self.rng).expect("there should be something to choose from")
     }
 
     fn happens(&mut self, probability: f64) -> bool {

@@ -137,7 +137,7 @@ async fn cases(options: &Options, kinds: &[Kind]) -> Report {
             running.spawn(async move { (seed, runner.try_all(seed, &kinds).await) });
         }
         let Some(joined) = running.join_next().await else { break };
-        let (seed, results) = joined.expect("a case ends");
+        let (seed, results) = joined.expect("a case should finish");
         report.n += 1;
         for CaseResult { elements: pieces, kind, verdict, refused } in results {
             *counts.entry(name(&verdict)).or_default() += 1;

@@ -84,7 +84,7 @@ pub async fn cut_power(name: &str, seed: u64, cuts: u64) {
         println!("{name}: cut {cut}, {last} entries, nothing lost of {before:?}");
     }
     println!(
-        "{name}: {cuts} cuts, nothing lost; {overtaken} acknowledgements were overtaken by the \
+        "{name}: {cuts} cuts, nothing lost; {overtaken} acknowledgments were overtaken by the \
          shutdown"
     );
 }
@@ -125,25 +125,31 @@ fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Ack
     let output = appender.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_final = stderr.contains("Poisoned") || stderr.contains("Damaged");
-    assert!(!output.status.success() && is_final, "it ended otherwise: {stderr}");
-    (before.unwrap_or_else(|| panic!("the appender ended by itself: {stderr}")), acknowledged)
+    assert!(
+        !output.status.success() && is_final,
+        "the appender exited for another reason: {stderr}"
+    );
+    (before.unwrap_or_else(|| panic!("the appender exited unexpectedly: {stderr}")), acknowledged)
 }
 
 async fn check(name: &str, dir: &Path, before: &Acknowledged, after: &Acknowledged) -> u64 {
     let mut log = log(name, dir);
     let opened = log.open("check").await.unwrap();
-    assert!(opened.epoch > Epoch(before.epoch), "the epoch went back: {opened:?}, {before:?}");
+    assert!(opened.epoch > Epoch(before.epoch), "the epoch moved backward: {opened:?}, {before:?}");
     let last = opened.last.0;
     assert!(last >= before.entry, "entries up to {last}, {before:?}, {after:?}");
     assert!(
         last <= after.entry.max(before.entry) + 1,
-        "entries that were not asked for: {last}, {after:?}"
+        "entries that were never appended: {last}, {after:?}"
     );
     let stored = log.read_snapshot().await.unwrap();
     let at = stored.as_ref().map_or(0, |held| held.position.0);
-    assert!(at >= before.snapshot, "the snapshot is of {at}, {before:?}");
+    assert!(at >= before.snapshot, "the snapshot is at {at}, {before:?}");
     if let Some(stored) = stored {
-        assert!(stored.state == entry(stored.position).repeat(10), "the snapshot is another");
+        assert!(
+            stored.state == entry(stored.position).repeat(10),
+            "the snapshot's content differs"
+        );
     }
     // The next trim may already have happened. It retains the entries after the snapshot's position
     // minus ten.
@@ -151,7 +157,7 @@ async fn check(name: &str, dir: &Path, before: &Acknowledged, after: &Acknowledg
     while from <= last {
         for record in log.read(LogPosition(from), 1 << 20).await.unwrap() {
             assert_eq!(record.position.0, from);
-            assert!(record.entry == entry(record.position), "entry {from} is another");
+            assert!(record.entry == entry(record.position), "entry {from} differs");
             from += 1;
         }
     }

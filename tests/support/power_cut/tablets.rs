@@ -168,7 +168,7 @@ async fn verify_recovered(tablet: &dyn TabletLeader, number: u32) -> Counts {
     let counts = Counts { stored, applied: announced.applied.0 };
     // Decide the remaining batches, so that every stored write becomes a row.
     let through = stored[0].min(stored[1]) * STREAMS;
-    assert!(through >= counts.applied, "decisions were applied whose writes are gone: {counts:?}");
+    assert!(through >= counts.applied, "the writes of applied decisions are missing: {counts:?}");
     tablet.apply(decisions(counts.applied, through)).await.unwrap();
     let at = ReadPoint { position: LogPosition(through), time: HybridTime::MAX };
     let mut request =
@@ -185,7 +185,12 @@ async fn verify_recovered(tablet: &dyn TabletLeader, number: u32) -> Counts {
     let mut expected: Vec<_> =
         (1..=through).flat_map(|position| rows(decided(position).0, decided(position).1)).collect();
     expected.sort_by(|a, b| a.0.cmp(&b.0));
-    assert!(actual == expected, "{} rows are held, {} were stored", actual.len(), expected.len());
+    assert!(
+        actual == expected,
+        "{} rows are present, but {} were stored",
+        actual.len(),
+        expected.len()
+    );
     counts
 }
 

@@ -232,19 +232,19 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
         .await;
         world.reached(match result.as_ref().map_err(|error| error.reason) {
             Ok(()) if session.attempt.outcomes.is_empty() => {
-                "a transaction only reads, or its client vanishes"
+                "a transaction is read-only, or its client disappears"
             }
             Ok(()) => "a commit",
             Err(Reason::Conflict) => "a conflict",
             Err(Reason::Expired) => "a transaction expires",
-            Err(Reason::OutcomeUnknown) => "a commit is not answered",
-            Err(Reason::TimeNotKept) => "a time was collected",
+            Err(Reason::OutcomeUnknown) => "a commit gets no response",
+            Err(Reason::TimeNotKept) => "a read time was garbage-collected",
             Err(_) => "another error",
         });
         // A leader that was replaced pins nothing.
         let is_pinned = !session.attempt.is_past
             && !world.is_active(super::FaultKind::LeaderChange)
-            && !world.all_reached().contains_key("a leader has ended");
+            && !world.all_reached().contains_key("a leader has exited");
         match result {
             Err(error) if error.reason == Reason::TimeNotKept && is_pinned => {
                 world.report_violation(format!("an open snapshot: {error}"))

@@ -98,7 +98,7 @@ impl Checker<'_> {
         for step in &attempt.steps {
             match step {
                 Step::Read(at, seen) if seen.as_ref() != rows.get(at) => {
-                    return Err(format!("{at:?} is {:?}, and read as {seen:?}", rows.get(at)));
+                    return Err(format!("{at:?} is {:?}, but was read as {seen:?}", rows.get(at)));
                 }
                 Step::Scanned(table, seen) => {
                     let rows: Vec<_> = rows
@@ -107,7 +107,7 @@ impl Checker<'_> {
                         .map(|(at, value)| (at.1, value.clone()))
                         .collect();
                     if rows != *seen {
-                        return Err(format!("table {table} is {rows:?}, and read as {seen:?}"));
+                        return Err(format!("table {table} is {rows:?}, but was read as {seen:?}"));
                     }
                 }
                 Step::Wrote(at, Some(value)) => drop(rows.insert(*at, value.clone())),
@@ -126,10 +126,11 @@ impl Checker<'_> {
                 .history
                 .iter()
                 .find(|other| id_of(other) == Some(parse_id(winner)))
-                .ok_or("the winner is nobody")?;
+                .ok_or("the winner of the conflict is unknown")?;
             if self.committed(winner).is_some_and(|time| time <= attempt.snapshot) {
                 return Err(format!(
-                    "it was cancelled for a write of {at:?} that its snapshot shows"
+                    "the transaction was aborted for a write of {at:?} that is visible in its \
+                     snapshot"
                 ));
             }
         }
@@ -138,12 +139,14 @@ impl Checker<'_> {
             .committing
             .is_none_or(|sent| sent - attempt.started_at > settings.max_transaction_duration)
         {
-            return Err("it committed without being asked to, or after its duration".into());
+            return Err(
+                "the transaction committed without a request, or after its time limit".into()
+            );
         }
         let is_lost =
             |at: &RowRef| self.versions[at].range(attempt.snapshot.next()..time).next().is_some();
         attempt.writes().into_keys().find(is_lost).map_or(Ok(()), |at| {
-            Err(format!("it overwrote a write of {at:?} that it had not seen"))
+            Err(format!("the transaction overwrote a write of {at:?} that it had not seen"))
         })
     }
 
@@ -163,7 +166,9 @@ impl Checker<'_> {
                 }
             };
             if !is_true {
-                return Err(format!("it was told {outcome:?}, and committed at {committed:?}"));
+                return Err(format!(
+                    "the reported outcome is {outcome:?}, but the commit time is {committed:?}"
+                ));
             }
             let node = id_of(attempt).map(|id| id.1);
             let misses = |later: &&Attempt| {
@@ -174,7 +179,7 @@ impl Checker<'_> {
             if matches!(outcome, TransactionOutcome::Committed(_))
                 && self.history.iter().any(|later| misses(&later))
             {
-                return Err("a later snapshot does not show it".into());
+                return Err("the commit is not visible in a later snapshot".into());
             }
         }
         Ok(())
@@ -195,7 +200,7 @@ impl Checker<'_> {
             if let Some((later, ..)) = ids.iter().find(|(later, requested_at, _)| {
                 requested_at > received_at && later.1 >= earlier.1 && later.0 <= earlier.0
             }) {
-                return Err(format!("the id {later:?} was given after {earlier:?}"));
+                return Err(format!("ID {later:?} was assigned after {earlier:?}"));
             }
         }
         Ok(())

@@ -80,7 +80,7 @@ pub fn run(seed: u64, tracing: bool) -> LocalOutcome {
         });
         let cluster = Cluster::new(&world);
         tokio::select! {
-            lived = timeout(Duration::from_secs(3_600), cluster.run()) => lived.unwrap_or_else(|_| world.report_violation("it never comes to rest".into())),
+            lived = timeout(Duration::from_secs(3_600), cluster.run()) => lived.unwrap_or_else(|_| world.report_violation("the system never becomes idle".into())),
             () = world.wait_for_violation() => {}
         }
         world
@@ -253,7 +253,7 @@ impl Cluster {
             () = leads => node.die(),
             () = node.died() => {}
         }
-        self.world.reached("a leader has ended");
+        self.world.reached("a leader has exited");
         if self.network.is_none() {
             self.tablets.iter().for_each(|tablet| tablet.crash());
         }
@@ -307,7 +307,7 @@ impl Cluster {
         sleep(Duration::from_secs(5)).await;
         let retained = self.leader().await.0.usage();
         if retained != [0; 3] {
-            self.world.report_violation(format!("idle: the leader holds {retained:?}"));
+            self.world.report_violation(format!("idle: the leader retains {retained:?}"));
         }
         let (from, below) =
             (keys::table_versions(TableId::FIRST_LOCAL).0, KeyKind::Version.bounds().1);

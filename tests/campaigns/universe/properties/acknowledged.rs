@@ -14,8 +14,8 @@ pub fn violation(server: &Server, checkpoint: OpId, upto: u64) -> Option<String>
     })?;
     (item.end <= upto).then(|| {
         format!(
-            "acknowledged: {} may forget {upto}, and the log holds it only up to {checkpoint}: \
-             {item:?}",
+            "acknowledged: {} was acknowledged up to {upto}, but the transaction log's checkpoint \
+             is {checkpoint}: {item:?}",
             server.name
         )
     })

@@ -13,6 +13,7 @@ pub fn violation(disk: &SimStore, time: HybridTime) -> Option<String> {
     let horizon =
         stored.map(|kept| decode::<(LogPosition, HybridTime)>("the horizon", &kept).unwrap());
     let has_advanced = horizon.is_some_and(|(_, horizon)| horizon >= time);
-    (!has_advanced)
-        .then(|| format!("aged: versions are kept from {horizon:?} on, and {time} is long over"))
+    (!has_advanced).then(|| {
+        format!("aged: versions are retained from {horizon:?}, although {time} expired long ago")
+    })
 }

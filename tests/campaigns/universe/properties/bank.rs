@@ -8,5 +8,5 @@ use crate::universe::history::ACCOUNTS;
 pub fn violation(snapshot: &Snapshot, total: i64) -> Option<String> {
     let sum: i64 =
         snapshot.table(ACCOUNTS).map(|(_, value)| value[0].parse().unwrap_or(i64::MIN / 2)).sum();
-    (sum != total).then(|| format!("bank: the accounts hold {sum}, they began with {total}"))
+    (sum != total).then(|| format!("bank: the accounts add up to {sum}, expected {total}"))
 }

@@ -7,5 +7,5 @@ pub fn violation(
     largest_batch: usize,
 ) -> Option<String> {
     let limit = total + streams * largest_batch;
-    (used > limit).then(|| format!("bounded: {used} bytes are on their way, the budget is {total}"))
+    (used > limit).then(|| format!("bounded: {used} bytes in flight exceed the budget of {total}"))
 }

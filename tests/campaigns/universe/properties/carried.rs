@@ -54,7 +54,7 @@ impl ReplicaWals {
                             let time = commit.commit_hybrid_time;
                             if time <= safe_time {
                                 self.error = Some(format!(
-                                    "{name} commits at {time}, and {safe_time} was safe"
+                                    "{name} commits at {time}, although {safe_time} was safe"
                                 ));
                             }
                             newest = newest.max(time);
@@ -66,7 +66,8 @@ impl ReplicaWals {
                 }
             }
             if safe_time < newest {
-                self.error = Some(format!("{name} is idle, and says no safe time above {newest}"));
+                self.error =
+                    Some(format!("{name} is idle, but reports no safe time above {newest}"));
             }
         }
         Ok(())
@@ -79,8 +80,10 @@ impl ReplicaWals {
             Some(Operation::Put(row)) => Some([text(&row.values[1]), text(&row.values[2])]),
             Some(Operation::Truncate(_)) => {
                 // Older rows, or another stream's rows, may arrive after the truncation.
-                self.error =
-                    Some(format!("{} is emptied in one record, under a common clock", write.table));
+                self.error = Some(format!(
+                    "{} is truncated by a single record under a common clock",
+                    write.table
+                ));
                 return;
             }
             _ => None,
@@ -106,6 +109,6 @@ impl ReplicaWals {
             .chain(expected.keys())
             .find(|key| actual.get(*key) != expected.get(*key))?;
         let (actual, expected) = (actual.get(key), expected.get(key));
-        Some(format!("carried: {key:?} is {actual:?} at {time}, and was {expected:?}"))
+        Some(format!("carried: {key:?} is {actual:?} at {time}, expected {expected:?}"))
     }
 }

@@ -9,7 +9,8 @@ pub fn violation(snapshot: &Snapshot) -> Option<String> {
     snapshot.table(COUNTERS).find_map(|(id, value)| {
         let list = snapshot.rows.get(&(LISTS, id.to_owned())).map_or("", |list| &list[0]);
         let increments = list.split(',').filter(|entry| !entry.is_empty()).count();
-        (value[0] != increments.to_string())
-            .then(|| format!("counters: {id} shows {}, raised {increments} times", value[0]))
+        (value[0] != increments.to_string()).then(|| {
+            format!("counters: {id} is {}, but was incremented {increments} times", value[0])
+        })
     })
 }

@@ -24,7 +24,7 @@ pub const CORRUPTIONS: [Corruption; 5] = [
         check: |snapshot, _| whole::violation(snapshot),
     },
     Corruption {
-        description: "an account holds too much",
+        description: "an account's balance is too high",
         apply: |snapshot| increment(snapshot, ACCOUNTS),
         check: bank::violation,
     },
@@ -34,12 +34,12 @@ pub const CORRUPTIONS: [Corruption; 5] = [
         check: |snapshot, _| dense::violation(snapshot),
     },
     Corruption {
-        description: "a transaction counts twice",
+        description: "a transaction is counted twice",
         apply: |snapshot| increment(snapshot, COUNTERS),
         check: |snapshot, _| counters::violation(snapshot),
     },
     Corruption {
-        description: "a list names a transaction twice",
+        description: "a list contains a transaction twice",
         apply: repeat,
         check: |snapshot, _| lists::violation(snapshot, &mut BTreeMap::new()),
     },

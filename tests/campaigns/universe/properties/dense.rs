@@ -18,5 +18,5 @@ pub fn violation(snapshot: &Snapshot) -> Option<String> {
     }
     let (sequence, (count, last)) =
         sequences.into_iter().find(|(_, (count, last))| count != last)?;
-    Some(format!("dense: {count} numbers of sequence {sequence} are seen, up to {last}"))
+    Some(format!("dense: only {count} numbers of sequence {sequence} are visible up to {last}"))
 }

@@ -12,17 +12,17 @@ pub fn violation(snapshot: &Snapshot, longest: &mut BTreeMap<String, String>) ->
         let entries: Vec<&str> = list.split(',').filter(|entry| !entry.is_empty()).collect();
         let distinct: BTreeSet<&str> = entries.iter().copied().collect();
         if distinct.len() != entries.len() {
-            return Some(format!("lists: {id} holds a transaction twice: {list}"));
+            return Some(format!("lists: {id} contains a transaction twice: {list}"));
         }
         let hidden = entries
             .iter()
             .find(|e| e.parse().is_ok_and(|number| !snapshot.markers.contains_key(&number)));
         if let Some(hidden) = hidden {
-            return Some(format!("lists: {id} holds {hidden}, which is not seen"));
+            return Some(format!("lists: {id} contains {hidden}, which is not visible"));
         }
         let known = longest.entry(id.to_owned()).or_default();
         if !known.starts_with(list.as_str()) && !list.starts_with(known.as_str()) {
-            return Some(format!("lists: {id} reads {list}, and read {known} before"));
+            return Some(format!("lists: {id} is {list}, but was {known} before"));
         }
         if list.len() > known.len() {
             known.clone_from(list);

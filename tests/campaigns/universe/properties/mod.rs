@@ -52,9 +52,7 @@ impl Snapshot {
         let Some(schema) =
             schemas.iter().find(|shape| shape.name == name && shape.version == schema_version)
         else {
-            return Err(format!(
-                "a row of {name} is of version {schema_version}, which nobody knows"
-            ));
+            return Err(format!("a row of {name} has unknown schema version {schema_version}"));
         };
         let text = |column_name: &str| {
             let index = schema.columns.iter().position(|column| column.name == column_name)?;
@@ -71,7 +69,7 @@ impl Snapshot {
             |column: &Column| text(&column.name).as_deref() == cell(&column.name, &id, &value);
         if let Some(wrong) = schema.columns.iter().find(|column| !is_right(column)) {
             return Err(format!(
-                "the row {id} of {name} reads {cells:?}, which is wrong in {:?}",
+                "row {id} of {name} is {cells:?}, which is wrong in {:?}",
                 wrong.name
             ));
         }
@@ -83,7 +81,7 @@ impl Snapshot {
             return Ok(());
         }
         if row.key.columns() != Some(vec![id.as_bytes().to_vec()]) {
-            return Err(format!("the row {id} of {name} stands under the key {:?}", row.key));
+            return Err(format!("row {id} of {name} is stored under the key {:?}", row.key));
         }
         if table == MARKERS {
             let number = a.parse().map_err(|_| format!("a marker of {a:?}"))?;

@@ -32,7 +32,7 @@ pub fn violation(
     if let Some(number) =
         visible.iter().find(|n| !history.txns.get(**n as usize).is_some_and(|txn| txn.committed))
     {
-        return Some(format!("model: transaction {number} is seen, and was never committed"));
+        return Some(format!("model: transaction {number} is visible, but was never committed"));
     }
     let markers = |number: TxnNumber| {
         let markers = history.txns[number as usize].markers.iter();
@@ -46,7 +46,7 @@ pub fn violation(
     {
         let markers = markers(*number);
         return Some(format!(
-            "model: of transaction {number} {} of {markers} rows are seen",
+            "model: transaction {number} has {} of {markers} rows visible",
             snapshot.markers[number]
         ));
     }
@@ -54,15 +54,15 @@ pub fn violation(
         Guarantee::AtTime(time) => at_time(history, &visible, time),
         Guarantee::Cut => history.find_gap(&visible, parts).map(|(missing, inside, server)| {
             format!(
-                "model: transaction {inside} is seen without {missing}, which stands before it \
-                 on server {server}"
+                "model: transaction {inside} is visible without {missing}, which precedes it on \
+                 server {server}"
             )
         }),
         Guarantee::KeysInOrder => {
             history.find_overtaken(&visible, parts).map(|(missing, inside)| {
                 format!(
-                    "model: transaction {inside} is seen without {missing}, which wrote one of its \
-                 keys before it"
+                    "model: transaction {inside} is visible without {missing}, which wrote one of \
+                     its keys earlier"
                 )
             })
         }
@@ -76,8 +76,8 @@ fn at_time(history: &History, visible: &BTreeSet<TxnNumber>, time: HybridTime) -
         (txn.committed && txn.time <= time) != visible.contains(&(*number as TxnNumber))
     })?;
     let (number, txn) = differs;
-    let seen = if visible.contains(&(number as TxnNumber)) { "seen" } else { "not seen" };
-    Some(format!("model: transaction {number}, of {}, is {seen} at {time}", txn.time))
+    let seen = if visible.contains(&(number as TxnNumber)) { "visible" } else { "not visible" };
+    Some(format!("model: transaction {number}, with time {}, is {seen} at {time}", txn.time))
 }
 
 fn rows(
@@ -90,7 +90,7 @@ fn rows(
     for (key, value) in history.rows_after(visible).filter(|(key, _)| parts.covers(key)) {
         let actual = snapshot.rows.get(key);
         if actual != Some(value) {
-            return Some(format!("model: {key:?} reads {actual:?} instead of {value:?}"));
+            return Some(format!("model: {key:?} is {actual:?}, expected {value:?}"));
         }
         expected += 1;
     }
@@ -102,7 +102,7 @@ fn rows(
     let extra: Vec<_> = snapshot.rows.keys().filter(|key| !expected_keys.contains(key)).collect();
     let first = &extra[..extra.len().min(6)];
     Some(format!(
-        "model: {first:?} and in all {} are gone there, or not shown: {parts:?}",
+        "model: {first:?} ({} rows in total) should be deleted or hidden: {parts:?}",
         extra.len()
     ))
 }

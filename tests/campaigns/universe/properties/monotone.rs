@@ -57,16 +57,16 @@ impl LogWatch {
         (time, visible): (HybridTime, bool),
     ) {
         let Some((name, _, _)) = self.streams.get(&stream) else { return };
-        let (last, label) = (self.last, if visible { "shown" } else { "hidden" });
+        let (last, label) = (self.last, if visible { "visible" } else { "hidden" });
         world.event((last, time, visible), || {
-            format!("{table} of {stream} {name} is {label} from {last} and {time} on")
+            format!("{table} of {stream} {name} is {label} as of {last} and {time}")
         });
         let switches = self.switches.entry((name.clone(), table.to_owned())).or_default();
         let reached = match (switches.last().is_some_and(|(_, _, visible)| *visible), visible) {
-            (true, true) => "a table copied again is shown",
-            (true, false) => "a table that was shown is hidden",
+            (true, true) => "a recopied table becomes visible",
+            (true, false) => "a visible table is hidden",
             (false, true) if switches.iter().any(|(_, _, visible)| *visible) => {
-                "a table that was hidden is shown again"
+                "a hidden table becomes visible again"
             }
             _ => "",
         };
@@ -86,10 +86,12 @@ impl LogWatch {
     pub fn on_append(&mut self, world: &World, at: LogPosition, epoch: Epoch, bytes: &[u8]) {
         let check_increases = |what: &str, increases: bool| {
             if !increases {
-                world.report_violation(format!("monotone: {what} goes back in the entry at {at}"));
+                world.report_violation(format!(
+                    "monotone: {what} moves backward in the entry at {at}"
+                ));
             }
         };
-        check_increases("the log", at == self.last.next());
+        check_increases("the log position", at == self.last.next());
         check_increases("the epoch", epoch >= self.epoch);
         (self.last, self.epoch) = (at, epoch);
         let entry = match Entry::decode(bytes) {
@@ -132,7 +134,7 @@ impl LogWatch {
                     self.record_visibility(world, *stream, table, (*time, false))
                 }
                 Item::StreamShown { .. } => {
-                    world.reached("a stream that joined takes part");
+                    world.reached("a newly added stream becomes active");
                     world.notify_visibility_change();
                 }
                 Item::StreamLeft { .. } => world.reached(STREAM_LEAVES),

@@ -12,5 +12,5 @@ pub async fn violation(leader: Inspector, configured: BTreeSet<String>) -> Optio
     // The leader may have exited in the meantime.
     let live = live.await.ok()?;
     (live != configured)
-        .then(|| format!("named: the leader has {live:?}, and was told {configured:?}"))
+        .then(|| format!("named: the leader has {live:?}, but is configured with {configured:?}"))
 }

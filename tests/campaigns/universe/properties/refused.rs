@@ -40,11 +40,12 @@ fn check_stopped_streams(
         let stops = machine.must_stop(stream.stream);
         let alone = state.map.tablets.len() == 1;
         match (carried, stops) {
-            (true, None) => {
-                Some(format!("refused: {} goes on, though {transaction} is refused", stream.name))
-            }
+            (true, None) => Some(format!(
+                "refused: {} keeps running although {transaction} was rejected",
+                stream.name
+            )),
             (false, Some(cause)) if alone => {
-                Some(format!("refused: {} stands still: {cause}", stream.name))
+                Some(format!("refused: {} is stopped: {cause}", stream.name))
             }
             _ => None,
         }

@@ -8,5 +8,7 @@ pub fn violation(state: &ReadState, log: &LogWatch) -> Option<String> {
     let durable = log.last();
     let beyond =
         [state.latest, state.safe].into_iter().flatten().find(|point| point.position > durable)?;
-    Some(format!("shown: {beyond:?}, and the log is durable up to {durable} only"))
+    Some(format!(
+        "shown: {beyond:?} is visible, but the transaction log is durable only up to {durable}"
+    ))
 }

@@ -59,7 +59,7 @@ pub async fn violation(disk: &SimStore) -> Result<Option<String>, TabletError> {
     let before = read_visible(tablet, &tables, received).await?;
     let through = sweep(tablet, received, versions(&copy)?.len()).await?;
     if read_visible(tablet, &tables, through).await? != before {
-        return Ok(Some("swept: readers do not see the same as before".into()));
+        return Ok(Some("swept: readers see different data than before".into()));
     }
     let left = versions(&copy)?;
     for (table, stream, time) in truncations(&copy)? {
@@ -70,8 +70,8 @@ pub async fn violation(disk: &SimStore) -> Result<Option<String>, TabletError> {
         };
         if !left.iter().any(is_older) {
             return Ok(Some(format!(
-                "swept: a truncation of table {table} by {stream} at {time} stays, and nothing \
-                 older"
+                "swept: a truncation of table {table} by {stream} at {time} remains, although \
+                 nothing older does"
             )));
         }
     }
@@ -84,7 +84,8 @@ pub async fn violation(disk: &SimStore) -> Result<Option<String>, TabletError> {
         if table != FILLER.0 && !is_visible && !is_hidden(&copy, (table, stamp.stream), stamp.time)?
         {
             return Ok(Some(format!(
-                "swept: {row:?} of table {table} stays as {stamp:?}, and nobody sees it"
+                "swept: {row:?} of table {table} remains as {stamp:?}, although no reader can see \
+                 it"
             )));
         }
     }

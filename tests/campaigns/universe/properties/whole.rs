@@ -9,7 +9,7 @@ pub fn violation(snapshot: &Snapshot) -> Option<String> {
     snapshot.table(MARKERS).find_map(|(id, [number, total])| {
         let count = snapshot.markers.get(&number.parse().ok()?)?;
         (count.to_string() != *total).then(|| {
-            format!("whole: of transaction {number} {count} rows of {total} are seen ({id})")
+            format!("whole: transaction {number} has {count} of {total} rows visible ({id})")
         })
     })
 }

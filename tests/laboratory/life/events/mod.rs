@@ -64,7 +64,7 @@ impl Draw {
     }
 
     fn pick<T: Copy>(&mut self, among: &[T]) -> T {
-        *among.choose(&mut self.rng).expect("something to choose")
+        *among.choose(&mut self.rng).expect("there should be something to choose from")
     }
 
     fn coin(&mut self) -> bool {
