@@ -27,6 +27,15 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(CDC_SILENT_MS);
 /// The delay before searching again for a tablet that no server lists.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Which addresses are searched for a tablet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Search {
+    /// Those of the tablet's own entry, and those that servers have advertised.
+    OwnStore,
+    /// Also those of all other entries.
+    AllEntries,
+}
+
 #[derive(Clone)]
 struct CdcServer {
     url: String,
@@ -148,7 +157,11 @@ impl TabletClient {
     pub(super) async fn list(&self) -> Result<pb::ListTabletsResponse, Status> {
         let own = self.server().list().await.inspect(|listed| self.store_addresses(listed));
         let Err(status) = own else { return own };
-        self.list_all(false).await.into_iter().find_map(|(_, listed)| listed.ok()).ok_or(status)
+        self.list_all(Search::OwnStore)
+            .await
+            .into_iter()
+            .find_map(|(_, listed)| listed.ok())
+            .ok_or(status)
     }
 
     /// Returns the list of a server that knows this tablet, if there is one.
@@ -157,7 +170,7 @@ impl TabletClient {
         tablet: &String,
     ) -> Result<Option<pb::ListTabletsResponse>, Status> {
         let mut failed = Ok(None);
-        for (_, listed) in self.list_all(true).await {
+        for (_, listed) in self.list_all(Search::AllEntries).await {
             match listed {
                 Ok(listed)
                     if listed.tablets.contains(tablet) || listed.all_tablets.contains(tablet) =>
@@ -177,15 +190,20 @@ impl TabletClient {
     /// # Errors
     /// The tablet has moved, and a server that may host it does not respond.
     pub(super) async fn relocate(&self, status: &Status) -> Result<bool, Status> {
-        let (from, has_moved, started_at) =
-            (self.server().url, status.code() == Code::NotFound, Instant::now());
+        let from = self.server().url;
+        let has_moved = status.code() == Code::NotFound;
+        let started_at = Instant::now();
         // Another entry's server may belong to another store. Without a history, its tablet cannot
         // be distinguished from this one.
         let is_unique =
             self.entries.iter().filter(|entry| entry.tablet == self.entry.tablet).count() <= 1;
-        let everywhere = is_unique && (has_moved || !self.identity.lock().history.is_empty());
-        while has_moved || self.addresses(everywhere).len() > 1 {
-            let mut lists = self.list_all(everywhere).await;
+        let search = if is_unique && (has_moved || !self.identity.lock().history.is_empty()) {
+            Search::AllEntries
+        } else {
+            Search::OwnStore
+        };
+        while has_moved || self.addresses(search).len() > 1 {
+            let mut lists = self.list_all(search).await;
             // If several servers list the tablet, they are tried in turn.
             let next = lists
                 .iter()
@@ -226,11 +244,11 @@ impl TabletClient {
     /// Lists the tablets of every server, including the servers that the first responses advertise.
     async fn list_all(
         &self,
-        everywhere: bool,
+        search: Search,
     ) -> Vec<(CdcServer, Result<pb::ListTabletsResponse, Status>)> {
         let mut lists: Vec<(CdcServer, _)> = Vec::new();
         for _ in 0..2 {
-            let mut addresses = self.addresses(everywhere);
+            let mut addresses = self.addresses(search);
             addresses.retain(|(url, _)| lists.iter().all(|(queried, _)| queried.url != *url));
             let servers: Vec<_> = addresses
                 .into_iter()
@@ -243,10 +261,10 @@ impl TabletClient {
         lists
     }
 
-    fn addresses(&self, everywhere: bool) -> Vec<(String, Option<Arc<ClientKeys>>)> {
+    fn addresses(&self, search: Search) -> Vec<(String, Option<Arc<ClientKeys>>)> {
         let advertised = self.advertised.lock();
         let own = self.entry.urls.iter().chain(advertised.iter()).map(|url| (url, &self.entry));
-        let others = self.entries.iter().filter(|_| everywhere);
+        let others = self.entries.iter().filter(|_| search == Search::AllEntries);
         let mut seen = std::collections::BTreeSet::new();
         own.chain(others.flat_map(|entry| entry.urls.iter().map(move |url| (url, entry))))
             .filter(|(url, _)| seen.insert(*url))

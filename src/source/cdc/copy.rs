@@ -123,8 +123,9 @@ impl SourceSnapshot for CdcSnapshot {
         table: &str,
         catalog: Arc<dyn Catalog>,
     ) -> Result<Box<dyn CopyReader>, SourceError> {
-        let (mut tables, mut older, errors) =
-            (AnnouncedTables::new(catalog), Vec::new(), self.client.errors());
+        let errors = self.client.errors();
+        let mut tables = AnnouncedTables::new(catalog);
+        let mut older = Vec::new();
         for schema in self.schemas.get(table).cloned().unwrap_or_default() {
             older.push(
                 tables
@@ -147,7 +148,8 @@ impl TableRows {
         if !row.unchanged_columns.is_empty() {
             return Err(RecordError::Violation("rows", "a copied row omits columns".to_owned()));
         }
-        Ok((key_of(&keyed.key), self.tables.get(&self.newest.name)?.row(&keyed.key, row)?.0))
+        let (row, _) = self.tables.get(&self.newest.name)?.row(&keyed.key, row)?;
+        Ok((key_of(&keyed.key), row))
     }
 }
 

@@ -60,11 +60,8 @@ impl Stream for CdcStream {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
-        let task_exited = || {
-            Err(SourceError::Retry(
-                "the task that polls the CDC service has exited".to_owned().into(),
-            ))
-        };
+        let task_exited =
+            || Err(SourceError::Retry("the task that polls the CDC service has exited".into()));
         self.events
             .recv()
             .await
@@ -169,7 +166,10 @@ impl Poller {
             channels.acknowledged.send_replace(position);
         }
         let copied = 1..=self.resume.terms.copied_at.to_u64();
-        let requests_recopy = |record: &pb::CdcRecord| matches!(record.record, Some(Record::Recopy(of)) if !copied.contains(&of.hybrid_time));
+        let requests_recopy = |record: &pb::CdcRecord| match record.record {
+            Some(Record::Recopy(recopy)) => !copied.contains(&recopy.hybrid_time),
+            _ => false,
+        };
         if response.records.iter().any(requests_recopy) {
             return super::copy::check_serves_copies(&self.client).await.map(|()| None);
         }
@@ -194,7 +194,10 @@ impl Poller {
         let is_late =
             terms.is_child && terms.to_copy.is_none() && terms.safe_time == HybridTime::MIN;
         let before = 1..terms.copied_at.to_u64();
-        let is_before = |record: &pb::CdcRecord| matches!(record.record, Some(Record::SafeTime(safe)) if before.contains(&safe.hybrid_time));
+        let is_before = |record: &pb::CdcRecord| match record.record {
+            Some(Record::SafeTime(safe)) => before.contains(&safe.hybrid_time),
+            _ => false,
+        };
         is_late && response.records.iter().any(is_before)
     }
 

@@ -539,10 +539,8 @@ async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
     for (record, name) in [(commit(6, 9, &["t1", "t3"]), "t3"), (split, "t9")] {
         let (source, _) = scripted(vec![Ok(page(vec![record]))]).await;
         let event = open(&source).await.next().await;
-        assert!(
-            matches!(&event, Ok(StreamEvent::Notice(Notice::Children(_, new))) if new.names == [name]),
-            "{event:?}"
-        );
+        let Ok(StreamEvent::Notice(Notice::Children(_, new))) = &event else { panic!("{event:?}") };
+        assert_eq!(new.names, [name]);
     }
     let (source, _) = scripted(vec![Ok(page(vec![commit(6, 9, &["t1", "t9"])]))]).await;
     let text = stop_text(read_until_error(&source).await);
@@ -591,10 +589,8 @@ async fn a_service_that_is_down_is_tried_again() {
     let (listener, url) = listen().await;
     drop(listener);
     let error = read_until_error(&source_at(&url)).await;
-    assert!(
-        matches!(&error, SourceError::Retry(text) if text.message.contains(&url) && text.message.contains("refused")),
-        "{error:?}"
-    );
+    let SourceError::Retry(problem) = &error else { panic!("{error:?}") };
+    assert!(problem.message.contains(&url) && problem.message.contains("refused"), "{error:?}");
 }
 
 /// Starts a server that responds to every call with these bytes.
@@ -644,16 +640,27 @@ async fn not_running_queries_the_service_and_validates_its_response() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_are_decoded_or_rejected(noise in vec(any::<u8>(), 0..64), flip: Index, with: u8) {
+    fn arbitrary_bytes_are_decoded_or_rejected(
+        noise in vec(any::<u8>(), 0..64),
+        flip: Index,
+        with: u8,
+    ) {
         let put = write(8, &[b"42"], Operation::Put(row()));
-        let intact = page(vec![created(6), at(7, PbRecord::Schema(schema(3))), put, commit(9, 4096, &["t1", "t2"])]);
+        let described = at(7, PbRecord::Schema(schema(3)));
+        let intact = page(vec![created(6), described, put, commit(9, 4096, &["t1", "t2"])]);
         let mut damaged = intact.encode_to_vec();
         let offset = flip.index(damaged.len());
         damaged[offset] = with;
-        let errors = ServiceErrors { name: "shard-a".into(), url: "http://127.0.0.1:1".into(), tablet: "t1".into() };
+        let errors = ServiceErrors {
+            name: "shard-a".into(),
+            url: "http://127.0.0.1:1".into(),
+            tablet: "t1".into(),
+        };
         for bytes in [noise, damaged] {
             if let Ok(response) = Page::decode(bytes.as_slice()) {
-                let mut decoder = CdcDecoder::new(ServiceNames::new(), StreamTerms::default(), Arc::new(TestCatalog::default()));
+                let catalog = Arc::new(TestCatalog::default());
+                let mut decoder =
+                    CdcDecoder::new(ServiceNames::new(), StreamTerms::default(), catalog);
                 match decoder.decode(&errors, AFTER, response).now_or_never().unwrap() {
                     Ok(batch) => prop_assert!(batch.upto >= AFTER),
                     Err(error) => prop_assert!(matches!(error, SourceError::Stop(_))),

@@ -57,43 +57,48 @@ impl PostgresSource {
                 start: None,
             });
         }
-        let mut kept = ServerIdentity::parse(&resume.identity);
+        let mut logged = ServerIdentity::parse(&resume.identity);
         // A slot stays with its database across a rename, so it identifies the database for an
         // older transaction log that has no database OID.
         let has_slot = server
             .slot
             .as_ref()
             .is_some_and(|slot| slot.is_ours() && slot.database == identity.database);
-        if kept.system == identity.system && kept.database_oid == 0 && has_slot {
-            kept.database_oid = identity.database_oid;
+        if logged.system == identity.system && logged.database_oid == 0 && has_slot {
+            logged.database_oid = identity.database_oid;
         }
-        if kept.system == identity.system {
+        if logged.system == identity.system {
             let history =
                 failover::timeline_history(session, identity.timeline).await.map_err(to_error)?;
             // A tablet that is ahead of the transaction log would mistake the new server's writes
             // for duplicates.
             let consumed = resume.after.max(resume.stored).max(resume.relied_on);
-            identity.check_continues(&kept, &history, consumed.term).map_err(stop)?;
-            if identity.timeline != kept.timeline && kept.timeline != 0 {
-                tracing::info!(stream = self.target.name(), %identity, before = %kept, "the source server failed over; the stream continues");
+            identity.check_continues(&logged, &history, consumed.term).map_err(stop)?;
+            if identity.timeline != logged.timeline && logged.timeline != 0 {
+                tracing::info!(
+                    stream = self.target.name(),
+                    %identity,
+                    before = %logged,
+                    "the source server failed over; the stream continues"
+                );
             }
             return Ok(Continuation {
-                encoded_identity: ServerIdentity { xmin: kept.xmin, ..identity.clone() }.encode(),
+                encoded_identity: ServerIdentity { xmin: logged.xmin, ..identity.clone() }.encode(),
                 start: None,
             });
         }
-        let last_read = self.server_tracker.last_read(&kept);
+        let last_read = self.server_tracker.last_read(&logged);
         let evidence = Evidence {
             has_read_old_server: last_read.is_some(),
             is_confirmed: self.server_tracker.is_confirmed(&identity.system),
             has_prepared: !resume.open_branches.is_empty(),
         };
-        let kept = last_read.unwrap_or(kept);
-        let upgrade_history = UpgradeHistory::query(sql, kept.xmin).await.map_err(to_error)?;
+        let logged = last_read.unwrap_or(logged);
+        let upgrade_history = UpgradeHistory::query(sql, logged.xmin).await.map_err(to_error)?;
         let after = resume.after.term;
         if let Err(error) = upgrade::check_upgrade(
             identity,
-            &kept,
+            &logged,
             server.slot.as_ref(),
             after,
             upgrade_history,
@@ -102,13 +107,18 @@ impl PostgresSource {
             self.server_tracker.require_confirmation(&identity.system);
             return Err(stop(error.problem(
                 identity,
-                &kept,
+                &logged,
                 self.target.name(),
                 &self.options.slot,
             )));
         }
         self.server_tracker.accept(&identity.system);
-        tracing::info!(stream = self.target.name(), %identity, before = %kept, "the server was upgraded; the stream continues");
+        tracing::info!(
+            stream = self.target.name(),
+            %identity,
+            before = %logged,
+            "the server was upgraded; the stream continues"
+        );
         let start = server.slot.as_ref().map(|slot| OpId::end_of_term(slot.confirmed));
         Ok(Continuation {
             encoded_identity: ServerIdentity {

@@ -2,9 +2,26 @@
 
 use crate::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
 use crate::postgres::server::consistency::STREAM_GAP;
+use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_core::problem::{Kind, Server};
 use untorn_pg_client::Failure;
+
+/// The SQLSTATE of `transaction_timeout` (PostgreSQL 17), for which [`SqlState`] has no constant.
+const TRANSACTION_TIMEOUT: &str = "25P04";
+
+/// The SQLSTATE classes of connection exceptions, insufficient resources and system errors.
+const TRANSIENT_CLASSES: [&str; 3] = ["08", "53", "58"];
+
+/// Returns an error after which the stream is retried.
+pub(super) fn transient(server: &Server, message: impl Into<String>) -> SourceError {
+    SourceError::Retry(server.problem(Kind::SourceUnavailable, message))
+}
+
+/// Returns an error that stops the stream and has no more specific kind.
+pub(super) fn fatal(server: &Server, message: impl Into<String>) -> SourceError {
+    SourceError::Stop(server.problem(Kind::SourceError, message))
+}
 
 /// How a source interprets a [`Failure`].
 pub(super) trait SourceFailure {
@@ -19,12 +36,12 @@ pub(super) trait SourceFailure {
 
 impl SourceFailure for Failure {
     fn while_decoding(&self, server: &Server) -> SourceError {
-        let message = match &*self.code {
+        let message = match SqlState::from_code(&self.code) {
             _ if is_unencodable(self) => format!("{}; {ENCODING_REMEDY}", self.message),
-            STREAM_GAP => self.message.clone(),
+            _ if self.code == STREAM_GAP => self.message.clone(),
             // The slot exists, so the undefined object is the publication, whatever the language of
             // the message.
-            "42704" => format!(
+            SqlState::UNDEFINED_OBJECT => format!(
                 "the publication did not exist at the time of the next change, so PostgreSQL \
                  cannot decode that change ({}); create the publication if it is missing",
                 self.message
@@ -35,34 +52,71 @@ impl SourceFailure for Failure {
     }
 
     fn to_source_error(&self, server: &Server) -> SourceError {
-        let message = &self.message;
-        let unavailable = |message: String| server.problem(Kind::SourceUnavailable, message);
-        let transient = unavailable(message.clone());
-        match self.code.as_str() {
-            "" => SourceError::Retry(unavailable(format!("no connection: {message}"))),
-            "28P01" | "28000" => SourceError::Retry(
-                unavailable(format!("the server rejected the login: {message}")).with_remedy(
-                    "check the user, the password in the URL, password_file or PGPASSFILE, and \
-                     pg_hba.conf",
-                ),
-            ),
-            "3D000" => SourceError::Stop(
-                transient.with_remedy("correct the URL (if the database was renamed, specify its new name)"),
-            ),
-            "42501" => SourceError::Stop(server.problem(Kind::SourcePrivilege, message).with_remedy(
-                "the user needs REPLICATION (on Amazon RDS the role rds_replication), SELECT on \
-                 the published tables, and BYPASSRLS if they use row-level security",
-            )),
-            "53300" => SourceError::Retry(transient.with_remedy("raise max_connections or max_wal_senders")),
-            "53400" if self.origin.routine == "ReplicationSlotCreate" => SourceError::Retry(transient.with_remedy(
-                "raise max_replication_slots, or drop an unused slot: SELECT slot_name \
-                 FROM pg_replication_slots WHERE NOT active",
-            )),
-            "55006" => SourceError::Retry(unavailable(format!("the slot is in use: {message}"))),
-            // Startup, shutdown, termination and lock timeouts are all transient.
-            "57P01" | "57P02" | "57P03" | "57014" | "55P03" | "40001" | "40P01" | "25P04" => SourceError::Retry(transient),
-            code if ["08", "53", "58"].iter().any(|class| code.starts_with(class)) => SourceError::Retry(transient),
-            code => SourceError::Stop(server.problem(Kind::SourceError, format!("{message} (SQLSTATE {code})"))),
+        let Self { code, message, origin } = self;
+        let unavailable = |message: &str| server.problem(Kind::SourceUnavailable, message);
+        match SqlState::from_code(code) {
+            _ if code.is_empty() => transient(server, format!("no connection: {message}")),
+            SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
+                let remedy = "check the user, the password in the URL, password_file or \
+                              PGPASSFILE, and pg_hba.conf";
+                let message = format!("the server rejected the login: {message}");
+                SourceError::Retry(unavailable(&message).with_remedy(remedy))
+            }
+            SqlState::UNDEFINED_DATABASE => {
+                let remedy = "correct the URL (if the database was renamed, specify its new name)";
+                SourceError::Stop(unavailable(message).with_remedy(remedy))
+            }
+            SqlState::INSUFFICIENT_PRIVILEGE => {
+                let remedy = "the user needs REPLICATION (on Amazon RDS the role \
+                              rds_replication), SELECT on the published tables, and BYPASSRLS if \
+                              they use row-level security";
+                let problem = server.problem(Kind::SourcePrivilege, message);
+                SourceError::Stop(problem.with_remedy(remedy))
+            }
+            SqlState::TOO_MANY_CONNECTIONS => {
+                let remedy = "raise max_connections or max_wal_senders";
+                SourceError::Retry(unavailable(message).with_remedy(remedy))
+            }
+            SqlState::CONFIGURATION_LIMIT_EXCEEDED if origin.routine == "ReplicationSlotCreate" => {
+                let remedy = "raise max_replication_slots, or drop an unused slot: SELECT \
+                              slot_name FROM pg_replication_slots WHERE NOT active";
+                SourceError::Retry(unavailable(message).with_remedy(remedy))
+            }
+            SqlState::OBJECT_IN_USE => transient(server, format!("the slot is in use: {message}")),
+            SqlState::ADMIN_SHUTDOWN
+            | SqlState::CRASH_SHUTDOWN
+            | SqlState::CANNOT_CONNECT_NOW
+            | SqlState::QUERY_CANCELED
+            | SqlState::LOCK_NOT_AVAILABLE
+            | SqlState::T_R_SERIALIZATION_FAILURE
+            | SqlState::T_R_DEADLOCK_DETECTED => transient(server, message),
+            _ if code == TRANSACTION_TIMEOUT => transient(server, message),
+            _ if TRANSIENT_CLASSES.iter().any(|class| code.starts_with(class)) => {
+                transient(server, message)
+            }
+            _ => fatal(server, format!("{message} (SQLSTATE {code})")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_retried(code: &str) -> bool {
+        let error = Failure::new(code, "failed").to_source_error(&Server::named("a"));
+        matches!(error, SourceError::Retry(_))
+    }
+
+    #[test]
+    fn only_transient_errors_are_retried() {
+        let transient = "28P01 28000 53300 53400 55006 57P01 57P02 57P03 57014 55P03 40001 40P01 \
+                         25P04 08006 53100 58030";
+        for code in transient.split(' ').chain([""]) {
+            assert!(is_retried(code), "{code}");
+        }
+        for code in ["3D000", "42501", "42704", "22P05", "XX000", STREAM_GAP] {
+            assert!(!is_retried(code), "{code}");
         }
     }
 }

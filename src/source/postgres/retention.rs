@@ -1,15 +1,15 @@
 //! Reports the WAL that a slot retains, and drops slots.
 
 use super::source::PostgresSource;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::inspect::{self, Slot};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::server::slot;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_core::flow::Retention;
-use untorn_core::problem::Kind;
 use untorn_pg_client::{Failure, Sql};
 
 /// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or
@@ -39,7 +39,7 @@ impl PostgresSource {
     /// The slot could not be dropped.
     pub async fn drop_slot(&self, force: bool) -> Result<DropOutcome, SourceError> {
         let (label, name) = (self.target.label(), &self.options.slot);
-        let stop = |text: String| Err(SourceError::Stop(label.problem(Kind::SourceError, text)));
+        let stop = |text: String| Err(fatal(&label, text));
         let to_error = |failure: Failure| failure.to_source_error(&label);
         let mut sql = self.target.session().await?;
         for _ in 0..DROP_ATTEMPTS {
@@ -79,7 +79,7 @@ impl PostgresSource {
                     for _ in 0..DROP_ATTEMPTS {
                         tokio::time::sleep(READER_EXIT_WAIT).await;
                         match drop_now(&mut sql, name).await {
-                            Err(failure) if failure.code == "55006" => {}
+                            Err(failure) if failure.code == SqlState::OBJECT_IN_USE.code() => {}
                             dropped => {
                                 return dropped.map(|()| DropOutcome::Dropped).map_err(to_error);
                             }
@@ -88,7 +88,7 @@ impl PostgresSource {
                 }
                 None => match drop_now(&mut sql, name).await {
                     // The reader has reconnected.
-                    Err(failure) if force && failure.code == "55006" => {}
+                    Err(failure) if force && failure.code == SqlState::OBJECT_IN_USE.code() => {}
                     dropped => return dropped.map(|()| DropOutcome::Dropped).map_err(to_error),
                 },
             }
@@ -113,7 +113,10 @@ impl PostgresSource {
             Err(error) => Err(error),
         };
         if let Err(error) = dropped {
-            tracing::warn!(%error, "an interrupted copy left its slot behind; remove it with `untorn source drop`");
+            tracing::warn!(
+                %error,
+                "an interrupted copy left its slot behind; remove it with `untorn source drop`"
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reads a published table's current rows, for comparison with the replica.
 
 use super::source::PostgresSource;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::tables::copy::TableReader;
 use crate::postgres::tables::relation::{self, PublishedRelation};
@@ -9,7 +9,6 @@ use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::coordinator::RelationInfo;
-use untorn_core::problem::Kind;
 use untorn_core::record::{Column, Key, TableId, TableSchema};
 use untorn_pg_client::{Failure, Sql, key_condition, quote, settings};
 
@@ -122,10 +121,10 @@ impl PostgresSource {
             .split_once(' ')
             .and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
         xids.ok_or_else(|| {
-            SourceError::Stop(self.target.label().problem(
-                Kind::SourceError,
+            fatal(
+                &self.target.label(),
                 format!("the server returned an invalid snapshot: {text:?}"),
-            ))
+            )
         })
     }
 }

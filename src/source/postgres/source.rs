@@ -17,7 +17,7 @@ use super::tables::publication_watch::{Publication, PublicationError, Publicatio
 use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::unpublished;
 use crate::limits::FRAME_GROUPS;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -184,13 +184,13 @@ impl PostgresSource {
         let followed = self.followed.lock();
         match followed.as_ref().filter(|followed| !followed.is_same_server(identity)) {
             None => Ok(()),
-            Some(followed) => Err(SourceError::Retry(self.target.label().problem(
-                Kind::SourceUnavailable,
+            Some(followed) => Err(transient(
+                &self.target.label(),
                 format!(
                     "connected to a different server than the stream follows: {identity} instead \
                      of {followed}"
                 ),
-            ))),
+            )),
         }
     }
 
@@ -219,9 +219,7 @@ impl PostgresSource {
             PublicationError::Missing => {
                 SourceError::Retry(inspect::no_publication(&server, publication))
             }
-            PublicationError::NameClash(clash) => {
-                SourceError::Stop(server.problem(Kind::SourceError, clash))
-            }
+            PublicationError::NameClash(clash) => fatal(&server, clash),
         })?;
         *self.definitions.lock() = Some(Arc::clone(&read.definitions));
         Ok(read)
@@ -292,10 +290,10 @@ impl Source for PostgresSource {
                 Some(creation_guard) => Some(Box::new(creation_guard)),
                 None => {
                     let label = self.target.label();
-                    return Err(SourceError::Retry(label.problem(
-                        Kind::SourceUnavailable,
+                    return Err(transient(
+                        &label,
                         format!("another process is creating slot {slot:?}"),
-                    )));
+                    ));
                 }
             };
         let successor_lsn = self.successor_lsn.load(Ordering::Relaxed);
@@ -605,7 +603,9 @@ impl SourceTables for PostgresSource {
         let publication = &self.options.publication;
         let message =
             format!("publication {publication:?} has stopped sending some kinds of changes");
-        (self.target.label().problem(Kind::PublicationRestricted, message))
+        self.target
+            .label()
+            .problem(Kind::PublicationRestricted, message)
             .with_remedy(
                 "if that is intended, confirm it with `untorn skip --table '*'`; otherwise \
                  publish them again",

@@ -3,12 +3,12 @@
 use super::PostgresSource;
 use super::server::failover::ServerIdentity;
 use crate::limits::{ARCHIVE_POLL_INTERVAL, ARCHIVE_SWITCH_AGAIN};
+use crate::postgres::error::{fatal, transient};
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
-use untorn_core::problem::Kind;
 use untorn_pg_client::{Failure, Sql, quote};
 
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
@@ -52,7 +52,7 @@ impl Wal for PostgresSource {
             ),
             _ => return Ok(()),
         };
-        Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, message)))
+        Err(fatal(&self.target.label(), message))
     }
 
     async fn wait_for_archive(
@@ -60,9 +60,7 @@ impl Wal for PostgresSource {
         point: &WalPoint,
         deadline: Instant,
     ) -> Result<(), SourceError> {
-        let failed = |what: String| {
-            SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, what))
-        };
+        let failed = |what: String| transient(&self.target.label(), what);
         let mut switched: Option<Instant> = None;
         loop {
             let ArchiverStatus { needed, last, failing } =

@@ -137,13 +137,7 @@ impl PostgresSource {
             (&self.target, &self.options.publication, &self.options.slot);
         let server = inspect::inspect(sql, publication, slot).await?;
         if server.version < VERSION_MIN {
-            findings.error(
-                format!(
-                    "server version {} is not supported; PostgreSQL 15 or newer is required",
-                    server.version
-                ),
-                "",
-            );
+            findings.error(server.unsupported_version(), "");
             return Ok(());
         }
         if server.is_standby {

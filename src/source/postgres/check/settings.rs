@@ -11,19 +11,23 @@ pub(super) async fn check(
     server: &ServerInfo,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
-    let set = |text: &str, setting: &str, value: &str, reloads: bool| {
-        let (hint, mut sql) = managed::how_to_set(server.service, setting, value);
-        if reloads && !sql.is_empty() {
+    let set = |text: &str, setting: &str, value: &str| {
+        let (hint, sql) = managed::how_to_set(server.service, setting, value);
+        (format!("{text}{hint}"), sql)
+    };
+    let set_and_reload = |text: &str, setting: &str, value: &str| {
+        let (text, mut sql) = set(text, setting, value);
+        if !sql.is_empty() {
             sql += "\nSELECT pg_reload_conf();";
         }
-        (format!("{text}{hint}"), sql)
+        (text, sql)
     };
     if !server.can_decode() {
         let text = format!(
             "wal_level is {}, not logical (changing it requires a server restart)",
             server.wal_level
         );
-        let (text, sql) = set(&text, "wal_level", "logical", false);
+        let (text, sql) = set(&text, "wal_level", "logical");
         findings.error(text, sql);
     }
     let is_active = server.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
@@ -38,7 +42,7 @@ pub(super) async fn check(
     if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
         let text = "max_prepared_transactions is 0, which is sufficient only if no transaction \
                     spans several servers (changing it requires a restart)";
-        let (text, sql) = set(text, "max_prepared_transactions", "100", false);
+        let (text, sql) = set(text, "max_prepared_transactions", "100");
         findings.warning(text, sql);
     }
     let idle = "SELECT pg_catalog.current_setting('idle_replication_slot_timeout', true)";
@@ -47,7 +51,7 @@ pub(super) async fn check(
             "idle_replication_slot_timeout is {timeout}: if untorn is down for longer, the slot \
              is invalidated and all tables are recopied"
         );
-        let (text, sql) = set(&text, "idle_replication_slot_timeout", "0", true);
+        let (text, sql) = set_and_reload(&text, "idle_replication_slot_timeout", "0");
         findings.warning(text, sql);
     }
     if sql.text("SHOW max_slot_wal_keep_size").await?.as_deref() == Some("-1") {
@@ -55,7 +59,7 @@ pub(super) async fn check(
                     server's disk is full. With a limit, the slot is invalidated instead, and its \
                     tables are recopied (a PostgreSQL replica must be reinitialized). Choose a \
                     limit below the disk's free space";
-        let (text, sql) = set(text, "max_slot_wal_keep_size", "64GB", true);
+        let (text, sql) = set_and_reload(text, "max_slot_wal_keep_size", "64GB");
         findings.warning(text, sql);
     }
     let synchronous = sql.text("SHOW synchronous_standby_names").await?.unwrap_or_default();

@@ -34,10 +34,11 @@
 
 mod open;
 
+use super::frame;
 use super::gid::GidPattern;
 use super::marker::marker;
 use super::transaction::{KnownRelation, OpenTransaction, UnreplicableChange, begins_chunk};
-use super::tuple::{TableLayout, UnreadableChange};
+use super::tuple::{RowOrigin, TableLayout, UnreadableChange, UpdateWrites};
 use crate::limits::{CHECKPOINT_IDLE_MS, CHUNK_BYTES};
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
@@ -211,14 +212,14 @@ impl TransactionAssembler {
             Message::BeginPrepare { xid, .. } => self.begin(xid),
             Message::Commit { end_lsn, timestamp, .. } => {
                 let transaction = self.take_current("COMMIT")?;
-                self.commit(transaction, end_lsn, super::frame::time(timestamp))
+                self.commit(transaction, end_lsn, frame::time(timestamp))
             }
             Message::Prepare { end_lsn, timestamp, gid, .. } => {
                 let transaction = self.take_current("PREPARE")?;
-                self.prepare(transaction, end_lsn, super::frame::time(timestamp), gid)
+                self.prepare(transaction, end_lsn, frame::time(timestamp), gid)
             }
             Message::CommitPrepared { end_lsn, timestamp, gid, .. } => {
-                self.commit_prepared(end_lsn, super::frame::time(timestamp), &gid)
+                self.commit_prepared(end_lsn, frame::time(timestamp), &gid)
             }
             Message::RollbackPrepared { rollback_end_lsn, gid, .. } => {
                 self.rollback_prepared(rollback_end_lsn, &gid);
@@ -243,11 +244,11 @@ impl TransactionAssembler {
             }
             Message::StreamCommit { xid, end_lsn, timestamp, .. } => {
                 let transaction = self.take_streamed(xid, "STREAM COMMIT")?;
-                self.commit(transaction, end_lsn, super::frame::time(timestamp))
+                self.commit(transaction, end_lsn, frame::time(timestamp))
             }
             Message::StreamPrepare { xid, end_lsn, timestamp, gid, .. } => {
                 let transaction = self.take_streamed(xid, "STREAM PREPARE")?;
-                self.prepare(transaction, end_lsn, super::frame::time(timestamp), gid)
+                self.prepare(transaction, end_lsn, frame::time(timestamp), gid)
             }
             Message::StreamAbort { xid, subtransaction_xid, .. } => {
                 if xid == subtransaction_xid {
@@ -261,8 +262,7 @@ impl TransactionAssembler {
             }
             Message::Insert { relation_id, tuple } => {
                 let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
-                let origin =
-                    (change.wal_at, self.transaction(&layout)?.next_ordinal(change.wal_at));
+                let origin = self.transaction(&layout)?.next_origin(change.wal_at);
                 match layout.insert(tuple, &self.name, origin) {
                     Ok(inserted) => self.write(change.sub_xid, &layout, inserted, None),
                     Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
@@ -270,20 +270,19 @@ impl TransactionAssembler {
             }
             Message::Update { relation_id, old_tuple, new_tuple, .. } => {
                 let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
-                let origin = (change.wal_at, 0);
-                let (old, key, op) = match layout.update(old_tuple, new_tuple, &self.name, origin) {
-                    Ok(updated) => updated,
-                    Err(cause) => return self.leave_out(change.sub_xid, &layout, cause),
-                };
+                let origin = RowOrigin { wal_at: change.wal_at, ordinal: 0 };
+                let UpdateWrites { old, new } =
+                    match layout.update(old_tuple, new_tuple, &self.name, origin) {
+                        Ok(updated) => updated,
+                        Err(cause) => return self.leave_out(change.sub_xid, &layout, cause),
+                    };
                 // The new row comes first: its unchanged values are filled from the old key's
                 // latest earlier write, which must not be this update's own delete. A row without a
                 // key is the exception. It is sent in full, and its old version may contain a value
                 // that is unique on the replica.
                 let (first, second) = match old {
-                    Some((removed, removal @ WriteOp::Remove(_))) => {
-                        ((removed, removal), Some((key, op)))
-                    }
-                    old => ((key, op), old),
+                    Some(removal @ (_, WriteOp::Remove(_))) => (removal, Some(new)),
+                    old => (new, old),
                 };
                 self.write(change.sub_xid, &layout, first, second)
             }
@@ -467,8 +466,12 @@ impl TransactionAssembler {
         gid: String,
     ) -> Result<(), String> {
         if end <= self.position {
+            if planted(Bug::LatePrepareDropped) {
+                self.discard(&transaction);
+                return Ok(());
+            }
             let is_duplicate = self.branches.get(&gid).is_some_and(|open| open.opened.term == end);
-            if is_duplicate || planted(Bug::LatePrepareDropped) {
+            if is_duplicate {
                 self.discard(&transaction);
             } else {
                 self.late.insert(gid, LatePrepare { transaction, prepared_at: time });
@@ -498,12 +501,12 @@ impl TransactionAssembler {
                     Some(late.prepared_at),
                     Some(gid),
                 )?;
-                Some((id, OpId::new(end, 1), index))
+                Some((OpenBranch { transaction: id, opened: OpId::new(end, 1) }, index))
             }
-            (None, Some(open)) => Some((open.transaction, open.opened, 1)),
+            (None, Some(open)) => Some((open, 1)),
             (None, None) => None,
         };
-        if let Some((transaction, opened, index)) = ended {
+        if let Some((OpenBranch { transaction, opened }, index)) = ended {
             let branch = Some(BranchId { stream: self.stream, opened });
             let commit =
                 Record::Commit { transaction, branch, time, involved: Involved::Discovered };

@@ -8,8 +8,12 @@
 
 use crate::postgres::error::SourceFailure;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_pg_client::{Failure, Sql, Target, literal};
+
+/// The SQLSTATE class of errors in a value.
+const DATA_EXCEPTION_CLASS: &str = "22";
 
 /// The character for each byte from 128 up.
 #[derive(Clone, Debug)]
@@ -18,7 +22,7 @@ pub struct Charset(Vec<String>);
 /// Whether the server failed because a character has no equivalent in UTF-8.
 #[must_use]
 pub fn is_unencodable(failure: &Failure) -> bool {
-    failure.code == "22P05"
+    failure.code == SqlState::UNTRANSLATABLE_CHARACTER.code()
 }
 
 /// The remedy for text that neither the server nor this module can convert to UTF-8.
@@ -42,7 +46,9 @@ impl Charset {
                 format!("SELECT pg_catalog.convert_from('\\x{byte:02x}', {})", literal(&encoding));
             characters.push(match sql.text(&query).await {
                 Ok(character) => character.unwrap_or_default(),
-                Err(failure) if failure.code.starts_with("22") => char::from(byte).to_string(),
+                Err(failure) if failure.code.starts_with(DATA_EXCEPTION_CLASS) => {
+                    char::from(byte).to_string()
+                }
                 Err(failure) => return Err(to_error(failure)),
             });
         }

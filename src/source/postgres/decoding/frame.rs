@@ -119,14 +119,24 @@ impl Decoder {
     }
 }
 
-/// Returns whether a frame requests an immediate reply, and the position in its header, without
-/// decoding the rest.
+/// The fields of a frame that its connection needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Header {
+    /// Whether the server requests an immediate reply.
+    pub reply_requested: bool,
+    pub position: u64,
+}
+
+/// Reads a frame's header without decoding the rest.
 #[must_use]
-pub fn header(frame: &[u8]) -> (bool, u64) {
+pub fn header(frame: &[u8]) -> Header {
     match frame.first() {
-        Some(b'k') => (frame.get(17).is_some_and(|&requested| requested != 0), read_u64(frame, 1)),
-        Some(b'w') => (false, read_u64(frame, 9)),
-        _ => (false, 0),
+        Some(b'k') => Header {
+            reply_requested: frame.get(17).is_some_and(|&requested| requested != 0),
+            position: read_u64(frame, 1),
+        },
+        Some(b'w') => Header { reply_requested: false, position: read_u64(frame, 9) },
+        _ => Header::default(),
     }
 }
 
@@ -212,7 +222,7 @@ mod tests {
         frame.extend(77u64.to_be_bytes());
         frame.extend(0i64.to_be_bytes());
         frame.push(1);
-        assert_eq!(header(&frame), (true, 77));
+        assert_eq!(header(&frame), Header { reply_requested: true, position: 77 });
         let Frame::Keepalive { end, sent_at } = Decoder::new().decode(frame.into()).unwrap() else {
             panic!()
         };

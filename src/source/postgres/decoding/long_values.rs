@@ -11,6 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use pg_walstream::protocol::{ColumnData, TupleData};
 use std::collections::HashMap;
 use std::error::Error;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
 use untorn_pg_client::{Failure, Sql};
 
@@ -18,9 +19,9 @@ use untorn_pg_client::{Failure, Sql};
 /// matched is never translated.
 #[must_use]
 pub fn is_too_long(failure: &Failure) -> bool {
-    let memory =
-        failure.code == "XX000" && failure.message.contains("invalid memory alloc request size");
-    memory || failure.code == "54000"
+    let memory = failure.code == SqlState::INTERNAL_ERROR.code()
+        && failure.message.contains("invalid memory alloc request size");
+    memory || failure.code == SqlState::PROGRAM_LIMIT_EXCEEDED.code()
 }
 
 /// Converts binary values to text, using the column types that the stream reported for each
@@ -143,11 +144,17 @@ mod tests {
     #[test]
     fn too_long_errors_are_recognized() {
         let failure = |code: &str, message: &str| Failure::new(code, message);
-        assert!(is_too_long(&failure("XX000", "invalid memory alloc request size 1080000003")));
         assert!(is_too_long(&failure(
-            "54000",
+            SqlState::INTERNAL_ERROR.code(),
+            "invalid memory alloc request size 1080000003"
+        )));
+        assert!(is_too_long(&failure(
+            SqlState::PROGRAM_LIMIT_EXCEEDED.code(),
             "string buffer exceeds maximum allowed length (1073741823 bytes)"
         )));
-        assert!(!is_too_long(&failure("XX000", "cache lookup failed for type 7")));
+        assert!(!is_too_long(&failure(
+            SqlState::INTERNAL_ERROR.code(),
+            "cache lookup failed for type 7"
+        )));
     }
 }

@@ -7,7 +7,7 @@
 
 pub mod assemble;
 pub(super) mod charset;
-pub mod commit_watch;
+pub(super) mod commit_watch;
 pub mod confirm;
 pub mod frame;
 pub(super) mod gid;

@@ -1,10 +1,12 @@
 //! A transaction that is being received: its writes, either in memory or already emitted as chunks.
 
-use super::tuple::TableLayout;
+use super::tuple::{RowOrigin, TableLayout};
 use std::collections::HashMap;
 use std::sync::Arc;
+use untorn_core::problem::Problem;
 use untorn_core::record::{
-    Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, StagedChunk, Write, WriteOp,
+    Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, SourceTransactionId, StagedChunk, Write,
+    WriteOp,
 };
 
 /// The approximate size of a write, excluding its key and cells.
@@ -40,9 +42,8 @@ pub struct OpenTransaction {
     /// Whether a row must be filled from another key. If so, the entire transaction is emitted in
     /// chunks.
     needs_fill: bool,
-    /// The WAL position of the latest change, and how many earlier writes had the same one. One WAL
-    /// record may contain many rows.
-    last_wal_record: (u64, u64),
+    /// The origin of the latest inserted row.
+    last_origin: RowOrigin,
     /// How many writes were emitted in chunks, by subtransaction.
     staged: HashMap<u32, u64>,
     rolled_back: Vec<u32>,
@@ -53,7 +54,7 @@ pub struct OpenTransaction {
     /// The markers that declare it a part of marked transactions.
     pub markers: Vec<Marker>,
     /// The two-phase transaction that its ordinary COMMIT is a branch of.
-    pub branch_of: Option<untorn_core::record::SourceTransactionId>,
+    pub branch_of: Option<SourceTransactionId>,
 }
 
 /// A change of a table that cannot be replicated.
@@ -61,7 +62,7 @@ pub struct OpenTransaction {
 pub struct UnreplicableChange {
     /// The table's name in the transaction log.
     pub table: String,
-    pub cause: untorn_core::problem::Problem,
+    pub cause: Problem,
     /// See [`super::tuple::UnreadableChange::is_row_specific`].
     pub is_row_specific: bool,
 }
@@ -103,14 +104,12 @@ impl OpenTransaction {
         self.last_index == 0
     }
 
-    /// Counts a change at this WAL position, and returns how many preceded it there.
-    pub fn next_ordinal(&mut self, wal_at: u64) -> u64 {
-        self.last_wal_record = if self.last_wal_record.0 == wal_at {
-            (wal_at, self.last_wal_record.1 + 1)
-        } else {
-            (wal_at, 0)
-        };
-        self.last_wal_record.1
+    /// Returns the origin of the next row that is inserted at this WAL position.
+    pub fn next_origin(&mut self, wal_at: u64) -> RowOrigin {
+        let last = self.last_origin;
+        let ordinal = if last.wal_at == wal_at { last.ordinal + 1 } else { 0 };
+        self.last_origin = RowOrigin { wal_at, ordinal };
+        self.last_origin
     }
 
     pub fn push(&mut self, sub_xid: u32, layout: &Arc<TableLayout>, key: Key, op: WriteOp) {
@@ -212,7 +211,7 @@ impl OpenTransaction {
         self,
         term: u64,
         connection: u64,
-        transaction: untorn_core::record::SourceTransactionId,
+        transaction: SourceTransactionId,
     ) -> FinishedTransaction {
         if self.is_staged() {
             debug_assert!(self.parts.is_empty(), "the last chunks were not taken");

@@ -54,6 +54,23 @@ impl From<&str> for UnreadableChange {
 /// A key and the operation on it.
 type KeyedOp = (Key, WriteOp);
 
+/// Where a row was written, which distinguishes identical rows without a key. See
+/// [`Key::with_origin`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RowOrigin {
+    pub wal_at: u64,
+    /// How many rows precede it at that position. One WAL record may contain many rows.
+    pub ordinal: u64,
+}
+
+/// The writes for an UPDATE.
+#[derive(Debug)]
+pub struct UpdateWrites {
+    /// Removes the old row, if the key changed or the table has none.
+    pub old: Option<KeyedOp>,
+    pub new: KeyedOp,
+}
+
 /// A table's schema and replica identity, as its stream sends it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableLayout {
@@ -72,8 +89,7 @@ impl TableLayout {
         !self.schema.columns.iter().any(|column| column.key)
     }
 
-    /// Returns the write for an INSERT. `origin` distinguishes identical rows without a key. See
-    /// [`Key::with_origin`].
+    /// Returns the write for an INSERT.
     ///
     /// # Errors
     /// The tuple does not match the table's columns.
@@ -81,7 +97,7 @@ impl TableLayout {
         &self,
         tuple: TupleData,
         stream: &str,
-        origin: (u64, u64),
+        origin: RowOrigin,
     ) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(tuple, None)?;
         let key = self.row_key(&cells, stream, origin)?;
@@ -94,10 +110,10 @@ impl TableLayout {
         &self,
         cells: &[Cell],
         stream: &str,
-        (wal_at, nth): (u64, u64),
+        origin: RowOrigin,
     ) -> Result<Key, UnreadableChange> {
         if self.is_keyless() {
-            Ok(self.content_key(cells, stream).with_origin(wal_at, nth))
+            Ok(self.content_key(cells, stream).with_origin(origin.wal_at, origin.ordinal))
         } else {
             self.key(cells)
         }
@@ -147,8 +163,8 @@ impl TableLayout {
         old: Option<TupleData>,
         new: TupleData,
         stream: &str,
-        origin: (u64, u64),
-    ) -> Result<(Option<KeyedOp>, Key, WriteOp), UnreadableChange> {
+        origin: RowOrigin,
+    ) -> Result<UpdateWrites, UnreadableChange> {
         if self.is_keyless() {
             self.check_old_rows()?;
             let old = self.cells(
@@ -157,7 +173,8 @@ impl TableLayout {
             )?;
             let cells = self.cells(new, Some(&old))?;
             let key = self.row_key(&cells, stream, origin)?;
-            return Ok((Some(self.remove(old, stream)?), key, self.put(cells, None)));
+            let old = Some(self.remove(old, stream)?);
+            return Ok(UpdateWrites { old, new: (key, self.put(cells, None)) });
         }
         let old = old.map(|tuple| self.cells(tuple, None)).transpose()?;
         let old_key = old.as_deref().map(|cells| self.key(cells)).transpose()?;
@@ -166,7 +183,7 @@ impl TableLayout {
         let old_key = old_key.filter(|old_key| *old_key != key);
         let fill_from = old_key.clone().filter(|_| cells.contains(&Cell::Unchanged));
         let op = self.put(cells, fill_from);
-        Ok((old_key.map(|old| (old, WriteOp::Delete)), key, op))
+        Ok(UpdateWrites { old: old_key.map(|old| (old, WriteOp::Delete)), new: (key, op) })
     }
 
     /// Returns the write for a DELETE.
@@ -193,16 +210,17 @@ impl TableLayout {
         stream: &str,
         number: u64,
     ) -> Result<(Key, Row), UnreadableChange> {
-        if cells.len() != self.schema.columns.len() {
-            return Err(format!(
-                "{} columns where the table has {}",
-                cells.len(),
-                self.schema.columns.len()
-            )
-            .into());
-        }
-        let key = self.row_key(&cells, stream, (0, number))?;
+        self.check_column_count(cells.len())?;
+        let key = self.row_key(&cells, stream, RowOrigin { wal_at: 0, ordinal: number })?;
         Ok((key, Row { schema_version: self.schema.version, cells }))
+    }
+
+    fn check_column_count(&self, found: usize) -> Result<(), UnreadableChange> {
+        let expected = self.schema.columns.len();
+        if found != expected {
+            return Err(format!("expected {expected} columns, found {found}").into());
+        }
+        Ok(())
     }
 
     fn put(&self, cells: Vec<Cell>, fill_from: Option<Key>) -> WriteOp {
@@ -218,14 +236,7 @@ impl TableLayout {
     /// sent if the key is stored out of line).
     fn cells(&self, tuple: TupleData, old: Option<&[Cell]>) -> Result<Vec<Cell>, UnreadableChange> {
         let columns = &self.schema.columns;
-        if tuple.columns.len() != columns.len() {
-            return Err(format!(
-                "{} columns where the table has {}",
-                tuple.columns.len(),
-                columns.len()
-            )
-            .into());
-        }
+        self.check_column_count(tuple.columns.len())?;
         if let Some(position) = tuple.columns.iter().position(|column| column.data_type == b'b') {
             return Err(UnreadableChange::row_specific(too_long_message(self, &tuple, position)));
         }
@@ -291,6 +302,8 @@ mod tests {
     use super::*;
     use untorn_core::record::{Column, TableId};
 
+    const ORIGIN: RowOrigin = RowOrigin { wal_at: 7, ordinal: 0 };
+
     fn layout(identity: ReplicaIdentity) -> TableLayout {
         let column = |name: &str, key| Column { name: name.into(), type_name: "text".into(), key };
         let columns = vec![column("id", true), column("body", false), column("note", false)];
@@ -328,15 +341,15 @@ mod tests {
 
     #[test]
     fn an_update_that_keeps_its_key_is_one_put() {
-        let (old, at, op) =
-            layout(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", (7, 0)).unwrap();
+        let UpdateWrites { old, new: (at, op) } =
+            layout(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", ORIGIN).unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 ~ -".into()));
     }
 
     #[test]
     fn a_changed_key_deletes_the_old_one_and_fills_from_it() {
-        let (old, at, op) = layout(ReplicaIdentity::Key)
-            .update(Some(tuple(["1", "-", "-"])), tuple(["2", "~", "n"]), "a", (7, 0))
+        let UpdateWrites { old, new: (at, op) } = layout(ReplicaIdentity::Key)
+            .update(Some(tuple(["1", "-", "-"])), tuple(["2", "~", "n"]), "a", ORIGIN)
             .unwrap();
         assert_eq!(
             (old, at, cells(&op)),
@@ -347,8 +360,8 @@ mod tests {
 
     #[test]
     fn a_changed_key_without_unchanged_cells_fills_from_nowhere() {
-        let (old, _, op) = layout(ReplicaIdentity::Key)
-            .update(Some(tuple(["1", "-", "-"])), tuple(["2", "b", "n"]), "a", (7, 0))
+        let UpdateWrites { old, new: (_, op) } = layout(ReplicaIdentity::Key)
+            .update(Some(tuple(["1", "-", "-"])), tuple(["2", "b", "n"]), "a", ORIGIN)
             .unwrap();
         assert_eq!(old, Some((key("1"), WriteOp::Delete)));
         assert!(matches!(op, WriteOp::Put { fill_from: None, .. }));
@@ -356,8 +369,8 @@ mod tests {
 
     #[test]
     fn a_long_key_that_did_not_change_is_taken_from_the_old_one() {
-        let (old, at, op) = layout(ReplicaIdentity::Key)
-            .update(Some(tuple(["1", "-", "-"])), tuple(["~", "b", "~"]), "a", (7, 0))
+        let UpdateWrites { old, new: (at, op) } = layout(ReplicaIdentity::Key)
+            .update(Some(tuple(["1", "-", "-"])), tuple(["~", "b", "~"]), "a", ORIGIN)
             .unwrap();
         assert_eq!(
             (old, at, cells(&op)),
@@ -369,8 +382,8 @@ mod tests {
     #[test]
     fn identity_full_fills_everything_from_the_old_row() {
         let layout = layout(ReplicaIdentity::Full);
-        let (old, at, op) = layout
-            .update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", (7, 0))
+        let UpdateWrites { old, new: (at, op) } = layout
+            .update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", ORIGIN)
             .unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 b -".into()));
         assert_eq!(
@@ -395,7 +408,7 @@ mod tests {
         );
         assert!(
             layout
-                .update(None, tuple(["~", "b", "c"]), "a", (7, 0))
+                .update(None, tuple(["~", "b", "c"]), "a", ORIGIN)
                 .unwrap_err()
                 .cause
                 .message

@@ -4,6 +4,7 @@ use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::tables::relation::{self, PublishedRelation};
 use crate::postgres::tables::rules::TableRules;
 use std::ops::RangeInclusive;
+use tokio_postgres::error::SqlState;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql, citus_version, quote};
 
@@ -37,7 +38,7 @@ pub async fn use_plain_decoder(session: &mut impl Session) -> Result<(), Failure
     }
     // Not `set_config`, which also requires the privilege to read the setting.
     match session.query_value("SET dynamic_library_path = '$libdir'").await {
-        Err(failure) if failure.code != "42501" => Err(failure),
+        Err(failure) if failure.code != SqlState::INSUFFICIENT_PRIVILEGE.code() => Err(failure),
         _ => Ok(()),
     }
 }

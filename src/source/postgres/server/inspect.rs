@@ -2,6 +2,7 @@
 
 use super::managed::{self, ManagedService};
 use crate::limits::{BLOCK_BYTES_MIN, FEEDBACK_INTERVAL};
+use crate::postgres::error::transient;
 use std::time::Duration;
 use untorn_api::source::SourceError;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
@@ -204,6 +205,15 @@ impl ServerInfo {
         keeps_catalog && !self.waits_for_standbys
     }
 
+    /// Returns the error message for a server that is older than [`VERSION_MIN`].
+    #[must_use]
+    pub fn unsupported_version(&self) -> String {
+        format!(
+            "server version {} is not supported; PostgreSQL 15 or newer is required",
+            self.version
+        )
+    }
+
     /// Whether its WAL can be decoded.
     #[must_use]
     pub fn can_decode(&self) -> bool {
@@ -218,10 +228,7 @@ impl ServerInfo {
     pub fn check_usable(&self, server: &Server, publication: &str) -> Result<(), SourceError> {
         let error = |message: String| server.problem(Kind::SourceError, message);
         Err(SourceError::Stop(if self.version < VERSION_MIN {
-            error(format!(
-                "server version {} is not supported; PostgreSQL 15 or newer is required",
-                self.version
-            ))
+            error(self.unsupported_version())
         } else if self.is_standby {
             error(STANDBY_MESSAGE.to_owned())
         } else if !self.can_decode() {
@@ -265,7 +272,7 @@ impl ServerInfo {
             )),
             Some(Slot { active_pid: Some(pid), .. }) => {
                 let message = format!("slot {name:?} is in use by process {pid}");
-                return Err(SourceError::Retry(server.problem(Kind::SourceUnavailable, message)));
+                return Err(transient(server, message));
             }
             Some(_) if self.flushed < after => server.problem(
                 Kind::SourceRewound,
@@ -301,8 +308,8 @@ pub const STANDBY_MESSAGE: &str = "the server is a standby; specify the primary 
 /// Returns the problem for a missing publication.
 #[must_use]
 pub fn no_publication(server: &Server, publication: &str) -> Problem {
-    (server
-        .problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist")))
-    .with_remedy("recreate it with its previous definition, for example for all tables")
-    .with_sql(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)))
+    server
+        .problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist"))
+        .with_remedy("recreate it with its previous definition, for example for all tables")
+        .with_sql(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)))
 }

@@ -4,6 +4,7 @@ use super::citus;
 use super::wire::ReplicationSession;
 use crate::postgres::error::SourceFailure;
 use std::time::Duration;
+use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql, Target, pool, settings};
@@ -82,5 +83,5 @@ fn pooler_error(detail: &str) -> Failure {
          Proxy), but changes can only be read from the server itself: specify the server's \
          address{detail}"
     );
-    Failure::new("08P01", message)
+    Failure::new(SqlState::PROTOCOL_VIOLATION.code(), message)
 }

@@ -5,11 +5,12 @@ use super::inspect::{copy_name, inspect};
 use crate::limits::{GROWING_TIMEOUT_MAX, SLOT_LOCK_TIMEOUT};
 use crate::postgres::decoding::charset::is_unencodable;
 use crate::postgres::decoding::long_values::is_too_long;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
+use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::Kind;
@@ -64,10 +65,7 @@ pub async fn create(
     server.check_usable(&label, publication)?;
     if let Some(old) = server.slot {
         if let Some(pid) = old.active_pid {
-            return Err(SourceError::Retry(label.problem(
-                Kind::SourceUnavailable,
-                format!("slot {slot:?} is in use by process {pid}"),
-            )));
+            return Err(transient(&label, format!("slot {slot:?} is in use by process {pid}")));
         }
         if old.plugin != "pgoutput" {
             return Err(SourceError::Stop(label.problem(
@@ -83,10 +81,10 @@ pub async fn create(
         let drop = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
             WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
         if sql.query(drop, &[&slot, &lsn(successor_lsn)]).await.map_err(to_error)?.is_empty() {
-            return Err(SourceError::Retry(label.problem(
-                Kind::SourceUnavailable,
+            return Err(transient(
+                &label,
                 format!("another process created slot {slot:?} concurrently"),
-            )));
+            ));
         }
     }
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
@@ -132,28 +130,19 @@ async fn create_as(
     let row = match row {
         Ok(row) => row,
         // The lock timed out while waiting for a transaction to end.
-        Err(failure) if failure.code == "55P03" => {
+        Err(failure) if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() => {
             timeout.grow();
             let blocking = blockers(&mut sql, lock_timeout).await.map_err(to_error)?;
-            return Err(SourceError::Retry(label.problem(
-                Kind::SourceUnavailable,
-                format!("creating slot {slot:?} waits for {blocking}"),
-            )));
+            return Err(transient(&label, format!("creating slot {slot:?} waits for {blocking}")));
         }
         Err(failure) => return Err(to_error(failure)),
     };
     timeout.reset();
     let (Some(Some(start)), Some(Some(snapshot))) = (row.get(1), row.get(2)) else {
-        return Err(SourceError::Stop(label.problem(
-            Kind::SourceError,
-            format!("the server created slot {slot:?} without a snapshot"),
-        )));
+        return Err(fatal(&label, format!("the server created slot {slot:?} without a snapshot")));
     };
     let start = parse_lsn(start).ok_or_else(|| {
-        SourceError::Stop(label.problem(
-            Kind::SourceError,
-            format!("slot {slot:?} starts at {start:?}, which is not a valid LSN"),
-        ))
+        fatal(&label, format!("slot {slot:?} starts at {start:?}, which is not a valid LSN"))
     })?;
     // The session's next command invalidates the snapshot, so import it while the session is idle.
     let begin = format!(
@@ -292,22 +281,14 @@ impl SlotReadOptions {
         if !self.in_binary && is_unencodable(failure) && target.enable_raw_text() {
             let cause = "a value contains a character with no UTF-8 equivalent; retrying in the \
                          database's encoding";
-            return SourceError::Retry(
-                target
-                    .label()
-                    .problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
-            );
+            return transient(&target.label(), format!("{cause} ({})", failure.message));
         }
         if self.in_binary || !is_too_long(failure) {
             return failure.while_decoding(&target.label());
         }
         self.has_long_value.store(true, Ordering::Relaxed);
         let cause = "a value is too long for the text format; retrying in binary format";
-        SourceError::Retry(
-            target
-                .label()
-                .problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
-        )
+        transient(&target.label(), format!("{cause} ({})", failure.message))
     }
 
     /// Returns the command that streams the transactions that end after `after`.

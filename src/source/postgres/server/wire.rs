@@ -12,6 +12,7 @@ use postgres_protocol::message::backend::{AuthenticationSaslBody, ErrorFields, M
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_pg_client::login::{BindingMode, Login, Session};
@@ -139,7 +140,7 @@ impl ReplicationSession {
             while let Some((tag, body)) = self.frame()? {
                 match tag {
                     b'd' => {
-                        self.consistency.on_position(frame::header(&body).1)?;
+                        self.consistency.on_position(frame::header(&body).position)?;
                         frames.push(body.freeze());
                     }
                     b'E' => return Err(failure_of(&body)),
@@ -382,7 +383,7 @@ impl ReplicationSession {
 }
 
 fn login_error(message: &str) -> Failure {
-    Failure::new("28P01", message.to_owned())
+    Failure::new(SqlState::INVALID_PASSWORD.code(), message.to_owned())
 }
 
 fn failure_of(body: &[u8]) -> Failure {
@@ -404,10 +405,13 @@ fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
 /// Since PostgreSQL 18, a server that finds no publication while decoding only sends a notice, and
 /// skips the changes. This turns that notice into an error.
 fn check_publication(notice: &Failure) -> Result<(), Failure> {
-    if notice.code != "55000" {
+    if notice.code != SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE.code() {
         return Ok(());
     }
-    Err(Failure::new("42704", format!("publication not found ({})", notice.message)))
+    Err(Failure::new(
+        SqlState::UNDEFINED_OBJECT.code(),
+        format!("publication not found ({})", notice.message),
+    ))
 }
 
 fn server_failure(fields: ErrorFields<'_>) -> Failure {

@@ -34,6 +34,7 @@ use crate::limits::{
     BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::decoding::frame::keepalive;
+use crate::postgres::error::transient;
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::server::wire::ReplicationSession;
@@ -43,7 +44,6 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use untorn_api::source::SourceError;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
-use untorn_core::problem::Kind;
 use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
 use untorn_pg_client::{Failure, Sql, literal};
 
@@ -220,10 +220,10 @@ impl Connection {
             return Ok(());
         }
         let label = self.target.label();
-        Err(SourceError::Retry(label.problem(
-            Kind::SourceUnavailable,
+        Err(transient(
+            &label,
             format!("connected to a different server while catching up: {identity}"),
-        )))
+        ))
     }
 }
 
@@ -323,7 +323,9 @@ impl BlockReader<'_> {
                 () = groups.closed() => Err(Failure::connection("the stream was closed")),
                 rows = session.rows() => rows,
                 () = sleep_until(self.confirm_at) => continue,
-                () = sleep_until(last_received_at + CONNECTION_DEAD_AFTER) => Err(Failure::connection("the server does not respond")),
+                () = sleep_until(last_received_at + CONNECTION_DEAD_AFTER) => {
+                    Err(Failure::connection("the server does not respond"))
+                }
             };
             let rows = rows.map_err(|failure| self.connection.source_error(&failure))?;
             let ended = rows.is_empty();
@@ -420,7 +422,7 @@ fn row_to_frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::decoding::frame::{Decoder, Frame, header};
+    use crate::postgres::decoding::frame::{Decoder, Frame, Header, header};
     use pg_walstream::protocol::LogicalReplicationMessage;
 
     fn row(at: u64, message: &[u8]) -> BytesMut {
@@ -442,7 +444,7 @@ mod tests {
         first.extend(row(77, &[b'I', 0, 0, 0, 5, b'N', 0, 1, b'n']));
         for row in [first, row(77, &[b'I', 0, 0, 0, 5, b'N', 0, 1, b'n'])] {
             let frame = row_to_frame(row, 5).unwrap();
-            assert_eq!(header(&frame), (false, 77));
+            assert_eq!(header(&frame), Header { reply_requested: false, position: 77 });
             let Frame::Message { sent_at, wal_at, message, .. } =
                 Decoder::new().decode(frame).unwrap()
             else {

@@ -25,8 +25,8 @@ pub const SHARDS_CHANGE: &str =
     "a transaction is changing Citus shards; the stream continues after it ends";
 
 const SHELL_WRITTEN: &str = "received a change for a distributed table instead of one of its \
-                             shards. If citus.enable_change_data_capture has been on at any time \
-                             since the server started, restart the server";
+    shards. If citus.enable_change_data_capture has been on since the server started, restart the \
+    server";
 
 /// Relations whose changes need special handling.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 
 use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS_BEFORE_BLOCKS};
 use crate::postgres::decoding::frame;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, transient};
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::slot::{GrowingTimeout, SlotReadOptions};
 use crate::postgres::server::wire::ReplicationSession;
@@ -14,7 +14,6 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use untorn_api::source::SourceError;
-use untorn_core::problem::Kind;
 use untorn_core::record::HybridTime;
 use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
 use untorn_pg_client::{Failure, Target};
@@ -253,27 +252,31 @@ impl Feed {
             let due = self.last_status_at
                 + if soon { PING_INTERVAL } else { self.connection.feedback_interval };
             let Connection { session, positions, groups, received, .. } = &mut self.connection;
+            let must_drain = self.is_large && self.waiting.is_none();
             let read = tokio::select! {
                 () = groups.closed() => {
                     // Confirm the last position before disconnecting.
-                    let _ = send_status(session, positions, *received, StatusUpdate::Feedback).await;
+                    let update = StatusUpdate::Feedback;
+                    let _ = send_status(session, positions, *received, update).await;
                     return Ok(());
                 }
                 permit = groups.reserve(), if self.waiting.is_some() => {
                     let Ok(permit) = permit else { return Ok(()) };
                     self.time.add_stall(self.last_received_at.elapsed());
                     if let Some(group) = self.waiting.take() {
-                        self.is_large = group.iter().map(Bytes::len).sum::<usize>() > FRAME_GROUP_BYTES_LARGE;
+                        let bytes: usize = group.iter().map(Bytes::len).sum();
+                        self.is_large = bytes > FRAME_GROUP_BYTES_LARGE;
                         permit.send(Ok(group));
                     }
                     self.last_received_at = Instant::now();
                     continue;
                 }
-                all = groups.reserve_many(groups.max_capacity()), if self.is_large && self.waiting.is_none() => {
+                all = groups.reserve_many(groups.max_capacity()), if must_drain => {
                     if all.is_err() {
                         return Ok(());
                     }
-                    (self.is_large, self.last_received_at) = (false, Instant::now());
+                    self.is_large = false;
+                    self.last_received_at = Instant::now();
                     continue;
                 }
                 read = session.read(), if reads => Some(read),
@@ -317,10 +320,10 @@ impl Feed {
             && !positions.in_large_transaction.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
             let mib = (requested - received) >> 20;
-            return Err(SourceError::Retry(target.label().problem(
-                Kind::SourceUnavailable,
+            return Err(transient(
+                &target.label(),
                 format!("{mib} MiB behind; reconnecting to read in blocks"),
-            )));
+            ));
         }
         if requested > self.pinged_for {
             self.send_status(StatusUpdate::Ping).await?;
@@ -331,12 +334,13 @@ impl Feed {
 
     /// Handles received frames. Returns whether the server requests a reply.
     fn on_read(&mut self, group: Vec<Bytes>) -> bool {
-        (self.got_response, self.last_received_at) = (true, Instant::now());
+        self.got_response = true;
+        self.last_received_at = Instant::now();
         let (mut reply_requested, before) = (false, self.connection.received);
         for frame in &group {
-            let (requested, position) = frame::header(frame);
-            reply_requested |= requested;
-            self.connection.received = self.connection.received.max(position);
+            let header = frame::header(frame);
+            reply_requested |= header.reply_requested;
+            self.connection.received = self.connection.received.max(header.position);
         }
         let warning = self.connection.session.standby_warning.take();
         if warning.is_some() || self.connection.received > before {

@@ -12,7 +12,7 @@ use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
 use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::tables::column_watch::ColumnWatch;
 use crate::postgres::tables::relation::Relation;
@@ -27,7 +27,6 @@ use tokio::sync::mpsc;
 use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
 use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
 use untorn_core::coordinator::MarkerError;
-use untorn_core::problem::Kind;
 use untorn_core::record::{HybridTime, OpId};
 use untorn_pg_client::{Failure, Sql, Target};
 
@@ -65,6 +64,13 @@ pub struct PostgresStream {
 /// A transaction's unreplicable changes, each with the transaction's end position.
 type MissingChanges = Vec<(UnreplicableChange, Option<OpId>)>;
 
+/// A message that is held back from the assembler until a query has finished.
+struct HeldMessage {
+    change: Change,
+    sent_at: HybridTime,
+    message: Box<LogicalReplicationMessage>,
+}
+
 /// The decoding state of one connection.
 pub struct DecodeState {
     decoder: Decoder,
@@ -72,9 +78,9 @@ pub struct DecodeState {
     /// A RELATION message whose layout must be resolved before the next frame is processed.
     relation: Option<Box<LogicalReplicationMessage>>,
     /// The end of a transaction with unreplicable changes. It waits for permission to omit them.
-    missing: Option<(MissingChanges, Change, HybridTime, Box<LogicalReplicationMessage>)>,
+    missing: Option<(MissingChanges, HeldMessage)>,
     /// A change whose binary values must first be converted to text.
-    binary_row: Option<(Change, HybridTime, Box<LogicalReplicationMessage>)>,
+    binary_row: Option<HeldMessage>,
     converter: TextConverter,
     /// Present while values arrive in binary format. The flag is cleared once that is no longer
     /// needed.
@@ -122,17 +128,12 @@ impl PostgresStream {
             }
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
                 self.commits.observe(&message, sub_xid);
-                match self.citus.message(
-                    Change { wal_at, sub_xid },
-                    &mut message,
-                    &mut self.assembler,
-                )? {
+                let change = Change { wal_at, sub_xid };
+                match self.citus.message(change, &mut message, &mut self.assembler)? {
                     MessageAction::Forward => {}
                     MessageAction::Consume => return Ok(()),
                     MessageAction::Reconnect => {
-                        self.state.failed = Some(SourceError::Retry(
-                            self.target.label().problem(Kind::SourceUnavailable, SHARDS_CHANGE),
-                        ));
+                        self.state.failed = Some(transient(&self.target.label(), SHARDS_CHANGE));
                         return Ok(());
                     }
                 }
@@ -148,15 +149,14 @@ impl PostgresStream {
                         | LogicalReplicationMessage::Delete { .. }
                 );
                 if self.state.in_binary.is_some() && is_row {
-                    self.state.binary_row = Some((Change { wal_at, sub_xid }, sent_at, message));
+                    self.state.binary_row = Some(HeldMessage { change, sent_at, message });
                     return Ok(());
                 }
-                let (change, missing) =
-                    (Change { wal_at, sub_xid }, self.assembler.left_out(&message));
+                let missing = self.assembler.left_out(&message);
                 if missing.is_empty() {
                     self.assembler.message(change, sent_at, *message)?;
                 } else {
-                    self.state.missing = Some((missing, change, sent_at, message));
+                    self.state.missing = Some((missing, HeldMessage { change, sent_at, message }));
                 }
             }
         }
@@ -177,7 +177,7 @@ impl PostgresStream {
     /// Ends the transaction with unreplicable changes, if they may be omitted.
     async fn end_incomplete(&mut self) -> Result<(), SourceError> {
         for (UnreplicableChange { table, cause, is_row_specific }, end) in
-            self.state.missing.iter().flat_map(|(missing, ..)| missing)
+            self.state.missing.iter().flat_map(|(missing, _)| missing)
         {
             let cause = cause.clone().at(&self.target.label()).with_table(table);
             let cause = match is_row_specific {
@@ -191,11 +191,14 @@ impl PostgresStream {
                 self.state.text_from = self.state.text_from.max(*end);
             }
         }
-        let Some((_, change, sent_at, message)) = self.state.missing.take() else { return Ok(()) };
-        let ended = self.assembler.message(change, sent_at, *message);
-        ended.map_err(|violation| {
-            SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string()))
-        })
+        let Some((_, held)) = self.state.missing.take() else { return Ok(()) };
+        self.release(held)
+    }
+
+    /// Passes a held message to the assembler.
+    fn release(&mut self, held: HeldMessage) -> Result<(), SourceError> {
+        let result = self.assembler.message(held.change, held.sent_at, *held.message);
+        result.map_err(|violation| fatal(&self.target.label(), violation))
     }
 
     /// Converts the pending change's binary values to text, and passes it to the assembler.
@@ -205,7 +208,7 @@ impl PostgresStream {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
-        let Some((.., message)) = &mut state.binary_row else { return Ok(()) };
+        let Some(HeldMessage { message, .. }) = &mut state.binary_row else { return Ok(()) };
         let (relation, tuples) = match &mut **message {
             LogicalReplicationMessage::Insert { relation_id, tuple } => {
                 (*relation_id, [Some(tuple), None])
@@ -224,11 +227,8 @@ impl PostgresStream {
                 return Err(failure.to_source_error(&target.label()));
             }
         }
-        let Some((change, sent_at, message)) = state.binary_row.take() else { return Ok(()) };
-        let result = self.assembler.message(change, sent_at, *message);
-        result.map_err(|violation| {
-            SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string()))
-        })
+        let Some(held) = state.binary_row.take() else { return Ok(()) };
+        self.release(held)
     }
 
     /// Resolves the layout of the pending relation. If canceled, it restarts but keeps its session.
@@ -306,7 +306,11 @@ impl PostgresStream {
         if !std::mem::replace(&mut self.state.has_logged_markers, true) {
             let remedy = "write it with pg_logical_emit_message(true, …) in a transaction that \
                           ends with COMMIT, not PREPARE";
-            tracing::warn!(cause = %MarkerError::Ignored, "{}: a marker has no effect; {remedy}", self.target.label());
+            tracing::warn!(
+                cause = %MarkerError::Ignored,
+                "{}: a marker has no effect; {remedy}",
+                self.target.label()
+            );
         }
     }
 
@@ -340,9 +344,7 @@ impl Stream for PostgresStream {
                 && let Some(frame) = self.state.frames.pop_front()
             {
                 if let Err(violation) = self.process_frame(frame) {
-                    self.state.failed = Some(SourceError::Stop(
-                        self.target.label().problem(Kind::SourceError, violation.to_string()),
-                    ));
+                    self.state.failed = Some(fatal(&self.target.label(), violation));
                 }
                 continue;
             }
@@ -373,9 +375,7 @@ impl Stream for PostgresStream {
             in_binary.store(false, Ordering::Relaxed);
             let cause =
                 "the stream has passed the oversized value; switching back to the text format";
-            self.state.failed.get_or_insert(SourceError::Retry(
-                self.target.label().problem(Kind::SourceUnavailable, cause),
-            ));
+            self.state.failed.get_or_insert(transient(&self.target.label(), cause));
         }
     }
 

@@ -8,8 +8,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The name, type and type modifier of each column.
-type Columns = Vec<(String, u32, i32)>;
+/// The properties of a column that are compared.
+#[derive(PartialEq, Eq)]
+struct WatchedColumn {
+    name: String,
+    type_id: u32,
+    modifier: i32,
+}
 
 #[derive(Clone, Default)]
 pub struct ColumnWatch(Arc<Mutex<State>>);
@@ -17,15 +22,19 @@ pub struct ColumnWatch(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     /// The columns by table OID, as of the last time the publication was read.
-    tables: HashMap<u32, Columns>,
+    tables: HashMap<u32, Vec<WatchedColumn>>,
     altered_at: Option<Instant>,
 }
 
-fn columns(table: &Relation) -> Columns {
+fn columns(table: &Relation) -> Vec<WatchedColumn> {
     table
         .columns
         .iter()
-        .map(|column| (column.name.clone(), column.type_id, column.modifier))
+        .map(|column| WatchedColumn {
+            name: column.name.clone(),
+            type_id: column.type_id,
+            modifier: column.modifier,
+        })
         .collect()
 }
 

@@ -6,7 +6,7 @@ use super::rules::{RenamingCatalog, TableRules};
 use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use bytes::BytesMut;
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use untorn_api::limits::COPY_PAGE_BYTES;
 use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
@@ -51,7 +52,7 @@ impl PostgresSnapshot {
         let mut published =
             relation::published(&mut exporter, publication).await.map_err(to_error)?;
         relation::retain_replicated(&mut published, &rules)
-            .map_err(|clash| SourceError::Stop(label.problem(Kind::SourceError, clash)))?;
+            .map_err(|clash| fatal(&label, clash))?;
         exporter.text("SET idle_in_transaction_session_timeout = 0").await.map_err(to_error)?;
         let name = exporter
             .text("SELECT pg_catalog.pg_export_snapshot()")
@@ -99,10 +100,10 @@ impl SourceSnapshot for PostgresSnapshot {
         let label = self.target.label();
         let found = self.published.iter().find(|published| published.name == table);
         let Some(published) = found else {
-            return Err(SourceError::Retry(label.problem(
-                Kind::SourceUnavailable,
+            return Err(transient(
+                &label,
                 format!("table {table} is no longer in the publication"),
-            )));
+            ));
         };
         let mut sql = self.target.session().await?;
         let begin = format!(
@@ -114,7 +115,7 @@ impl SourceSnapshot for PostgresSnapshot {
             match distributed.misplaced_row(&mut sql).await {
                 Ok(None) => {}
                 Ok(Some(cause)) => {
-                    return Err(SourceError::Stop(label.problem(Kind::SourceError, cause)));
+                    return Err(fatal(&label, cause));
                 }
                 Err(failure) => return Err(read_error(&self.target, published, failure).await),
             }
@@ -133,7 +134,7 @@ async fn privilege_error(
     table: &PublishedRelation,
     failure: &Failure,
 ) -> Option<SourceError> {
-    if failure.code != "42501" {
+    if failure.code != SqlState::INSUFFICIENT_PRIVILEGE.code() {
         return None;
     }
     // Use a new session, because the original one's transaction has failed.
@@ -155,12 +156,12 @@ async fn read_error(target: &Target, table: &PublishedRelation, failure: Failure
     let (label, name) = (target.label(), table.relation.quoted());
     // Undefined table, schema or column: the retry reads the publication again and finds its
     // current tables.
-    if matches!(&*failure.code, "42P01" | "3F000" | "42703") {
+    if matches!(
+        SqlState::from_code(&failure.code),
+        SqlState::UNDEFINED_TABLE | SqlState::UNDEFINED_SCHEMA | SqlState::UNDEFINED_COLUMN
+    ) {
         let cause = "was altered, renamed or dropped before its copy began";
-        return SourceError::Retry(label.problem(
-            Kind::SourceUnavailable,
-            format!("table {name} {cause}: {}", failure.message),
-        ));
+        return transient(&label, format!("table {name} {cause}: {}", failure.message));
     }
     if let Some(error) = privilege_error(target, table, &failure).await {
         return error;
@@ -170,7 +171,7 @@ async fn read_error(target: &Target, table: &PublishedRelation, failure: Failure
             let message = format!("table {name} cannot be copied: {}", problem.message);
             SourceError::Stop(problem.with_message(message).with_table(&table.name))
         }
-        transient => transient,
+        retry => retry,
     }
 }
 
@@ -287,7 +288,7 @@ impl TableReader {
     ) -> Result<Self, SourceError> {
         let label = target.label();
         if let Some(cause) = table.distributed.as_ref().and_then(|table| table.missing_shard()) {
-            return Err(SourceError::Stop(label.problem(Kind::SourceError, cause)));
+            return Err(fatal(&label, cause));
         }
         // A policy would silently omit rows. With this setting, the server raises an error instead.
         sql.text("SET row_security = off")
@@ -338,15 +339,15 @@ impl TableReader {
                 }
             }
         }
-        SourceError::Stop(label.problem(
-            Kind::SourceError,
+        fatal(
+            &label,
             format!(
                 "table {} contains a value that PostgreSQL cannot output as text, because it \
                  would exceed 1 GiB{found}; delete the row, or shorten the value ({})",
                 relation.quoted(),
                 failure.message
             ),
-        ))
+        )
     }
 
     /// Handles text that the server cannot convert to UTF-8: the next attempt reads text
@@ -354,15 +355,15 @@ impl TableReader {
     fn on_unencodable(&self, failure: &Failure) -> SourceError {
         let (label, table) = (self.target.label(), self.table.relation.quoted());
         if self.target.enable_raw_text() {
-            return SourceError::Retry(label.problem(
-                Kind::SourceUnavailable,
+            return transient(
+                &label,
                 format!("retrying table {table} in the database's encoding: {}", failure.message),
-            ));
+            );
         }
-        SourceError::Stop(label.problem(
-            Kind::SourceError,
+        fatal(
+            &label,
             format!("table {table} cannot be copied: {}; {ENCODING_REMEDY}", failure.message),
-        ))
+        )
     }
 
     /// Checks that the rows read are those of the snapshot. A table is not locked until its copy
@@ -387,10 +388,10 @@ impl TableReader {
                 .is_some_and(|row| row.get(0))
             {
                 let cause = "was rewritten or replaced before its copy began";
-                return Err(SourceError::Retry(label.problem(
-                    Kind::SourceUnavailable,
+                return Err(transient(
+                    &label,
                     format!("table {name} {cause}; retrying with a new snapshot"),
-                )));
+                ));
             }
         }
         Ok(())
@@ -447,12 +448,8 @@ impl CopyReader for TableReader {
                         .map_err(|unreadable| unreadable.cause.to_string())
                 };
                 let row = row.and_then(copied);
-                let to_error = |e| {
-                    SourceError::Stop(label.problem(
-                        Kind::SourceError,
-                        format!("could not copy {}: {e}", self.layout.schema.name),
-                    ))
-                };
+                let to_error =
+                    |e| fatal(&label, format!("could not copy {}: {e}", self.layout.schema.name));
                 page.push(row.map_err(to_error)?);
                 self.count += 1;
             }

@@ -143,7 +143,7 @@ pub async fn identify(
     sql: &mut Sql,
     requests: &[SentColumns<'_>],
 ) -> Result<HashMap<u32, RowIdentity>, Failure> {
-    let oids: Vec<u32> = requests.iter().map(|asked| asked.table).collect();
+    let oids: Vec<u32> = requests.iter().map(|request| request.table).collect();
     let tables = "SELECT c.oid, pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), c.relkind = 'p',
                 c.relreplident, i.indisreplident, i.indisprimary,
                 ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a

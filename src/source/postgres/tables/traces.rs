@@ -1,5 +1,5 @@
 //! Reads the traces that a table leaves in the catalog when it is temporarily unpublished.
-//! `coordinator/log/traces.rs` explains them.
+//! [`Traces`] explains them.
 
 use super::relation::PublishedRelation;
 use std::collections::HashMap;

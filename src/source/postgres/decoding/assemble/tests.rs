@@ -757,7 +757,9 @@ proptest! {
         prop_assume!(!history.is_empty());
         let cut = cut % (history.len() + 1);
         let again = again % (cut + 1);
-        let messages = |from: usize, to: usize| history[from..to].iter().flat_map(|(_, messages)| messages.clone());
+        let messages = |from: usize, to: usize| {
+            history[from..to].iter().flat_map(|(_, messages)| messages.clone())
+        };
         let uninterrupted = Harness::new().send(messages(0, history.len())).output();
 
         let mut first = Harness::new();
@@ -770,7 +772,12 @@ proptest! {
             applying: true,
         });
         let open_branches = open.collect();
-        let resume = Resume { stream: SourceTabletId(3), after: first.upto, open_branches, ..Resume::default() };
+        let resume = Resume {
+            stream: SourceTabletId(3),
+            after: first.upto,
+            open_branches,
+            ..Resume::default()
+        };
         let mut second = Harness::resume(&resume);
         output.extend(second.send(messages(again, history.len())).output());
         prop_assert_eq!(output, uninterrupted);
