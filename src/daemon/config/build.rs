@@ -56,12 +56,12 @@ impl ConfigBuilder<'_> {
         let poll = self.poll(&root.section("source"), &source);
         let replica = self.replica(&root.section("replica"));
         if let (SourceConfig::Cdc(_), ReplicaConfig::Postgres(_)) = (&source, &replica) {
-            let message = "keeps one moment of every row, and cannot yet wait for the safe time of a \
-                 source with a common clock";
+            let message = "a PostgreSQL replica keeps only the latest version of each row, so it \
+                 does not yet support a source with a common clock";
             self.errors.push(
                 "replica.kind",
                 message,
-                "write \"embedded\" or \"grpc\", or use source.kind = \"postgres\"",
+                "use \"embedded\" or \"grpc\", or set source.kind = \"postgres\"",
             );
         }
         let order = self.one_of(
@@ -78,8 +78,8 @@ impl ConfigBuilder<'_> {
             self.listen(&metrics, Some("127.0.0.1:9464")),
         ];
         if admin.address == metrics.address && admin.address.port() != 0 {
-            let message = format!("{metrics} is admin.listen's address, too");
-            self.errors.push("metrics.listen", message, "give each a port of its own");
+            let message = format!("{metrics} is also the address of admin.listen");
+            self.errors.push("metrics.listen", message, "use different ports");
         }
         DaemonConfig {
             file: None,
@@ -109,14 +109,14 @@ impl ConfigBuilder<'_> {
         {
             self.errors.push(
                 &section.key("history"),
-                "is for embedded tablets",
-                "remove it; tablet servers have tablet.history",
+                "applies only to embedded tablets",
+                "remove it; tablet servers use tablet.history",
             );
         } else if history < HISTORY_RETENTION_MIN {
             self.errors.push(
                 &section.key("history"),
                 "is too short for a reader to finish",
-                "write 1s or more",
+                "use 1s or more",
             );
         }
         history
@@ -130,7 +130,8 @@ impl ConfigBuilder<'_> {
     ) -> Option<Duration> {
         replica.text("parts_within")?;
         if order != CommitOrderConfig::Atomic || matches!(source, SourceConfig::Cdc(_)) {
-            let message = "is for markers, which need PostgreSQL sources and release = \"atomic\"";
+            let message = "applies only to markers, which require PostgreSQL sources and release = \
+                 \"atomic\"";
             self.errors.push(
                 &replica.key("parts_within"),
                 message,
@@ -141,13 +142,13 @@ impl ConfigBuilder<'_> {
     }
 
     fn tablet_server(&mut self, root: &Section<'_>) -> TabletServerConfig {
-        for foreign in ["source", "replica", "local", "log", "leader", "admin", "console"] {
-            if root.get(foreign).is_some() {
+        for daemon_section in ["source", "replica", "local", "log", "leader", "admin", "console"] {
+            if root.get(daemon_section).is_some() {
                 let message = "does not belong in a tablet server's file (one with [tablet])";
                 self.errors.push(
-                    foreign,
+                    daemon_section,
                     message,
-                    "keep the daemon's file and the tablet server's apart",
+                    "use separate files for the daemon and the tablet server",
                 );
             }
         }
@@ -173,7 +174,7 @@ impl ConfigBuilder<'_> {
             self.errors.push(
                 &key,
                 "is missing",
-                "name the tablets that this server holds: [\"r0\", \"r1\"]",
+                "list the tablets that this server stores: [\"r0\", \"r1\"]",
             );
         }
         let mut seen = BTreeMap::new();
@@ -184,17 +185,21 @@ impl ConfigBuilder<'_> {
     }
 
     fn data_dir(&mut self, root: &Section<'_>) -> PathBuf {
-        PathBuf::from(self.required(root, "data_dir", "name a folder, like \"/var/lib/untorn\""))
+        PathBuf::from(self.required(
+            root,
+            "data_dir",
+            "specify a directory, such as \"/var/lib/untorn\"",
+        ))
     }
 
     fn memory_budget(&mut self, root: &Section<'_>) -> u64 {
         let bytes = self.size(root, "memory_budget", 512 << 20);
         if bytes < MEMORY_BUDGET_MIN {
-            let message = format!("is below {} MiB", MEMORY_BUDGET_MIN >> 20);
+            let message = format!("must be at least {} MiB", MEMORY_BUDGET_MIN >> 20);
             self.errors.push(
                 "memory_budget",
                 message,
-                "give more: batches of every stream must fit",
+                "increase it so that the batches of every stream fit",
             );
         }
         bytes
@@ -210,7 +215,7 @@ impl ConfigBuilder<'_> {
         if section.table.is_some()
             && matches!(replica, ReplicaConfig::Embedded { .. } | ReplicaConfig::Postgres(_))
         {
-            let message = "several processes cannot share tablets that are embedded in one";
+            let message = "several processes cannot share embedded tablets";
             self.errors.push("leader", message, "set replica.kind = \"grpc\"");
         }
         if section.text("url").is_some() {
@@ -219,7 +224,7 @@ impl ConfigBuilder<'_> {
                 self.errors.push(
                     "leader.listen",
                     message,
-                    "serve the leader here (listen), or reach it elsewhere (url)",
+                    "either run the leader here (listen) or connect to a remote one (url)",
                 );
             }
             if root.get("log").is_some() {
@@ -241,11 +246,11 @@ impl ConfigBuilder<'_> {
         let filter =
             section.text("filter").map_or_else(|| TracingConfig::default().filter, str::to_owned);
         if let Err(TelemetryError::Filter { error, .. }) = telemetry::parse(&filter) {
-            let message = format!("is not a log filter: {error}");
+            let message = format!("is not a valid log filter: {error}");
             self.errors.push(
                 &section.key("filter"),
                 message,
-                "write as in \"info,untorn::source=debug\"",
+                "use a filter such as \"info,untorn::source=debug\"",
             );
         }
         TracingConfig { json, filter }

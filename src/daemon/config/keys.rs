@@ -90,11 +90,11 @@ pub const KEYS: &[ConfigKey] = &[
         "512MiB",
         "Memory limit for batches in flight, such as `2GiB`; does not apply to tablet servers",
     ),
-    key("source.kind", Word, "required with tablets", "`postgres` or `cdc`"),
+    key("source.kind", Word, "required with servers", "`postgres` or `cdc`"),
     key(
         "source.gid_pattern",
         Text,
-        "known coordinators' gids, else the whole gid",
+        "known coordinators' patterns, else the entire gid",
         "Part of a gid that identifies the transaction: a regular expression with a `txn` group, \
          or `citus`, `pgdog`, `xa` (postgres)",
     ),
@@ -214,14 +214,14 @@ pub const KEYS: &[ConfigKey] = &[
     key(
         "replica.tablets[].tables",
         Names,
-        "every table that no other server names",
+        "every table that no other server lists",
         "Tables on this server: `schema.table`, `schema.*`, or `[]` for sharded tables only. \
          Required on all servers but one (postgres)",
     ),
     key(
         "replica.tablets[].from_key",
         Text,
-        "cut by hash",
+        "sharded by hash",
         "Lower bound of the first key column; set in ascending order on all tablets but the \
          first (grpc)",
     ),
@@ -235,7 +235,7 @@ pub const KEYS: &[ConfigKey] = &[
     key(
         "replica.sharded[].from_keys",
         Names,
-        "cut by hash",
+        "sharded by hash",
         "Ascending lower bounds of that column for all servers but the first (postgres)",
     ),
     key("replica.tablets[].tls.ca", Path, "required with https", CA),
@@ -296,10 +296,10 @@ pub const KEYS: &[ConfigKey] = &[
     key(
         "log.url",
         Text,
-        "required at a server",
+        "required for a shared log",
         "`postgres://user@host:5432/database?sslmode=…`; `http://host:2379` or `https://…` \
-         (etcd); `kafka://host:9092` or `kafka+tls://…`; `s3://bucket/folder`, `gs://…`, \
-         `az://…`, `file:///folder` (object-store). Separate multiple hosts with commas",
+         (etcd); `kafka://host:9092` or `kafka+tls://…`; `s3://bucket/path`, `gs://…`, `az://…`, \
+         `file:///path` (object-store). Separate multiple hosts with commas",
     ),
     key(
         "log.name",
@@ -319,7 +319,7 @@ pub const KEYS: &[ConfigKey] = &[
     key(
         "log.endpoint",
         Text,
-        "Amazon's",
+        "Amazon S3",
         "`https://host:port` or `http://host:port` of an S3-compatible server (object-store)",
     ),
     key("log.region", Text, "AWS_REGION, else us-east-1", "S3 bucket region (object-store)"),
@@ -330,7 +330,7 @@ pub const KEYS: &[ConfigKey] = &[
         "Whether untorn compacts the entire cluster's history; disable if something else does \
          (etcd)",
     ),
-    key("log.tls.ca", Path, "the system's authorities", CA),
+    key("log.tls.ca", Path, "the system's CAs", CA),
     key("log.tls.cert", Path, "none", CONNECT_CERT),
     key("log.tls.key", Path, "required with a certificate", KEY),
     key("log.insecure", Flag, "false", INSECURE),
@@ -514,7 +514,7 @@ pub fn child_names(section: &str) -> Vec<&'static str> {
 /// The keys as a Markdown table, for the documentation.
 #[must_use]
 pub fn markdown() -> String {
-    let mut out = String::from("| key | type | default | what it is for |\n|---|---|---|---|\n");
+    let mut out = String::from("| key | type | default | description |\n|---|---|---|---|\n");
     for key in KEYS {
         // Writing to a string cannot fail.
         let _ = writeln!(

@@ -21,15 +21,12 @@ impl PathResolver {
     /// # Errors
     /// Returns what is wrong with the path, and how to fix it.
     pub(super) fn resolve(&self, text: &str) -> Result<String, (String, String)> {
-        let remedy = "write the whole path, like \"/var/lib/untorn\"";
+        let remedy = "use an absolute path, such as \"/var/lib/untorn\"";
         if let Some(rest) = text.strip_prefix('~') {
             return match (&self.home, rest.strip_prefix('/')) {
                 (Some(home), Some(rest)) => Ok(path_string(&home.join(rest))),
                 (Some(home), None) if rest.is_empty() => Ok(path_string(home)),
-                _ => Err((
-                    format!("{text:?} names a home folder that is not known here"),
-                    remedy.into(),
-                )),
+                _ => Err((format!("{text:?} refers to an unknown home directory"), remedy.into())),
             };
         }
         if text.starts_with('$') {
@@ -52,12 +49,13 @@ impl PathResolver {
         if !has_content(&in_config_dir) {
             return Ok(path_string(&in_cwd));
         }
-        let message =
-            format!("{text:?} is beside the configuration file and in the current folder, too");
+        let message = format!(
+            "{text:?} exists both next to the configuration file and in the current directory"
+        );
         Err((
             message,
             format!(
-                "write which one is meant: {:?} or {:?}",
+                "specify which one is meant: {:?} or {:?}",
                 path_string(&in_config_dir),
                 path_string(&in_cwd)
             ),
@@ -84,8 +82,8 @@ mod tests {
 
     #[test]
     fn another_path_to_the_current_directory_is_not_ambiguous() {
-        let paths = PathResolver::new(Some(Path::new("docs/../untorn.toml")), &Vars::new());
-        assert!(is_same(paths.resolve("src").unwrap().as_ref(), "src".as_ref()));
+        let paths = PathResolver::new(Some(Path::new("admin/../untorn.toml")), &Vars::new());
+        assert!(is_same(paths.resolve("config").unwrap().as_ref(), "config".as_ref()));
     }
 
     #[test]
@@ -100,16 +98,12 @@ mod tests {
         assert_eq!(paths.resolve("~").as_deref(), Ok("/home/ada"));
         assert!(paths.resolve("~bob/data").is_err());
         assert!(paths.resolve("$HOME/data").unwrap_err().0.contains("variable"));
-        // Tests run in the crate's directory, which contains `src`.
-        let in_cwd = path_string(&absolute("src").unwrap());
-        assert_eq!(paths.resolve("src"), Ok(in_cwd.clone()));
-        std::fs::create_dir(dir.path().join("src")).unwrap();
-        assert_eq!(
-            paths.resolve("src"),
-            Ok(in_cwd),
-            "an empty folder holds nothing that could be meant"
-        );
-        std::fs::write(dir.path().join("src/log"), "x").unwrap();
-        assert!(paths.resolve("src").unwrap_err().1.contains("which one is meant"));
+        // Tests run in the crate's directory, which contains `config`.
+        let in_cwd = path_string(&absolute("config").unwrap());
+        assert_eq!(paths.resolve("config"), Ok(in_cwd.clone()));
+        std::fs::create_dir(dir.path().join("config")).unwrap();
+        assert_eq!(paths.resolve("config"), Ok(in_cwd), "an empty directory is not ambiguous");
+        std::fs::write(dir.path().join("config/log"), "x").unwrap();
+        assert!(paths.resolve("config").unwrap_err().1.contains("which one is meant"));
     }
 }

@@ -194,8 +194,9 @@ impl SourceConfig {
 /// PostgreSQL servers as a source.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PostgresSourceConfig {
-    /// Which part of a gid identifies the transaction: `citus`, `xa`, or a valid regular expression
-    /// with a group `txn`. `None` means the entire gid.
+    /// Which part of a gid identifies the transaction: `citus`, `pgdog`, `xa`, or a valid regular
+    /// expression with a group `txn`. `None` means the known coordinators' patterns, or else the
+    /// entire gid.
     pub gid_pattern: Option<String>,
     /// How far the servers' clocks may differ.
     pub clock_skew: Duration,
@@ -396,8 +397,8 @@ impl Configuration {
         };
         let bytes = std::fs::read(path).map_err(|error| {
             file_error(
-                format!("cannot be read: {error}"),
-                "name a file with --config, or make one: untorn config > untorn.toml",
+                format!("could not be read: {error}"),
+                "specify a file with --config, or create one: untorn config > untorn.toml",
             )
         })?;
         let text =
@@ -449,7 +450,7 @@ impl Configuration {
             Self::Daemon(_) => Err(ConfigErrors::one(
                 "tablet",
                 "is missing",
-                "write [tablet] with listen and names, or start it with `untorn run`",
+                "add [tablet] with listen and names, or start it with `untorn run`",
             )),
         }
     }

@@ -26,7 +26,7 @@ fn the_sample_is_valid_and_has_every_key() {
     assert_eq!(config.commit_order(), CommitOrder::Ordered);
     assert!(
         !SAMPLE.contains("\ngid_pattern"),
-        "a pattern turns off those of the known coordinators"
+        "a pattern disables the known coordinators' patterns"
     );
     for key in keys::KEYS {
         let name = key.path.rsplit('.').next().unwrap();
@@ -103,68 +103,66 @@ fn all_errors_are_reported_together() {
     let reported = errors_of(text);
     let expected = [
         "data_dir: must be a string, not an integer; put it in quotes",
-        "colour: is not a key that untorn knows; remove it, or write one of: data_dir, \
-         memory_budget, source, replica, local, log, leader, admin, metrics, console, tablet, \
-         tracing",
+        "colour: is not a known key; remove it, or use one of: data_dir, memory_budget, source, \
+         replica, local, log, leader, admin, metrics, console, tablet, tracing",
         "admin.insecure: must be true or false, not a string; write true or false without quotes",
-        "metrics.port: is not a key that untorn knows; remove it, or write one of: listen, tls, \
-         access, insecure",
+        "metrics.port: is not a known key; remove it, or use one of: listen, tls, access, insecure",
         if cfg!(feature = "console") {
-            "console.listen: is reached beyond loopback without TLS and credentials; listen on \
+            "console.listen: is a non-loopback address without TLS and credentials; listen on \
              127.0.0.1, add [console.tls] and [[console.access]], or set console.insecure = true"
         } else {
             "console: this untorn was built without the feature `console`; build it with \
              --features sql, use the image, or remove the section"
         },
-        "source.tablets[1].name: \"a\" is the name of source.tablets[0].name too; give each its \
-         own name",
-        "source.gid_pattern: has no group named txn; write it as '^(?<txn>.+)$'",
-        "source.clock_skew: \"soon\" is not a duration; write a number with ms, s, m, h or d: \
-         \"500ms\"",
-        "source.tablets[0].slot: \"Slot-A\" is not a valid slot name; use at most 63 of a-z, 0-9 \
-         and _",
-        "source.tablets[0].url: is reached beyond loopback without TLS that verifies the server; \
-         write ?sslmode=verify-full in the URL, or set source.tablets[0].insecure = true",
-        "source.tablets[0].url: is reached beyond loopback without credentials; set \
-         password_file (or PGPASSFILE), or set source.tablets[0].insecure = true",
-        "source.tablets[1].tablet: needs source.kind = \"cdc\"; set that, or remove the key",
-        "source.tablets[1].slot: is missing; name the replication slot; it is created when missing",
-        "source.tablets[1].publication: is empty; name the publication, made with CREATE \
+        "source.tablets[1].name: \"a\" is already used by source.tablets[0].name; use unique names",
+        "source.gid_pattern: has no group named txn; use the form '^(?<txn>.+)$'",
+        "source.clock_skew: \"soon\" is not a duration; use a number with ms, s, m, h or d, such \
+         as \"500ms\"",
+        "source.tablets[0].slot: \"Slot-A\" is not a valid slot name; use at most 63 characters \
+         from a-z, 0-9 and _",
+        "source.tablets[0].url: is a non-loopback address without TLS server verification; add \
+         ?sslmode=verify-full to the URL, or set source.tablets[0].insecure = true",
+        "source.tablets[0].url: is a non-loopback address without credentials; set password_file \
+         (or PGPASSFILE), or set source.tablets[0].insecure = true",
+        "source.tablets[1].tablet: requires source.kind = \"cdc\"; set that, or remove the key",
+        "source.tablets[1].slot: is missing; specify the replication slot, which is created if it \
+         does not exist",
+        "source.tablets[1].publication: is empty; specify a publication created with CREATE \
          PUBLICATION",
-        "source.tablets[1].password_file: /nonexistent/password cannot be read: No such file or \
-         directory (os error 2); name a file that this user can read",
-        "source.tablets[1].url: does not begin with postgres://; write \
+        "source.tablets[1].password_file: could not read /nonexistent/password: No such file or \
+         directory (os error 2); specify a file that this user can read",
+        "source.tablets[1].url: does not begin with postgres://; use the form \
          postgres://user@host:5432/database?sslmode=verify-full",
-        "source.poll[1]: \"nobody\" is not a configured source; write a name of [[source.tablets]]",
-        "replica.tablet_count: needs replica.kind = \"embedded\"; set that, or remove the key",
+        "source.poll[1]: \"nobody\" is not a configured source; use a name from [[source.tablets]]",
+        "replica.tablet_count: requires replica.kind = \"embedded\"; set that, or remove the key",
         "replica.tablets[0].name: \"r 0\" is not a valid name; use at most 63 letters, digits, \
          `_`, `-` and `.`",
-        "replica.tablets[0].url: asks for TLS, and no certificates are named; add \
+        "replica.tablets[0].url: uses TLS, but no certificates are configured; add \
          replica.tablets[0].tls with ca, cert and key",
-        "replica.tablets[1].url: is reached beyond loopback without TLS and credentials; write \
+        "replica.tablets[1].url: is a non-loopback address without TLS and credentials; use \
          https:// and replica.tablets[1].tls with ca, cert and key, or set \
          replica.tablets[1].insecure = true",
-        "replica.release: \"sometimes\" is unknown; write \"ordered\" or \"atomic\"",
-        "leader.listen: \"nowhere\" is not an address to listen on; write an IP address and a \
-         port: \"127.0.0.1:7200\", \"[::1]:7200\"",
-        "log.url: is missing; write postgres://user@host:5432/database",
-        "memory_budget: \"512 pages\" is not a size; write a number with B, KiB, MiB, GiB or \
-         TiB: \"512MiB\"",
-        "admin.listen: is reached beyond loopback without TLS and credentials; listen on \
+        "replica.release: \"sometimes\" is not a valid value; use \"ordered\" or \"atomic\"",
+        "leader.listen: \"nowhere\" is not a valid listen address; use an IP address and a port, \
+         such as \"127.0.0.1:7200\" or \"[::1]:7200\"",
+        "log.url: is missing; use the form postgres://user@host:5432/database",
+        "memory_budget: \"512 pages\" is not a size; use a number with B, KiB, MiB, GiB or TiB, \
+         such as \"512MiB\"",
+        "admin.listen: is a non-loopback address without TLS and credentials; listen on \
          127.0.0.1, add [admin.tls] and [[admin.access]], or set admin.insecure = true",
-        "tracing.format: \"xml\" is unknown; write \"text\" or \"json\"",
-        "tracing.filter: is not a log filter: error parsing level filter: expected one of \
-         \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or a number 0-5; write as \
-         in \"info,untorn::source=debug\"",
+        "tracing.format: \"xml\" is not a valid value; use \"text\" or \"json\"",
+        "tracing.filter: is not a valid log filter: error parsing level filter: expected one of \
+         \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or a number 0-5; use a \
+         filter such as \"info,untorn::source=debug\"",
     ];
     for error in expected {
         assert!(
             reported.contains(&error.to_owned()),
-            "missing: {error}\ntold:\n{}",
+            "missing: {error}\nreported:\n{}",
             reported.join("\n")
         );
     }
-    assert_eq!(reported.len(), expected.len(), "told:\n{}", reported.join("\n"));
+    assert_eq!(reported.len(), expected.len(), "reported:\n{}", reported.join("\n"));
 }
 
 #[test]
@@ -178,9 +176,13 @@ fn each_mistake_gives_one_error() {
         P.replace("'p'", "'r'")
     );
     let table: &[(&str, String, &str)] = &[
-        ("not TOML", "data_dir = ".into(), "line 1: is not TOML"),
-        ("not TOML further down", "data_dir = 'd'\n\n[source\n".into(), "line 3: is not TOML"),
-        ("no folder", String::new(), "data_dir: is missing"),
+        ("not TOML", "data_dir = ".into(), "line 1: is not valid TOML"),
+        (
+            "not TOML further down",
+            "data_dir = 'd'\n\n[source\n".into(),
+            "line 3: is not valid TOML",
+        ),
+        ("no directory", String::new(), "data_dir: is missing"),
         (
             "no kind",
             "data_dir='d'\n[[source.tablets]]\nname='a'\nurl='http://localhost:1'".into(),
@@ -189,52 +191,52 @@ fn each_mistake_gives_one_error() {
         (
             "an unknown kind",
             "data_dir='d'\n[source]\nkind='mysql'".into(),
-            "source.kind: \"mysql\" is not a kind of source",
+            "source.kind: \"mysql\" is not a valid source kind",
         ),
         (
-            "a section that is none",
+            "a section of the wrong type",
             "data_dir='d'\nsource=3".into(),
             "source: must be a section, not an integer",
         ),
         (
-            "entries that are none",
+            "entries of the wrong type",
             "data_dir='d'\n[source]\ntablets='a'".into(),
             "source.tablets: must be an array of tables",
         ),
         (
-            "an entry that is none",
+            "an entry of the wrong type",
             format!("{cdc}tablets=[3]"),
             "source.tablets[0]: must be a table, not an integer",
         ),
         (
-            "names that are none",
+            "names of the wrong type",
             "data_dir='d'\n[source]\npoll=['a', 3]".into(),
             "source.poll: must be an array of strings",
         ),
         (
             "cdc with a pattern",
             format!("{cdc}gid_pattern='xa'"),
-            "source.gid_pattern: needs source.kind = \"postgres\"",
+            "source.gid_pattern: requires source.kind = \"postgres\"",
         ),
         (
             "a broken pattern",
             format!("{postgres}gid_pattern='('\n{A}"),
-            "source.gid_pattern: is not a regular expression",
+            "source.gid_pattern: is not a valid regular expression",
         ),
         (
             "one slot twice",
             format!("{postgres}{A}{}", A.replace("'a'", "'b'")),
-            "source.tablets[1].slot: is the slot of",
+            "source.tablets[1].slot: is also the slot of",
         ),
         (
             "a stream polled twice",
             format!("{postgres}poll=['a','a']\n{A}"),
-            "source.poll[1]: \"a\" is named twice",
+            "source.poll[1]: \"a\" is listed twice",
         ),
         (
             "too little memory",
             "data_dir='d'\nmemory_budget='1MiB'".into(),
-            "memory_budget: is below 32 MiB",
+            "memory_budget: must be at least 32 MiB",
         ),
         (
             "no tablets",
@@ -244,17 +246,17 @@ fn each_mistake_gives_one_error() {
         (
             "embedded with entries",
             format!("data_dir='d'\n{R}"),
-            "replica.tablets: needs replica.kind = \"grpc\"",
+            "replica.tablets: requires replica.kind = \"grpc\"",
         ),
         (
-            "grpc without",
+            "grpc without entries",
             "data_dir='d'\n[replica]\nkind='grpc'".into(),
-            "replica.tablets: has no entry",
+            "replica.tablets: has no entries",
         ),
         (
             "a postgres replica without a server",
             "data_dir='d'\n[replica]\nkind='postgres'".into(),
-            "replica.servers: has no entry",
+            "replica.servers: has no entries",
         ),
         (
             "a postgres replica of two servers that have every table",
@@ -267,22 +269,22 @@ fn each_mistake_gives_one_error() {
                 "data_dir='d'\n[replica]\nkind='postgres'\n{P}tables=['s.t']\n{}tables=['s.t']\n",
                 P.replace("'p'", "'q'")
             ),
-            "replica.tablets[1].tables: names \"s.t\"",
+            "replica.tablets[1].tables: lists \"s.t\"",
         ),
         (
-            "a sharded table that is placed, too",
+            "a sharded table that a server also lists",
             format!("{shards}tables=['s.t']\nservers=['p','q']"),
-            "replica.sharded[0].tables: names \"s.t\", as replica.tablets[0]",
+            "replica.sharded[0].tables: lists \"s.t\", which replica.tablets[0]",
         ),
         (
-            "a sharded table on a server that is none",
+            "a sharded table on an unknown server",
             format!("{shards}tables=['s.u']\nservers=['p','x']"),
             "replica.sharded[0].servers: \"x\" is not a replica server",
         ),
         (
             "a sharded table on one server",
             format!("{shards}tables=['s.u']\nservers=['p']"),
-            "replica.sharded[0].servers: names one server",
+            "replica.sharded[0].servers: lists one server",
         ),
         (
             "a sharded table without servers",
@@ -297,7 +299,7 @@ fn each_mistake_gives_one_error() {
         (
             "ranges that overlap",
             format!("{shards}tables=['s.u']\nservers=['p','q','r']\nfrom_keys=['m','c']"),
-            "replica.sharded[0].from_keys: does not rise",
+            "replica.sharded[0].from_keys: is not in ascending order",
         ),
         (
             "a server without tables",
@@ -310,17 +312,17 @@ fn each_mistake_gives_one_error() {
                 "data_dir='d'\n[source]\nkind='cdc'\n[[source.tablets]]\nname='a'\n\
                  url='http://127.0.0.1:1'\n[replica]\nkind='postgres'\n{P}"
             ),
-            "replica.kind: keeps one moment",
+            "replica.kind: a PostgreSQL replica keeps only the latest version",
         ),
         (
             "a postgres replica's key in an embedded one",
             "data_dir='d'\n[replica]\nmissing_tables='create'".into(),
-            "replica.missing_tables: needs replica.kind = \"postgres\"",
+            "replica.missing_tables: requires replica.kind = \"postgres\"",
         ),
         (
-            "keys that fall",
+            "descending keys",
             format!("data_dir='d'\nreplica.kind='grpc'\n{R}from_key='m'\n{S}from_key='c'"),
-            "replica.tablets[1].from_key: does not rise",
+            "replica.tablets[1].from_key: is not in ascending order",
         ),
         (
             "a key left out",
@@ -330,12 +332,12 @@ fn each_mistake_gives_one_error() {
         (
             "memory with a path",
             "data_dir='d'\n[log]\nkind='memory'\npath='p'".into(),
-            "log.path: needs log.kind",
+            "log.path: requires log.kind",
         ),
         (
-            "a log of another world",
+            "an unknown log engine",
             "data_dir='d'\n[log]\nkind='paper'".into(),
-            "log.kind: \"paper\" is not a kind of log",
+            "log.kind: \"paper\" is not a transaction log engine",
         ),
         (
             "a shared leader with embedded tablets",
@@ -343,7 +345,7 @@ fn each_mistake_gives_one_error() {
             "leader: several processes",
         ),
         (
-            "a leader here and there",
+            "both a local and a remote leader",
             format!(
                 "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n\
                  url='http://127.0.0.1:1'"
@@ -372,7 +374,7 @@ fn each_mistake_gives_one_error() {
         (
             "a tablet twice",
             "data_dir='d'\n[tablet]\nlisten='127.0.0.1:1'\nnames=['r','r']".into(),
-            "tablet.names[1]: \"r\" is the name of",
+            "tablet.names[1]: \"r\" is already used by",
         ),
         (
             "a tablet server without an address",
@@ -383,7 +385,7 @@ fn each_mistake_gives_one_error() {
     for (case, text, expected) in table {
         let reported = errors_of(text);
         assert!(reported.len() == 1 && reported[0].starts_with(expected), "{case}: {reported:?}");
-        assert!(reported[0].contains("; "), "{case}: says how to mend it");
+        assert!(reported[0].contains("; "), "{case}: the error has a remedy");
     }
 }
 
@@ -413,7 +415,7 @@ fn mistakes_get_a_specific_remedy() {
         ("[metrics]\ndata_dir='d'", "data_dir belongs above the first [section]"),
         ("data_dir='d'\n[admin]\ntablet_count=3", "tablet_count belongs in [replica]"),
         ("data_dir='d'\n[tracing]\nfilter='debgu'", "the levels are off, error, warn"),
-        ("data_dir='d'\nmetrics.listen='127.0.0.1:7100'", "is admin.listen's address, too"),
+        ("data_dir='d'\nmetrics.listen='127.0.0.1:7100'", "is also the address of admin.listen"),
         ("data_dir='$HOME/untorn'", "begins with a variable"),
     ];
     for (text, remedy) in cases {
@@ -421,7 +423,7 @@ fn mistakes_get_a_specific_remedy() {
     }
     let reported = errors_of("data_dir = 'd'\nurl = postgres://u:hunter2@h/app");
     assert!(
-        reported[0].starts_with("line 2: is not TOML (url =): ")
+        reported[0].starts_with("line 2: is not valid TOML (url =): ")
             && !reported[0].contains("hunter2"),
         "{reported:?}"
     );
@@ -490,7 +492,7 @@ fn servers_may_be_called_tablets() {
     let both = format!("{file}{}", A.replace("tablets", "servers"));
     let errors = Configuration::parse(&both, &vars(&[])).unwrap_err().to_string();
     assert!(
-        errors.contains("source.tablets: means the same as source.servers, and both are there"),
+        errors.contains("source.tablets: is an alias of source.servers, and both are set"),
         "{errors}"
     );
 }
@@ -505,10 +507,10 @@ fn errors_in_the_environment_name_the_variable() {
     let errors = Configuration::parse("data_dir = 'd'", &vars(&pairs)).unwrap_err().to_string();
     assert_eq!(
         errors,
-        "replica.colour: is not a key that untorn knows (from UNTORN__REPLICA__COLOUR); unset \
-         the variable\nreplica.tablet_count: must be an integer (from \
-         UNTORN__REPLICA__TABLET_COUNT); correct the variable\nsource.tablets[1].name: names \
-         entry 1, and there are only 0; number the entries from 0 without gaps"
+        "replica.colour: is not a known key (from UNTORN__REPLICA__COLOUR); unset the variable\n\
+         replica.tablet_count: must be an integer (from UNTORN__REPLICA__TABLET_COUNT); correct \
+         the variable\nsource.tablets[1].name: refers to entry 1, but there are only 0 entries; \
+         number the entries from 0 without gaps"
     );
 }
 
@@ -562,8 +564,12 @@ fn tls_needs_its_files_and_client_identities() {
     assert!(errors_of(&replica(&good)).is_empty());
 
     let table: &[(&str, String, &str)] = &[
-        ("nobody named", admin(&files), "admin.access: is missing"),
-        ("names without TLS", format!("data_dir='d'\n{access}"), "admin.access: needs [admin.tls]"),
+        ("no access entries", admin(&files), "admin.access: is missing"),
+        (
+            "access entries without TLS",
+            format!("data_dir='d'\n{access}"),
+            "admin.access: requires [admin.tls]",
+        ),
         (
             "no such role",
             admin(&format!("{files}{access}")).replace("viewer", "king"),
@@ -572,7 +578,7 @@ fn tls_needs_its_files_and_client_identities() {
         (
             "named twice",
             admin(&format!("{files}{access}{access}")),
-            "admin.access[1].identity: \"a\" is listed",
+            "admin.access[1].identity: \"a\" is also listed",
         ),
         (
             "no key",
@@ -592,14 +598,14 @@ fn tls_needs_its_files_and_client_identities() {
             "admin.tls: ",
         ),
         (
-            "keys of the other end",
+            "client keys on a listener",
             format!(
                 "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n\
                  {files}{access}"
             )
             .replace("tls = {", "tls = { ca = 'x',")
             .replace("admin.access", "leader.access"),
-            "leader.tls.ca: needs leader.url",
+            "leader.tls.ca: requires leader.url",
         ),
         (
             "not used",
@@ -607,7 +613,7 @@ fn tls_needs_its_files_and_client_identities() {
             "replica.tablets[0].tls: is not used",
         ),
         (
-            "no certificate to show",
+            "no client certificate",
             replica(&format!("ca = '{cert}', key = '{key}'")),
             "replica.tablets[0].tls.cert: is missing",
         ),

@@ -6,7 +6,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let utf16 = |read: fn([u8; 2]) -> u16| {
         let units: Vec<u16> =
             bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).map_err(|_| "is damaged UTF-16".to_owned())
+        String::from_utf16(&units).map_err(|_| "is not valid UTF-16".to_owned())
     };
     match bytes.as_slice() {
         // PowerShell's `>` writes this encoding.
@@ -15,7 +15,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<String, String> {
         _ => String::from_utf8(bytes).map_err(|error| {
             let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
             let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("is not UTF-8 (line {line}): perhaps Latin-1 or Windows-1252")
+            format!("is not valid UTF-8 (line {line}), and may be Latin-1 or Windows-1252")
         }),
     }
 }

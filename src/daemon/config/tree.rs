@@ -34,12 +34,15 @@ pub(super) fn read(
             .split_inclusive(['=', ':'])
             .next()
             .unwrap_or_default();
-        let message =
-            format!("is not TOML ({}): {}", prefix.trim(), error.message().replace('\n', ", "));
+        let message = format!(
+            "is not valid TOML ({}): {}",
+            prefix.trim(),
+            error.message().replace('\n', ", ")
+        );
         ConfigErrors::one(
             &format!("line {}", line + 1),
             message,
-            "write each key and [section] once, and strings in quotes: key = \"text\"",
+            "define each key and [section] once, and put strings in quotes: key = \"text\"",
         )
     })?;
     check(&mut root, "", "", paths, errors);
@@ -72,7 +75,7 @@ fn check(
                 wrong_type(
                     value,
                     "an array of tables",
-                    &format!("write [[{label}]]"),
+                    &format!("use [[{label}]]"),
                     &label,
                     errors,
                 );
@@ -86,7 +89,7 @@ fn check(
                     wrong_type(
                         entry,
                         "a table",
-                        "write its keys in braces or below double brackets",
+                        "put its keys in braces or under a [[header]]",
                         &label,
                         errors,
                     );
@@ -99,7 +102,7 @@ fn check(
                 wrong_type(
                     value,
                     "a section",
-                    &format!("write [{label}] and its keys below"),
+                    &format!("add a [{label}] header with its keys below"),
                     &label,
                     errors,
                 );
@@ -113,10 +116,10 @@ fn check(
             Some("") => format!("{name} belongs above the first [section]"),
             Some(section) => format!("{name} belongs in [{section}]"),
             None => {
-                format!("remove it, or write one of: {}", keys::child_names(section).join(", "))
+                format!("remove it, or use one of: {}", keys::child_names(section).join(", "))
             }
         };
-        errors.push(&label, "is not a key that untorn knows", remedy);
+        errors.push(&label, "is not a known key", remedy);
         false
     });
 }
@@ -173,12 +176,12 @@ fn has_kind(value: &Value, key: &ConfigKey, label: &str, errors: &mut ConfigErro
     if !is_valid {
         let remedy = match kind {
             Kind::Text if value.is_integer() && key.has_unit() => {
-                "write it with its unit, in quotes: \"512MiB\", \"500ms\""
+                "specify it with its unit, in quotes, such as \"512MiB\" or \"500ms\""
             }
             Kind::Text | Kind::Word | Kind::Path => "put it in quotes",
             Kind::Integer => "write the number without quotes",
             Kind::Flag => "write true or false without quotes",
-            Kind::Names => "write [\"one\", \"two\"]",
+            Kind::Names => "use the form [\"one\", \"two\"]",
         };
         wrong_type(value, kind.name(), remedy, label, errors);
     }
@@ -214,7 +217,7 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
             let variable = variable(&path);
             errors.push(
                 &label,
-                format!("is not a key that untorn knows (from {variable})"),
+                format!("is not a known key (from {variable})"),
                 "unset the variable",
             );
             continue;
@@ -242,8 +245,8 @@ fn use_name_from_file(root: &Table, path: &mut [Part]) {
     let Some((_, names)) = names else { return };
     let is_in_file =
         |name: &&&str| root.get(section.as_str()).and_then(|section| section.get(**name)).is_some();
-    if let Some(written) = names.iter().find(is_in_file) {
-        (*written).clone_into(name);
+    if let Some(name_in_file) = names.iter().find(is_in_file) {
+        (*name_in_file).clone_into(name);
     }
 }
 
@@ -310,7 +313,7 @@ fn insert(root: &mut Table, path: &[Part], value: Value, label: &str, errors: &m
                 Some(Value::Table(entry)) => insert(entry, rest, value, label, errors),
                 _ => errors.push(
                     label,
-                    format!("names entry {i}, and there are only {}", array.len()),
+                    format!("refers to entry {i}, but there are only {} entries", array.len()),
                     "number the entries from 0 without gaps",
                 ),
             }

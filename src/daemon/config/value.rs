@@ -16,7 +16,7 @@ pub fn size(text: &str) -> Option<u64> {
     if text == "0" {
         return Some(0);
     }
-    let (number, unit, rest) = quantity(text)?;
+    let Quantity { number, unit, rest } = quantity(text)?;
     let shift = match unit.to_ascii_lowercase().as_str() {
         "b" => 0,
         "k" | "kb" | "kib" => 10,
@@ -32,7 +32,7 @@ pub fn size(text: &str) -> Option<u64> {
 /// the text is not a duration.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
-    let (number, unit, rest) = quantity(text)?;
+    let Quantity { number, unit, rest } = quantity(text)?;
     let millis = match unit.to_ascii_lowercase().as_str() {
         "ms" => 1,
         "s" | "sec" => 1_000,
@@ -45,26 +45,33 @@ pub fn duration(text: &str) -> Option<Duration> {
     if rest.is_empty() { Some(first) } else { first.checked_add(duration(rest)?) }
 }
 
-/// Splits text into a number, its unit, and the remainder.
-fn quantity(text: &str) -> Option<(&str, &str, &str)> {
+/// A number with its unit, at the start of a text.
+struct Quantity<'a> {
+    number: &'a str,
+    unit: &'a str,
+    /// The text after the unit.
+    rest: &'a str,
+}
+
+fn quantity(text: &str) -> Option<Quantity<'_>> {
     let (number, unit) =
         text.trim().split_at(text.trim().find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let unit = unit.trim_start();
     let (unit, rest) =
         unit.split_at(unit.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(unit.len()));
-    Some((number, unit, rest.trim_start()))
+    Some(Quantity { number, unit, rest: rest.trim_start() })
 }
 
 /// Multiplies `unit` by a number that may have a fraction, such as `1.5`.
 fn multiply(number: &str, unit: u64) -> Option<u64> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let max_digits = 9;
     if fraction.is_empty() || fraction.len() > max_digits {
         return None;
     }
     let part =
         fraction.parse::<u64>().ok()? as f64 / 10_f64.powi(fraction.len() as i32) * unit as f64;
-    whole.parse::<u64>().ok()?.checked_mul(unit)?.checked_add(part as u64)
+    integer.parse::<u64>().ok()?.checked_mul(unit)?.checked_add(part as u64)
 }
 
 /// Parses a listen address `host:port`, where the host is an IP address or `localhost`.
@@ -135,7 +142,7 @@ pub fn http_host(url: &str) -> Result<String, &'static str> {
     let authority =
         authority.ok_or("does not begin with http:// or https://")?.trim_end_matches('/');
     if authority.contains(['/', '?', '@', ' ']) || without_port(authority).is_empty() {
-        return Err("is more than http://host:port");
+        return Err("is not of the form http://host:port");
     }
     match port(authority).map(str::parse::<u16>) {
         Some(Ok(_)) => Ok(without_port(authority).to_owned()),
@@ -179,7 +186,7 @@ mod tests {
         for (text, bytes) in sizes {
             assert_eq!(size(text), bytes, "{text}");
         }
-        assert_eq!(size("99999999TiB"), None, "more bytes than a u64 counts");
+        assert_eq!(size("99999999TiB"), None, "the size overflows a u64");
         assert_eq!(duration("500ms"), Some(Duration::from_millis(500)));
         assert_eq!(duration("7d"), Some(Duration::from_secs(604_800)));
         assert_eq!(duration("1m30s"), Some(Duration::from_secs(90)));
@@ -217,9 +224,9 @@ mod tests {
         );
         for mode in ["prefer", "require", "verify-ca"] {
             let url = format!("postgresql://u@db/app?sslmode={mode}");
-            assert!(!parts(&url).unwrap().verified, "{mode} may end up with anybody");
+            assert!(!parts(&url).unwrap().verified, "{mode} does not verify the server");
             let with_ca = parts(&format!("{url}&sslrootcert=/ca.crt")).unwrap();
-            assert_eq!(with_ca.verified, mode != "prefer", "{mode} with an authority of its own");
+            assert_eq!(with_ca.verified, mode != "prefer", "{mode} with an explicit CA");
         }
         let vars = Vars::from([
             ("PGPASSWORD".to_owned(), "x".to_owned()),

@@ -31,11 +31,11 @@ impl ConfigBuilder<'_> {
             ["listen", "http"].map(|name| self.console_address(&section, name, tls.is_some()));
         let query_memory = self.size(&section, "query_memory", CONSOLE_QUERY_MEMORY);
         if query_memory < CONSOLE_QUERY_MEMORY_MIN {
-            let message = format!("is below {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
+            let message = format!("must be at least {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
             self.errors.push(
                 &section.key("query_memory"),
                 message,
-                "give more: a query's pages of rows must fit",
+                "increase it so that a query's pages of rows fit",
             );
         }
         let mut keys = Vec::new();
@@ -70,8 +70,8 @@ impl ConfigBuilder<'_> {
     fn users_file(&mut self, section: &Section<'_>) -> Option<PathBuf> {
         let file = PathBuf::from(section.text("users_file")?);
         if let Err(message) = read_users(&file) {
-            let remedy = "write a line \"name\" \"SCRAM-SHA-256$…\" for each user, as PostgreSQL's \
-                 pg_shadow has them";
+            let remedy = "add a line \"name\" \"SCRAM-SHA-256$…\" for each user, as in \
+                 PostgreSQL's pg_shadow";
             self.errors.push(&section.key("users_file"), message, remedy);
         }
         Some(file)
@@ -86,13 +86,13 @@ impl ConfigBuilder<'_> {
             self.file(
                 &tls,
                 "client_ca",
-                "name the authority of the callers' certificates, or set console.users_file",
+                "specify the CA file for client certificates, or set console.users_file",
             )
         };
         let files = ServerFiles {
             section: tls.path.clone(),
-            cert: self.file(&tls, "cert", "name the listener's certificate"),
-            key: self.file(&tls, "key", "name the certificate's private key"),
+            cert: self.file(&tls, "cert", "specify the server certificate"),
+            key: self.file(&tls, "key", "specify the certificate's private key"),
             client_ca,
             has_passwords,
         };
@@ -103,14 +103,13 @@ impl ConfigBuilder<'_> {
     fn console_grants(&mut self, section: &Section<'_>, has_identities: bool) -> Vec<Grant> {
         let (key, access) = (section.key("access"), section.tables("access"));
         if !has_identities && !access.is_empty() {
-            let message =
-                "needs [console.tls] or console.users_file: without them nobody has a name";
+            let message = "requires [console.tls] or console.users_file to identify clients";
             self.errors.push(&key, message, "add one, or remove the entries");
         } else if has_identities && access.is_empty() && !self.errors.has(&key) {
             self.errors.push(
                 &key,
-                "is missing, so that nobody may call",
-                "write [[console.access]] with identity and role",
+                "is missing, so no client would have access",
+                "add [[console.access]] with identity and role",
             );
         }
         let mut seen = BTreeMap::new();

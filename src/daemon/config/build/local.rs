@@ -23,12 +23,12 @@ impl ConfigBuilder<'_> {
             || schema.contains('\0')
         {
             let remedy = format!(
-                "write a name of 1 to {LOCAL_NAME_BYTES_MAX} bytes that no source and no \
-                 catalogue has: \"local\""
+                "use a name of 1 to {LOCAL_NAME_BYTES_MAX} bytes that is not a source or system \
+                 schema, such as \"local\""
             );
             self.errors.push(
                 &section.key("schema"),
-                format!("{schema:?} cannot be their schema"),
+                format!("{schema:?} cannot be the schema of local tables"),
                 remedy,
             );
         }
@@ -38,7 +38,7 @@ impl ConfigBuilder<'_> {
             self.errors.push(
                 &section.key("max_transaction_duration"),
                 "is out of range",
-                "write a duration from 100ms to 1d",
+                "use a duration from 100ms to 1d",
             );
         }
         let versions = section
@@ -50,7 +50,7 @@ impl ConfigBuilder<'_> {
                 self.errors.push(
                     &section.key("max_versions"),
                     format!("{versions} is out of range"),
-                    "write 1 or more: the newest version counts, too",
+                    "use 1 or more; the count includes the newest version",
                 );
                 defaults.max_versions
             });

@@ -10,7 +10,7 @@ use untorn_txn_log::{
     PostgresLogConfig, SaslMechanism, SharedConfig,
 };
 
-/// Groups of keys, each with the kinds that accept them.
+/// Groups of keys, each with the values of `log.kind` that accept them.
 const KEYS_OF_KINDS: [(&[&str], &[&str]); 6] = [
     (&["path"], &["sled", "sqlite"]),
     (&["url", "name", "password_file", "insecure"], &["postgres", "etcd", "object-store", "kafka"]),
@@ -49,13 +49,14 @@ impl ConfigBuilder<'_> {
                 .is_ok_and(|parts| database(&parts) == log.database)
             {
                 let message = format!(
-                    "is the database of source {:?}, whose stream would carry the log",
+                    "is the database of source {:?}, whose stream would include the transaction \
+                     log's own writes",
                     server.name
                 );
                 self.errors.push(
                     "log.url",
                     message,
-                    "name another database, best at another server",
+                    "use another database, preferably on another server",
                 );
             }
         }
@@ -64,14 +65,18 @@ impl ConfigBuilder<'_> {
     fn log_kind(&mut self, section: &Section<'_>) -> Option<&'static str> {
         let (key, configured) = (section.key("kind"), section.text("kind").unwrap_or("sled"));
         let Some((kind, is_built)) = KINDS.into_iter().find(|(kind, _)| *kind == configured) else {
-            let remedy = format!("write {}", alternatives(&KINDS.map(|(kind, _)| kind)));
-            self.errors.push(&key, format!("{configured:?} is not a kind of log"), remedy);
+            let remedy = format!("use {}", alternatives(&KINDS.map(|(kind, _)| kind)));
+            self.errors.push(
+                &key,
+                format!("{configured:?} is not a transaction log engine"),
+                remedy,
+            );
             return None;
         };
         if !is_built {
-            let remedy = "build untorn with all its engines (cargo build --release --features full), or \
-                 write \"sled\"";
-            self.errors.push(&key, format!("{kind:?} is not in this build"), remedy);
+            let remedy = "build untorn with all its engines (cargo build --release --features \
+                 full), or use \"sled\"";
+            self.errors.push(&key, format!("{kind:?} is not included in this build"), remedy);
         }
         for (keys, kinds) in KEYS_OF_KINDS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
             self.reject_keys(section, keys, &format!("{key} = {}", alternatives(kinds)));
@@ -80,7 +85,7 @@ impl ConfigBuilder<'_> {
     }
 
     fn postgres_log(&mut self, section: &Section<'_>) -> PostgresLogConfig {
-        let url = self.required(section, "url", "write postgres://user@host:5432/database");
+        let url = self.required(section, "url", "use the form postgres://user@host:5432/database");
         let password_file = self.password_file(section);
         let parts = self.postgres_url(section, &url, password_file.is_some());
         let database = parts.as_ref().map(database).unwrap_or_default();
@@ -121,15 +126,15 @@ impl ConfigBuilder<'_> {
 
     fn object_store(&mut self, section: &Section<'_>) -> ObjectStoreConfig {
         const FORM: &str =
-            "write s3://bucket/folder, gs://bucket/folder, az://container/folder or file:///folder";
+            "use the form s3://bucket/path, gs://bucket/path, az://container/path or file:///path";
         let url = self.required(section, "url", FORM);
         let location = ["s3://", "gs://", "az://", "file:///"]
             .iter()
             .find_map(|scheme| url.strip_prefix(scheme));
         if !url.is_empty()
-            && location.is_none_or(|place| place.is_empty() || place.contains(['@', '?']))
+            && location.is_none_or(|path| path.is_empty() || path.contains(['@', '?']))
         {
-            self.errors.push(&section.key("url"), "is not a folder in an object store", FORM);
+            self.errors.push(&section.key("url"), "is not a valid object store URL", FORM);
         } else if !url.starts_with("s3://") {
             self.reject_keys(
                 section,
@@ -157,16 +162,18 @@ impl ConfigBuilder<'_> {
                 self.check_plaintext_host(section, "endpoint", &host, "https://")
             }
             Ok(_) => {}
-            Err(message) => {
-                self.errors.push(&section.key("endpoint"), message, "write https://host:port")
-            }
+            Err(message) => self.errors.push(
+                &section.key("endpoint"),
+                message,
+                "use the form https://host:port",
+            ),
         }
         // Without a key, the client would get one from Amazon's metadata service, which another
         // server would not accept.
         if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
             let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and \
                  AWS_SECRET_ACCESS_KEY";
-            self.errors.push(&section.key("endpoint"), "needs an access key", remedy);
+            self.errors.push(&section.key("endpoint"), "requires an access key", remedy);
         }
         Some(url.to_owned())
     }
@@ -177,8 +184,9 @@ impl ConfigBuilder<'_> {
         section: &Section<'_>,
         [plain, secure]: [&str; 2],
     ) -> (Vec<String>, Option<ThirdPartyTls>) {
-        let form =
-            format!("write {plain}host:port or {secure}host:port, with commas between several");
+        let form = format!(
+            "use the form {plain}host:port or {secure}host:port, with commas between servers"
+        );
         let (key, url) = (section.key("url"), self.required(section, "url", &form));
         let scheme = if url.starts_with(secure) { secure } else { plain };
         let server =
@@ -192,7 +200,7 @@ impl ConfigBuilder<'_> {
                 }
                 Ok(_) => {}
                 Err(_) => {
-                    self.errors.push(&key, "is not a list of hosts with their ports", form.as_str())
+                    self.errors.push(&key, "is not a list of host:port addresses", form.as_str())
                 }
             }
         }
@@ -207,21 +215,21 @@ impl ConfigBuilder<'_> {
         secure: &str,
     ) {
         if !value::is_loopback(host) && !section.flag("insecure") {
-            let remedy = format!("write {secure}, or set {} = true", section.key("insecure"));
-            self.errors.push(&section.key(name), "is reached beyond loopback without TLS", remedy);
+            let remedy = format!("use {secure}, or set {} = true", section.key("insecure"));
+            self.errors.push(&section.key(name), "is a non-loopback address without TLS", remedy);
         }
     }
 
     fn log_tls(&mut self, section: &Section<'_>, is_used: bool) -> Option<ThirdPartyTls> {
         if !is_used {
-            self.reject_keys(section, &["tls"], "an address with TLS");
+            self.reject_keys(section, &["tls"], "a TLS address");
             return None;
         }
         let tls = section.section("tls");
         let identity = tls.get("cert").or(tls.get("key")).map(|_| {
             (
-                self.file(&tls, "cert", "name the certificate to show"),
-                self.file(&tls, "key", "name its private key"),
+                self.file(&tls, "cert", "specify the client certificate"),
+                self.file(&tls, "key", "specify the certificate's private key"),
             )
         });
         let files = ThirdPartyTls { ca: tls.text("ca").map(PathBuf::from), identity };
@@ -231,8 +239,8 @@ impl ConfigBuilder<'_> {
 
     fn credentials(&mut self, section: &Section<'_>) -> Option<Credentials> {
         section.get("user").or(section.get("password_file"))?;
-        let user = self.required(section, "user", "name whose password it is");
-        self.required(section, "password_file", "name a file that holds the user's password");
+        let user = self.required(section, "user", "specify the user that the password belongs to");
+        self.required(section, "password_file", "specify a file that contains the user's password");
         Some(Credentials { user, password_file: self.password_file(section)? })
     }
 
@@ -241,8 +249,8 @@ impl ConfigBuilder<'_> {
         if name.trim_matches('.').is_empty() {
             self.errors.push(
                 &section.key("name"),
-                "names nothing",
-                "write a name like \"untorn_log\"",
+                "is empty or contains only dots",
+                "use a name such as \"untorn_log\"",
             );
         }
         self.check_name(name, &section.key("name"), &mut Default::default());

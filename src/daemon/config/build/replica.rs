@@ -13,9 +13,8 @@ impl ConfigBuilder<'_> {
         let (entries, tablets) = self.entries(section, default_name);
         let key = section.key("kind");
         if section.text("kind") != Some("postgres") {
-            let keys = ["synchronous_commit", "missing_tables", "missing_columns"];
+            let keys = ["synchronous_commit", "missing_tables", "missing_columns", "sharded"];
             self.reject_keys(section, &keys, "replica.kind = \"postgres\"");
-            self.reject_keys(section, &["sharded"], "replica.kind = \"postgres\"");
             for tablet in &tablets {
                 self.reject_keys(tablet, &["tables"], "replica.kind = \"postgres\"");
             }
@@ -23,7 +22,7 @@ impl ConfigBuilder<'_> {
         match section.text("kind") {
             None | Some("embedded") => {
                 if !tablets.is_empty() {
-                    let message = "needs replica.kind = \"grpc\" or \"postgres\"";
+                    let message = "requires replica.kind = \"grpc\" or \"postgres\"";
                     self.errors.push(&entries, message, "set it, or remove the entries");
                 }
                 ReplicaConfig::Embedded { tablet_count: self.tablet_count(section) }
@@ -36,8 +35,8 @@ impl ConfigBuilder<'_> {
                 ReplicaConfig::Postgres(self.postgres_replica(section, entries, &tablets))
             }
             Some(other) => {
-                let message = format!("{other:?} is not a kind of replica");
-                self.errors.push(&key, message, "write \"embedded\", \"grpc\" or \"postgres\"");
+                let message = format!("{other:?} is not a valid replica kind");
+                self.errors.push(&key, message, "use \"embedded\", \"grpc\" or \"postgres\"");
                 ReplicaConfig::Grpc(Vec::new())
             }
         }
@@ -47,23 +46,23 @@ impl ConfigBuilder<'_> {
         let count = section.get("tablet_count").and_then(Value::as_integer).unwrap_or(3);
         let valid = u32::try_from(count).ok().filter(|count| (1..=TABLETS_MAX).contains(count));
         valid.unwrap_or_else(|| {
-            let message = format!("{count} is not between 1 and {}", TABLETS_MAX);
-            self.errors.push(&section.key("tablet_count"), message, "give a number in that range");
+            let message = format!("{count} is not between 1 and {TABLETS_MAX}");
+            self.errors.push(&section.key("tablet_count"), message, "use a number in that range");
             1
         })
     }
 
     fn grpc_tablets(&mut self, entries: &str, tablets: &[Section<'_>]) -> Vec<GrpcTabletConfig> {
         if tablets.is_empty() && !self.errors.has(entries) {
-            let message = "has no entry, and replica.kind = \"grpc\" needs one";
-            self.errors.push(entries, message, "write [[replica.tablets]] with name and url");
+            let message = "has no entries, but replica.kind = \"grpc\" requires at least one";
+            self.errors.push(entries, message, "add [[replica.tablets]] with name and url");
         }
         let mut names = BTreeMap::new();
         let mut previous: Option<&str> = None;
         let by_range = tablets.iter().any(|tablet| tablet.get("from_key").is_some());
         let mut out = Vec::new();
         for (i, tablet) in tablets.iter().enumerate() {
-            let name = self.required(tablet, "name", "name the tablet as its server does");
+            let name = self.required(tablet, "name", "specify the tablet's name on its server");
             self.check_name(&name, &tablet.key("name"), &mut names);
             let from_key = tablet.text("from_key");
             let key = tablet.key("from_key");
@@ -71,13 +70,13 @@ impl ConfigBuilder<'_> {
                 match from_key {
                     None => self.errors.push(
                         &key,
-                        "is missing, and other tablets have one",
-                        "give it to all but the first",
+                        "is missing, but other tablets have one",
+                        "set it on all tablets but the first",
                     ),
                     Some(from) if previous.is_some_and(|below| below >= from) => {
                         self.errors.push(
                             &key,
-                            "does not rise",
+                            "is not in ascending order",
                             "order the tablets by their lowest key",
                         );
                     }

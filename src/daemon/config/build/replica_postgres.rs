@@ -18,12 +18,12 @@ impl ConfigBuilder<'_> {
     ) -> PostgresReplicaConfig {
         self.reject_keys(section, &["tablet_count"], "replica.kind = \"embedded\"");
         if tablets.is_empty() && !self.errors.has(&key) {
-            let message = "has no entry, and replica.kind = \"postgres\" needs one";
-            self.errors.push(&key, message, format!("write [[{key}]] with name and url"));
+            let message = "has no entries, but replica.kind = \"postgres\" requires at least one";
+            self.errors.push(&key, message, format!("add [[{key}]] with name and url"));
         }
         let mut names = BTreeMap::new();
         let shards = section.tables("sharded");
-        let sharing: BTreeSet<String> =
+        let shard_servers: BTreeSet<String> =
             shards.iter().filter_map(|entry| entry.names("servers")).flatten().collect();
         let mut config = PostgresReplicaConfig {
             servers: Vec::new(),
@@ -43,10 +43,11 @@ impl ConfigBuilder<'_> {
         let mut listed: BTreeMap<String, String> = BTreeMap::new();
         for tablet in tablets {
             self.reject_keys(tablet, &["from_key"], "replica.kind = \"grpc\"");
-            let name = self.required(tablet, "name", "name the server");
+            let name = self.required(tablet, "name", "specify a name for the server");
             self.check_name(&name, &tablet.key("name"), &mut names);
             let password_file = self.password_file(tablet);
-            let url = self.required(tablet, "url", "write postgres://user@host:5432/database");
+            let url =
+                self.required(tablet, "url", "use the form postgres://user@host:5432/database");
             self.postgres_url(tablet, &url, password_file.is_some());
             let tables = match tablet.names("tables") {
                 Some(tables) => ServerTables::Named(tables),
@@ -54,12 +55,14 @@ impl ConfigBuilder<'_> {
             };
             let key = tablet.key("tables");
             match &tables {
-                ServerTables::Named(tables) if tables.is_empty() && !sharing.contains(&name) => {
-                    let message = "is empty, and no [[replica.sharded]] names this server";
+                ServerTables::Named(tables)
+                    if tables.is_empty() && !shard_servers.contains(&name) =>
+                {
+                    let message = "is empty, and no [[replica.sharded]] entry lists this server";
                     self.errors.push(
                         &key,
                         message,
-                        "remove it: the server has every table that no other names then",
+                        "remove the key to give this server every table that no other server lists",
                     );
                 }
                 ServerTables::Named(tables) => {
@@ -69,11 +72,11 @@ impl ConfigBuilder<'_> {
                 ServerTables::Rest => {
                     if let Some(other) = listed.insert(String::new(), tablet.path.clone()) {
                         let message =
-                            format!("is missing, and {other} has every other table already");
-                        let remedy = if sharing.contains(&name) {
-                            "name its tables, or write [] if it has only its part of sharded ones"
+                            format!("is missing, and {other} already stores all unlisted tables");
+                        let remedy = if shard_servers.contains(&name) {
+                            "list its tables, or use [] if it stores only sharded tables"
                         } else {
-                            "name its tables"
+                            "list its tables"
                         };
                         self.errors.push(&key, message, remedy);
                     }
@@ -105,12 +108,12 @@ impl ConfigBuilder<'_> {
             let is_table =
                 |(schema, name): (Cow<'_, str>, &str)| !schema.is_empty() && !name.is_empty();
             if !split_table_name(table).is_some_and(is_table) {
-                let remedy = "write schema.table, or schema.*; quote a schema name that contains a dot: \
-                     \"my.app\".table";
+                let remedy = "use schema.table or schema.*; quote a schema name that contains a \
+                     dot: \"my.app\".table";
                 self.errors.push(key, format!("{table:?} is not a table name"), remedy);
             } else if let Some(other) = listed.insert(table.clone(), at.to_owned()) {
-                let message = format!("names {table:?}, as {other} does");
-                self.errors.push(key, message, "place each table once");
+                let message = format!("lists {table:?}, which {other} also lists");
+                self.errors.push(key, message, "list each table only once");
             }
         }
     }
@@ -122,16 +125,13 @@ impl ConfigBuilder<'_> {
         servers: &[PostgresServerConfig],
         listed: &mut BTreeMap<String, String>,
     ) -> Sharded {
-        let tables = self.required_names(
-            entry,
-            "tables",
-            "name the tables that are sharded: [\"public.accounts\"]",
-        );
+        let tables =
+            self.required_names(entry, "tables", "list the sharded tables: [\"public.accounts\"]");
         self.place_tables(&tables, &entry.key("tables"), &entry.path, listed);
         let names = self.required_names(
             entry,
             "servers",
-            "name the servers that share them, as [[replica.servers]] does",
+            "list the servers that store them, by their names in [[replica.servers]]",
         );
         let key = entry.key("servers");
         let mut indexes = Vec::new();
@@ -141,23 +141,25 @@ impl ConfigBuilder<'_> {
                     self.errors.push(
                         &key,
                         format!("{name:?} is not a replica server"),
-                        "write names of [[replica.servers]]",
+                        "use names from [[replica.servers]]",
                     );
                 }
                 Some(index) if indexes.contains(&index) => {
                     self.errors.push(
                         &key,
-                        format!("{name:?} is named twice"),
-                        "name each server once",
+                        format!("{name:?} is listed twice"),
+                        "list each server only once",
                     );
                 }
                 Some(index) => indexes.push(index),
             }
         }
         if names.len() == 1 {
-            let remedy =
-                format!("name another one, or write the tables in tables of {:?}", names[0]);
-            self.errors.push(&key, "names one server, and rows are spread over several", remedy);
+            let remedy = format!(
+                "add another server, or move the tables to the `tables` key of {:?}",
+                names[0]
+            );
+            self.errors.push(&key, "lists one server, but sharding requires several", remedy);
         }
         let from_keys = entry.names("from_keys").unwrap_or_default();
         let key = entry.key("from_keys");
@@ -166,8 +168,8 @@ impl ConfigBuilder<'_> {
             && !names.is_empty()
         {
             let message = format!("has {} values for {} servers", from_keys.len(), names.len());
-            let remedy = "give the lowest value of each server but the first, which has everything below; \
-                 or leave it out, for a hash";
+            let remedy = "specify a lower bound for each server but the first, or remove the key \
+                 to shard by hash";
             self.errors.push(&key, message, remedy);
         }
         // Accept numeric or text order. Which one applies depends on the column type, so this is
@@ -177,9 +179,9 @@ impl ConfigBuilder<'_> {
         let is_ascending = from_keys.is_sorted_by(|a, b| a < b)
             || as_integers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
         if !is_ascending {
-            let remedy = "order the servers by their lowest values; texts compare byte by byte, as under \
-                 COLLATE \"C\"";
-            self.errors.push(&key, "does not rise", remedy);
+            let remedy = "order the servers by their lower bounds; text is compared bytewise, as \
+                 with COLLATE \"C\"";
+            self.errors.push(&key, "is not in ascending order", remedy);
         }
         Sharded { tables, servers: indexes, from_keys }
     }

@@ -22,18 +22,18 @@ impl ConfigBuilder<'_> {
         match kind {
             None if tablets.is_empty() => return SourceConfig::None,
             None if self.errors.has(&key) => {}
-            None => self.errors.push(&key, "is missing", "write \"postgres\" or \"cdc\""),
+            None => self.errors.push(&key, "is missing", "use \"postgres\" or \"cdc\""),
             Some("postgres" | "cdc") => {}
             Some(other) => {
                 self.errors.push(
                     &key,
-                    format!("{other:?} is not a kind of source"),
-                    "write \"postgres\" or \"cdc\"",
+                    format!("{other:?} is not a valid source kind"),
+                    "use \"postgres\" or \"cdc\"",
                 );
             }
         }
         if kind == Some("cdc") {
-            let foreign = [
+            let postgres_keys = [
                 "gid_pattern",
                 "clock_skew",
                 "include",
@@ -42,16 +42,19 @@ impl ConfigBuilder<'_> {
                 "copy_rate",
                 "copy_parallel",
             ];
-            self.reject_keys(section, &foreign, "source.kind = \"postgres\"");
+            self.reject_keys(section, &postgres_keys, "source.kind = \"postgres\"");
         }
         if tablets.len() > STREAMS_MAX {
-            let message =
-                format!("has {} entries, {} at most are served", tablets.len(), STREAMS_MAX);
+            let message = format!(
+                "has {} entries, which exceeds the limit of {}",
+                tablets.len(),
+                STREAMS_MAX
+            );
             self.errors.push(&entries, message, "divide them among several daemons");
         }
         let mut names = BTreeMap::new();
         for tablet in &tablets {
-            let name = self.required(tablet, "name", "name the stream");
+            let name = self.required(tablet, "name", "specify a name for the stream");
             self.check_name(&name, &tablet.key("name"), &mut names);
         }
         match kind {
@@ -80,20 +83,20 @@ impl ConfigBuilder<'_> {
             .ok()
             .filter(|parallel| (1..=COPY_PARALLEL_MAX).contains(parallel))
             .unwrap_or_else(|| {
-                let message =
-                    format!("is {requested}, and 1 to {} are possible", COPY_PARALLEL_MAX);
+                let message = format!("{requested} is not between 1 and {COPY_PARALLEL_MAX}");
                 self.errors.push(
                     &section.key("copy_parallel"),
                     message,
-                    "give a number in that range",
+                    "use a number in that range",
                 );
                 COPY_PARALLEL
             })
     }
 
     fn cdc_tablet(&mut self, tablet: &Section<'_>) -> CdcTabletConfig {
-        let foreign = ["publication", "slot", "password_file", "include", "exclude", "rename"];
-        self.reject_keys(tablet, &foreign, "source.kind = \"postgres\"");
+        let postgres_keys =
+            ["publication", "slot", "password_file", "include", "exclude", "rename"];
+        self.reject_keys(tablet, &postgres_keys, "source.kind = \"postgres\"");
         let name = tablet.text("name").unwrap_or_default().to_owned();
         let (urls, tls) = self.http_urls(tablet);
         CdcTabletConfig {
@@ -116,30 +119,32 @@ impl ConfigBuilder<'_> {
             let slot = self.required(
                 tablet,
                 "slot",
-                "name the replication slot; it is created when missing",
+                "specify the replication slot, which is created if it does not exist",
             );
             if !slot.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
                 || slot.len() > 63
             {
                 let message = format!("{slot:?} is not a valid slot name");
-                self.errors.push(&tablet.key("slot"), message, "use at most 63 of a-z, 0-9 and _");
+                self.errors.push(
+                    &tablet.key("slot"),
+                    message,
+                    "use at most 63 characters from a-z, 0-9 and _",
+                );
             }
             let publication = self.required(
                 tablet,
                 "publication",
-                "name the publication, made with CREATE PUBLICATION",
+                "specify a publication created with CREATE PUBLICATION",
             );
             let password_file = self.password_file(tablet);
-            let url = self.required(tablet, "url", "write postgres://user@host:5432/database");
+            let url =
+                self.required(tablet, "url", "use the form postgres://user@host:5432/database");
             if let Some(parts) = self.postgres_url(tablet, &url, password_file.is_some())
                 && let Some(other) = slots.insert((parts.hosts, slot.clone()), tablet.path.clone())
             {
-                let message = format!("is the slot of {other} too, and one slot feeds one stream");
-                self.errors.push(
-                    &tablet.key("slot"),
-                    message,
-                    "give each stream a slot of its own",
-                );
+                let message =
+                    format!("is also the slot of {other}, but a slot can serve only one stream");
+                self.errors.push(&tablet.key("slot"), message, "give each stream its own slot");
             }
             let name = tablet.text("name").unwrap_or_default().to_owned();
             let tables = Arc::new(self.rules(tablet, &shared));
@@ -159,7 +164,7 @@ impl ConfigBuilder<'_> {
         &mut self,
         tablet: &Section<'_>,
         url: &str,
-        password: bool,
+        has_password_file: bool,
     ) -> Option<PostgresParts> {
         let key = tablet.key("url");
         if url.is_empty() {
@@ -171,7 +176,7 @@ impl ConfigBuilder<'_> {
                 self.errors.push(
                     &key,
                     message,
-                    "write postgres://user@host:5432/database?sslmode=verify-full",
+                    "use the form postgres://user@host:5432/database?sslmode=verify-full",
                 );
                 return None;
             }
@@ -179,14 +184,14 @@ impl ConfigBuilder<'_> {
         if !parts.loopback && !tablet.flag("insecure") {
             let insecure = tablet.key("insecure");
             if !parts.verified {
-                let message = "is reached beyond loopback without TLS that verifies the server";
+                let message = "is a non-loopback address without TLS server verification";
                 let remedy =
-                    format!("write ?sslmode=verify-full in the URL, or set {insecure} = true");
+                    format!("add ?sslmode=verify-full to the URL, or set {insecure} = true");
                 self.errors.push(&key, message, remedy);
             }
-            if !parts.credentials && !password {
+            if !parts.credentials && !has_password_file {
                 let remedy = format!("set password_file (or PGPASSFILE), or set {insecure} = true");
-                self.errors.push(&key, "is reached beyond loopback without credentials", remedy);
+                self.errors.push(&key, "is a non-loopback address without credentials", remedy);
             }
         }
         Some(parts)
@@ -198,14 +203,14 @@ impl ConfigBuilder<'_> {
         // A password may contain arbitrary bytes.
         match std::fs::read(file) {
             Ok(text) if text.trim_ascii().is_empty() => {
-                self.errors.push(&key, format!("{file} is empty"), "write the password into it");
+                self.errors.push(&key, format!("{file} is empty"), "write the password to it");
             }
             Ok(_) => {}
             Err(error) => {
                 self.errors.push(
                     &key,
-                    format!("{file} cannot be read: {error}"),
-                    "name a file that this user can read",
+                    format!("could not read {file}: {error}"),
+                    "specify a file that this user can read",
                 );
             }
         }
@@ -215,8 +220,8 @@ impl ConfigBuilder<'_> {
     /// Returns a section's table rules. Each kind of rule that it does not set is taken from
     /// `shared`.
     fn rules(&mut self, section: &Section<'_>, shared: &TableRules) -> TableRules {
-        const REMEDY: &str = "write it as \"public.accounts\", or \"public.*\"";
-        const RENAME_REMEDY: &str = "write it as \"shop.* -> public.*\"";
+        const REMEDY: &str = "use the form \"public.accounts\" or \"public.*\"";
+        const RENAME_REMEDY: &str = "use the form \"shop.* -> public.*\"";
         TableRules {
             include: self.rule(section, "include", &shared.include, Pattern::parse, REMEDY),
             exclude: self.rule(section, "exclude", &shared.exclude, Pattern::parse, REMEDY),
@@ -256,20 +261,20 @@ impl ConfigBuilder<'_> {
             match regex::Regex::new(pattern) {
                 Ok(regex) if regex.capture_names().any(|name| name == Some("txn")) => {}
                 Ok(_) => {
-                    self.errors.push(&key, "has no group named txn", "write it as '^(?<txn>.+)$'")
+                    self.errors.push(&key, "has no group named txn", "use the form '^(?<txn>.+)$'")
                 }
                 Err(error) => {
                     // The last line of the regex error is the message; the lines above it only
                     // point at the position.
                     let error = error.to_string();
                     let message = format!(
-                        "is not a regular expression: {}",
+                        "is not a valid regular expression: {}",
                         error.lines().last().unwrap_or_default().trim()
                     );
                     self.errors.push(
                         &key,
                         message,
-                        "correct it, or write \"citus\", \"pgdog\" or \"xa\"",
+                        "correct it, or use \"citus\", \"pgdog\" or \"xa\"",
                     );
                 }
             }
@@ -288,10 +293,14 @@ impl ConfigBuilder<'_> {
                 self.errors.push(
                     &key,
                     format!("{name:?} is not a configured source"),
-                    format!("write a name of [[{}]]", source.key()),
+                    format!("use a name from [[{}]]", source.key()),
                 );
             } else if poll[..i].contains(name) {
-                self.errors.push(&key, format!("{name:?} is named twice"), "name each stream once");
+                self.errors.push(
+                    &key,
+                    format!("{name:?} is listed twice"),
+                    "list each stream only once",
+                );
             }
         }
         poll

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use untorn_api::access::{ClientFiles, Grant, KeyError, Role, ServerFiles};
 
-const ROLES: &str = "write \"viewer\", \"operator\" or \"admin\"";
+const ROLES: &str = "use \"viewer\", \"operator\" or \"admin\"";
 
 impl ConfigBuilder<'_> {
     /// Reads a listener section's `tls` and `access`.
@@ -14,8 +14,10 @@ impl ConfigBuilder<'_> {
         let (tls, access) = (section.section("tls"), section.tables("access"));
         if tls.table.is_none() {
             if !access.is_empty() {
-                let message =
-                    format!("needs [{}]: without certificates nobody has a name", tls.path);
+                let message = format!(
+                    "requires [{}], because clients are identified by their certificates",
+                    tls.path
+                );
                 self.errors.push(&section.key("access"), message, "add it, or remove the entries");
             }
             return None;
@@ -23,20 +25,16 @@ impl ConfigBuilder<'_> {
         self.reject_keys(&tls, &["ca", "server_name"], &section.key("url"));
         let files = ServerFiles {
             section: tls.path.clone(),
-            cert: self.file(&tls, "cert", "name the listener's certificate"),
-            key: self.file(&tls, "key", "name the certificate's private key"),
-            client_ca: self.file(
-                &tls,
-                "client_ca",
-                "name the authority of the callers' certificates",
-            ),
+            cert: self.file(&tls, "cert", "specify the server certificate"),
+            key: self.file(&tls, "key", "specify the certificate's private key"),
+            client_ca: self.file(&tls, "client_ca", "specify the CA file for client certificates"),
             has_passwords: false,
         };
         self.report_tls_error(&tls, files.check());
         let key = section.key("access");
         if access.is_empty() && !self.errors.has(&key) {
-            let remedy = format!("write [[{key}]] with identity and role");
-            self.errors.push(&key, "is missing, so that nobody may call", remedy);
+            let remedy = format!("add [[{key}]] with identity and role");
+            self.errors.push(&key, "is missing, so no client would have access", remedy);
         }
         let mut seen = BTreeMap::new();
         let grants = access.iter().filter_map(|entry| self.grant(entry, &mut seen)).collect();
@@ -51,17 +49,17 @@ impl ConfigBuilder<'_> {
         let identity = self.required(
             entry,
             "identity",
-            "write a name in a certificate, like \"grafana.example\"",
+            "specify a name from a client certificate, such as \"grafana.example\"",
         );
         let role = self.required(entry, "role", ROLES);
         if let Some(other) =
             seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty())
         {
-            let message = format!("{identity:?} is listed in {other} too");
+            let message = format!("{identity:?} is also listed in {other}");
             self.errors.push(
                 &entry.key("identity"),
                 message,
-                "name each once, with its highest role",
+                "list each identity once, with its highest role",
             );
         }
         let found = [Role::Viewer, Role::Operator, Role::Admin]
@@ -86,14 +84,17 @@ impl ConfigBuilder<'_> {
                 let remedy = format!("add {} with ca, cert and key", tls.path);
                 self.errors.push(
                     &section.key("url"),
-                    "asks for TLS, and no certificates are named",
+                    "uses TLS, but no certificates are configured",
                     remedy,
                 );
             }
             return None;
         }
         if !https {
-            let remedy = format!("write https://host:port in {}, or remove it", section.key("url"));
+            let remedy = format!(
+                "use https://host:port in {}, or remove the TLS settings",
+                section.key("url")
+            );
             self.errors.push(
                 &tls.path,
                 "is not used: the URL does not begin with https://",
@@ -103,9 +104,9 @@ impl ConfigBuilder<'_> {
         self.reject_keys(&tls, &["client_ca"], &section.key("listen"));
         let files = ClientFiles {
             section: tls.path.clone(),
-            ca: self.file(&tls, "ca", "name the authority of the server's certificate"),
-            cert: self.file(&tls, "cert", "name the certificate to show"),
-            key: self.file(&tls, "key", "name the certificate's private key"),
+            ca: self.file(&tls, "ca", "specify the CA file for the server's certificate"),
+            cert: self.file(&tls, "cert", "specify the client certificate"),
+            key: self.file(&tls, "key", "specify the certificate's private key"),
             server_name: tls.text("server_name").map(str::to_owned),
         };
         self.report_tls_error(&tls, files.check());
@@ -125,7 +126,7 @@ impl ConfigBuilder<'_> {
             self.errors.push(
                 &tls.path,
                 error.to_string(),
-                "name PEM files that this user can read and that belong together",
+                "specify matching PEM files that this user can read",
             );
         }
     }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use untorn_api::access::ClientFiles;
 
-pub(super) const LOOPBACK_ONLY: &str = "is reached beyond loopback without TLS and credentials";
+pub(super) const LOOPBACK_ONLY: &str = "is a non-loopback address without TLS and credentials";
 
 impl ConfigBuilder<'_> {
     /// Returns the key that the file uses for an array with two names
@@ -24,8 +24,8 @@ impl ConfigBuilder<'_> {
             (Some(_), None) => "servers",
             (Some(_), Some(_)) => {
                 let (one, other) = (section.key("servers"), section.key("tablets"));
-                let message = format!("means the same as {one}, and both are there");
-                self.errors.push(&other, message, format!("write all of them as [[{one}]]"));
+                let message = format!("is an alias of {one}, and both are set");
+                self.errors.push(&other, message, format!("define all entries as [[{one}]]"));
                 "servers"
             }
         };
@@ -68,8 +68,8 @@ impl ConfigBuilder<'_> {
         if let Some(other) = seen.insert(name.to_owned(), key.to_owned()) {
             self.errors.push(
                 key,
-                format!("{name:?} is the name of {other} too"),
-                "give each its own name",
+                format!("{name:?} is already used by {other}"),
+                "use unique names",
             );
         }
     }
@@ -80,7 +80,7 @@ impl ConfigBuilder<'_> {
         for name in names.iter().filter(|name| section.get(name).is_some()) {
             self.errors.push(
                 &section.key(name),
-                format!("needs {needs}"),
+                format!("requires {needs}"),
                 "set that, or remove the key",
             );
         }
@@ -100,8 +100,8 @@ impl ConfigBuilder<'_> {
                     choices.iter().map(|(word, _)| format!("{word:?}")).collect();
                 self.errors.push(
                     &section.key(name),
-                    format!("{text:?} is unknown"),
-                    format!("write {}", words.join(" or ")),
+                    format!("{text:?} is not a valid value"),
+                    format!("use {}", words.join(" or ")),
                 );
                 choices[0].1
             },
@@ -116,7 +116,7 @@ impl ConfigBuilder<'_> {
             self.errors.push(
                 &section.key(name),
                 message,
-                "write a number with B, KiB, MiB, GiB or TiB: \"512MiB\"",
+                "use a number with B, KiB, MiB, GiB or TiB, such as \"512MiB\"",
             );
             default
         })
@@ -134,7 +134,7 @@ impl ConfigBuilder<'_> {
             self.errors.push(
                 &section.key(name),
                 message,
-                "write a number with ms, s, m, h or d: \"500ms\"",
+                "use a number with ms, s, m, h or d, such as \"500ms\"",
             );
             default
         })
@@ -163,7 +163,9 @@ impl ConfigBuilder<'_> {
         let text = match (section.text("listen"), default) {
             (Some(text), _) => text.to_owned(),
             (None, Some(default)) => default.to_owned(),
-            (None, None) => self.required(section, "listen", "write \"127.0.0.1:7200\""),
+            (None, None) => {
+                self.required(section, "listen", "specify an address, such as \"127.0.0.1:7200\"")
+            }
         };
         if text.is_empty() {
             return fallback;
@@ -173,11 +175,11 @@ impl ConfigBuilder<'_> {
 
     pub(super) fn address(&mut self, key: &str, text: &str) -> Option<SocketAddr> {
         value::listen(text).or_else(|| {
-            let message = format!("{text:?} is not an address to listen on");
+            let message = format!("{text:?} is not a valid listen address");
             self.errors.push(
                 key,
                 message,
-                "write an IP address and a port: \"127.0.0.1:7200\", \"[::1]:7200\"",
+                "use an IP address and a port, such as \"127.0.0.1:7200\" or \"[::1]:7200\"",
             );
             None
         })
@@ -186,7 +188,7 @@ impl ConfigBuilder<'_> {
     /// Reads the section's `url` of a gRPC server, and its TLS settings.
     pub(super) fn http_url(&mut self, section: &Section<'_>) -> (String, Option<ClientFiles>) {
         let url =
-            self.required(section, "url", "write http://host:port, or https://host:port and tls");
+            self.required(section, "url", "use http://host:port, or https://host:port with tls");
         let tls = self.connect_tls(section, url.is_empty() || url.starts_with("https://"));
         if !url.is_empty() {
             self.check_http_host(section, &url);
@@ -214,8 +216,8 @@ impl ConfigBuilder<'_> {
         if urls.iter().any(|url| !url.starts_with(&format!("{scheme}://"))) {
             self.errors.push(
                 &section.key("url"),
-                "has addresses with and without TLS",
-                "write all with one scheme",
+                "mixes addresses with and without TLS",
+                "use the same scheme for all addresses",
             );
         }
         for url in &urls {
@@ -233,12 +235,12 @@ impl ConfigBuilder<'_> {
             Err(message) => self.errors.push(
                 &key,
                 message,
-                "write http://host:port, or https://host:port and tls",
+                "use http://host:port, or https://host:port with tls",
             ),
             Ok(host) if !tls && !value::is_loopback(&host) && !section.flag("insecure") => {
                 let (tls, insecure) = (section.key("tls"), section.key("insecure"));
                 let remedy = format!(
-                    "write https:// and {tls} with ca, cert and key, or set {insecure} = true"
+                    "use https:// and {tls} with ca, cert and key, or set {insecure} = true"
                 );
                 self.errors.push(&key, LOOPBACK_ONLY, remedy);
             }

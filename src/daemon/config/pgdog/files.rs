@@ -89,9 +89,9 @@ pub fn read<T: DeserializeOwned>(path: &Path, option: &str) -> Result<T, ConfigE
     let file_error = |message: String, remedy: &str| {
         ConfigErrors::one(&path.display().to_string(), message, remedy)
     };
-    let hint = format!("name the file that PgDog runs with by {option}");
+    let hint = format!("specify the file that PgDog uses with {option}");
     let bytes = std::fs::read(path)
-        .map_err(|error| file_error(format!("cannot be read: {error}"), &hint))?;
+        .map_err(|error| file_error(format!("could not be read: {error}"), &hint))?;
     let text = text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
     toml::from_str(&text).map_err(|error| {
         // The error's `Display` text quotes the line, which may contain a password.

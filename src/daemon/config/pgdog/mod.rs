@@ -29,7 +29,7 @@ pub fn import(
     database: Option<&str>,
 ) -> Result<Imported, ConfigErrors> {
     let pgdog: PgDog = files::read(path, "--from")?;
-    let sibling = Some(path.with_file_name("users.toml")).filter(|beside| beside.exists());
+    let sibling = Some(path.with_file_name("users.toml")).filter(|file| file.exists());
     let users: Option<Users> =
         users.or(sibling.as_deref()).map(|path| files::read(path, "--users")).transpose()?;
     let file = path.display().to_string();
@@ -52,7 +52,7 @@ pub fn import(
 }
 
 const HEAD: &str = r#"#
-# Each shard needs the role and the publication; `untorn check --connect` prints what else is missing.
+# Each shard needs the role and the publication; `untorn check --connect` reports anything else.
 #   CREATE ROLE replicator LOGIN REPLICATION PASSWORD '…';
 #   CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root = true);
 
@@ -64,7 +64,7 @@ gid_pattern = "pgdog"
 "#;
 
 const REPLICA: &str = r#"
-# The replica is in data_dir, and read with `untorn scan`. For a PostgreSQL server instead:
+# The replica is in data_dir; read it with `untorn scan`. To use a PostgreSQL server instead:
 # [replica]
 # kind = "postgres"
 # missing_tables = "create"

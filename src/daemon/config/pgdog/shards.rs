@@ -31,7 +31,7 @@ pub fn database<'a>(
         return Err(ConfigErrors::one(
             file,
             "has no [[databases]]",
-            "name PgDog's pgdog.toml by --from",
+            "specify PgDog's pgdog.toml with --from",
         ));
     }
     let only = |names: &BTreeSet<&'a str>| names.first().copied().filter(|_| names.len() == 1);
@@ -43,7 +43,7 @@ pub fn database<'a>(
         ConfigErrors::one(
             file,
             message,
-            format!("choose one of {:?} by --database", Vec::from_iter(&all)),
+            format!("choose one of {:?} with --database", Vec::from_iter(&all)),
         )
     })
 }
@@ -63,7 +63,7 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
         if number > next {
             report(
                 next,
-                &format!("is missing, and the next one is {number}"),
+                &format!("is missing, and the next shard is {number}"),
                 "add it to [[databases]]",
             );
         }
@@ -77,7 +77,8 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
                         .or_insert(number);
                     if other != number {
                         let message = format!(
-                            "is the same database as shard {other}, so every row would come twice"
+                            "is the same database as shard {other}, so every row would be \
+                             replicated twice"
                         );
                         report(number, &message, "correct its host, port or database_name");
                     }
@@ -96,18 +97,21 @@ fn writable(mut hosts: Vec<&Database>) -> Result<Vec<&Database>, (String, &'stat
     let Some(first) = hosts.first() else {
         return Err((
             "has only replicas".into(),
-            "add its primary to [[databases]]: changes are read there",
+            "add its primary to [[databases]], because changes are read from it",
         ));
     };
     for host in &hosts {
         if !["primary", "auto"].contains(&host.role().as_str()) {
             return Err((
                 format!("has the role {:?}", host.role()),
-                "write \"primary\", \"replica\" or \"auto\"",
+                "use \"primary\", \"replica\" or \"auto\"",
             ));
         }
         if host.host.is_empty() || host.host.contains(',') {
-            return Err((format!("has the host {:?}", host.host), "write one name or address"));
+            return Err((
+                format!("has the host {:?}", host.host),
+                "specify a single host name or address",
+            ));
         }
     }
     if hosts.iter().filter(|host| host.role() == "primary").count() > 1 {

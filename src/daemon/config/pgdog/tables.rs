@@ -17,7 +17,7 @@ pub struct ShardPlacement<'a> {
     omnisharded: Vec<&'a str>,
     /// Schemas that live on one shard.
     schemas: Vec<(&'a str, usize)>,
-    /// Whether the file lists everything that is sharded by name.
+    /// Whether the file lists every sharded table by name.
     is_listed: bool,
 }
 
@@ -48,7 +48,8 @@ impl<'a> ShardPlacement<'a> {
         let mut errors = ConfigErrors::default();
         for schema in placed.iter().filter(|schema| schema.shard >= shards) {
             let message = format!(
-                "shard {} of database {database:?} is missing, and [[sharded_schemas]] names it",
+                "shard {} of database {database:?} is missing, but [[sharded_schemas]] refers to \
+                 it",
                 schema.shard
             );
             errors.push(file, message, "add it to [[databases]]");
@@ -61,9 +62,10 @@ impl<'a> ShardPlacement<'a> {
             names.chain(omnisharded.iter().copied()).chain(schemas.iter().map(|(name, _)| *name));
         for name in names.filter(|name| name.is_empty() || name.contains('*')) {
             let message = format!(
-                "names the table or schema {name:?}, which `include` and `exclude` cannot name"
+                "contains the table or schema name {name:?}, which `include` and `exclude` cannot \
+                 express"
             );
-            errors.push(file, message, "write a name that is not empty and has no `*`");
+            errors.push(file, message, "use a nonempty name without `*`");
         }
         let is_listed = sharded.iter().all(|table| table.name.is_some())
             && !(sharded.is_empty() && placed.is_empty());
@@ -107,14 +109,14 @@ impl<'a> ShardPlacement<'a> {
         let home = self.home;
         if self.is_listed {
             return format!(
-                "tables that PgDog's file does not name as sharded are read from shard-{home} \
+                "tables that PgDog's file does not list as sharded are read from shard-{home} \
                  only.\nAdd a table to `include` of the other shards if they hold other rows of \
                  it.\nThat includes partitions of sharded tables, unless the publication has \
                  publish_via_partition_root."
             );
         }
         let warning = format!(
-            "PgDog's file does not name every sharded table, so tables are read from all shards \
+            "PgDog's file does not list every sharded table, so tables are read from all shards \
              unless listed as omnisharded.\nAdd every other table that has the same rows \
              everywhere to `exclude` of all shards but shard-{home}."
         );
@@ -124,9 +126,9 @@ impl<'a> ShardPlacement<'a> {
         let list = |names: Vec<&str>| names.into_iter().map(literal).collect::<Vec<_>>().join(", ");
         let by_column = self.sharded.iter().filter(|table| table.name.is_none());
         format!(
-            "{warning}\nThis query at a shard lists them:\n  SELECT schemaname || '.' || \
-             tablename FROM pg_publication_tables WHERE pubname = 'untorn'\n  AND NOT attnames \
-             && ARRAY[{}]::name[] AND tablename <> ALL (ARRAY[{}]::name[]) AND schemaname <> ALL \
+            "{warning}\nRun this query on a shard to list them:\n  SELECT schemaname || '.' || \
+             tablename FROM pg_publication_tables WHERE pubname = 'untorn'\n  AND NOT attnames && \
+             ARRAY[{}]::name[] AND tablename <> ALL (ARRAY[{}]::name[]) AND schemaname <> ALL \
              (ARRAY[{}]::name[]);",
             list(by_column.map(|table| table.column.as_str()).collect()),
             list(

@@ -12,9 +12,9 @@ pub fn warnings(general: &General, users: Option<&Users>, database: &str) -> Vec
     if users.is_empty() {
         let unknown = format!(
             "no users of database {database:?} were found, and each may have its own \
-             two_phase_commit.\nName PgDog's users.toml by --users."
+             two_phase_commit.\nSpecify PgDog's users.toml with --users."
         );
-        let by_default = warning(general, &User::default(), "a user without settings of its own");
+        let by_default = warning(general, &User::default(), "a user with the default settings");
         return [unknown].into_iter().chain(by_default).collect();
     }
     users
@@ -28,15 +28,15 @@ fn warning(general: &General, user: &User, subject: &str) -> Option<String> {
         None
     } else if !user.two_phase_commit.unwrap_or(general.two_phase_commit) {
         Some(format!(
-            "{subject} has no two-phase commit.\nIts transactions over several shards commit \
-             shard by shard, and the replica can show a part of one.\nSet two_phase_commit = \
-             true and two_phase_commit_auto = true for it in PgDog."
+            "{subject} does not use two-phase commit.\nIts multi-shard transactions commit shard \
+             by shard, and can be partially visible on the replica.\nSet two_phase_commit = true \
+             and two_phase_commit_auto = true for it in PgDog."
         ))
     } else if !user.two_phase_commit_auto.unwrap_or(general.two_phase_commit_auto) {
         Some(format!(
-            "{subject} has two-phase commit only between BEGIN and COMMIT.\nIts single \
-             statements over several shards commit shard by shard, and the replica can show a \
-             part of one.\nSet two_phase_commit_auto = true for it in PgDog."
+            "{subject} uses two-phase commit only between BEGIN and COMMIT.\nIts single \
+             multi-shard statements commit shard by shard, and can be partially visible on the \
+             replica.\nSet two_phase_commit_auto = true for it in PgDog."
         ))
     } else {
         None
