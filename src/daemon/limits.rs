@@ -45,7 +45,7 @@ pub const COPY_PARALLEL: usize = 2;
 pub const COPY_PARALLEL_MAX: usize = 32;
 /// Sampling interval of the status page's history, and thus the precision of an incident's start
 /// time.
-pub const HISTORY_EVERY: Duration = Duration::from_secs(5);
+pub const HISTORY_INTERVAL: Duration = Duration::from_secs(5);
 /// Samples that the history retains: one hour. They take 35 KiB, regardless of the number of
 /// streams.
 pub const HISTORY_SAMPLES: usize = 720;
@@ -66,12 +66,13 @@ pub const HAND_OVER_AFTER: Duration = Duration::from_secs(30);
 pub const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a standby replays new log entries. It has all of them before the leader counts as
 /// dead.
-pub const FOLLOW_EVERY: Duration = Duration::from_millis(500);
+pub const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a takeover waits for a tablet to report which log it belongs to.
 pub const TAKEOVER_TABLET_TIMEOUT: Duration = Duration::from_millis(500);
 /// For how many aborted transactions the gRPC service remembers the reason.
-pub const LOCAL_ENDED_KEPT: usize = 16_384;
-/// The minimum of those settings. A reader's safe read point must outlive its first page.
+pub const LOCAL_OUTCOMES_RETAINED: usize = 16_384;
+/// The minimum of `replica.history` and `tablet.history`. A reader's safe read point must outlive
+/// its first page.
 pub const HISTORY_RETENTION_MIN: Duration = Duration::from_secs(1);
 /// Age at which the result of a table check expires.
 pub const TABLE_CHECK_EXPIRES: Duration = Duration::from_secs(30);

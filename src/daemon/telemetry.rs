@@ -16,10 +16,13 @@ use tracing_subscriber::util::SubscriberInitExt;
 /// An error from starting logging or changing its filter.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    #[error("logging could not start: {0}")]
+    #[error("could not start logging: {0}")]
     Start(String),
     /// The text is not a valid filter.
-    #[error("{filter:?} is not a log filter: {error}; write as in \"info,untorn::source=debug\"")]
+    #[error(
+        "{filter:?} is not a valid log filter: {error}; use a filter such as \
+         \"info,untorn::source=debug\""
+    )]
     Filter { filter: String, error: String },
 }
 
@@ -77,7 +80,7 @@ pub fn filter() -> String {
 pub fn set_filter(text: &str) -> Result<(), TelemetryError> {
     let filter = parse(text)?;
     let (current, swap) =
-        FILTER.get().ok_or_else(|| TelemetryError::Start("it was not started".into()))?;
+        FILTER.get().ok_or_else(|| TelemetryError::Start("it was not initialized".into()))?;
     let mut current = current.write();
     swap(filter).map_err(TelemetryError::Start)?;
     text.clone_into(&mut current);
@@ -92,7 +95,7 @@ pub fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
     let invalid = |error: String| TelemetryError::Filter { filter: text.to_owned(), error };
     // A directive that names a field would take precedence over the audit directive.
     if text.contains("untorn::audit[") {
-        return Err(invalid("audit lines are in every log".into()));
+        return Err(invalid("audit lines cannot be filtered".into()));
     }
     let parsed = EnvFilter::builder()
         .parse(with_crate_targets(text))

@@ -18,25 +18,25 @@ use untorn_store::limits::GRPC_ROWS_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error(
-        "no daemon answers at {url} ({error}); is it running, and is --admin right? It does not \
-         answer while it recovers"
+        "could not connect to the daemon at {url} ({error}); is it running, and is --admin \
+         correct? It does not respond during recovery"
     )]
     Unreachable { url: String, error: String },
     /// The daemon rejected the request, for the given reason.
     #[error("{0}")]
     Refused(String),
     /// The response ended before it was complete.
-    #[error("the answer was cut off: {0}")]
+    #[error("the response is incomplete: {0}")]
     Truncated(String),
     /// The connection closed during a call. This is also the first sign that the peer rejects the
     /// certificate.
     #[error(
-        "the connection broke: {0}. If every call fails, either the daemon rejects this \
+        "the connection was lost: {0}. If every call fails, either the daemon rejects this \
          certificate (its log says why) or only one side uses TLS"
     )]
     Broken(String),
     /// The response could not be written to the output.
-    #[error("the output failed: {0}")]
+    #[error("could not write the output: {0}")]
     Output(std::io::Error),
     /// The response could not be decoded.
     #[error(transparent)]
@@ -212,7 +212,7 @@ impl Verification {
     pub async fn next(&mut self) -> Result<verify::Event, ClientError> {
         let message = self.0.message().await.map_err(client_error)?;
         Ok(message
-            .ok_or_else(|| ClientError::Truncated("the stream ended without a verdict".into()))?
+            .ok_or_else(|| ClientError::Truncated("the stream ended without a result".into()))?
             .try_into()?)
     }
 }
@@ -239,11 +239,11 @@ impl Rows {
             }
             proto::scan_response::Part::End(end) if end.rows == self.received => Ok(None),
             proto::scan_response::Part::End(end) => Err(ClientError::Truncated(format!(
-                "{} rows were sent and {} came",
+                "{} rows were sent, but {} were received",
                 end.rows, self.received
             ))),
             proto::scan_response::Part::Header(_) => {
-                Err(ClientError::Truncated("a second header came".into()))
+                Err(ClientError::Truncated("it contains a second header".into()))
             }
         }
     }
@@ -266,13 +266,14 @@ fn client_error(status: tonic::Status) -> ClientError {
         tonic::Code::Cancelled | tonic::Code::Unknown | tonic::Code::Internal => {
             ClientError::Broken(status.message().to_owned())
         }
-        tonic::Code::Unimplemented if status.message().contains("HTTP status code 404") => ClientError::Refused(
-            "this is not untorn's admin address; give --admin the address of admin.listen, not \
-             of metrics.listen"
-                .into(),
-        ),
         tonic::Code::Unimplemented => {
-            ClientError::Refused("the daemon does not know this call; upgrade it, or check --admin".into())
+            let message = if status.message().contains("HTTP status code 404") {
+                "this is not untorn's admin address; set --admin to the address of admin.listen, \
+                 not metrics.listen"
+            } else {
+                "the daemon does not support this call; upgrade it, or check --admin"
+            };
+            ClientError::Refused(message.into())
         }
         _ => ClientError::Refused(status.message().to_owned()),
     }

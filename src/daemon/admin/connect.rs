@@ -77,13 +77,13 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
             slotless.into_iter().filter(|tablet| visible_sources.contains(&tablet.name))
         {
             let what = format!(
-                "slot {slot:?} is gone, and the replica shows transactions of {name:?}: what \
-                 came since is not sent again"
+                "slot {slot:?} no longer exists, but the replica contains transactions from \
+                 {name:?}: later changes cannot be resent"
             );
             report.faults.push(
                 config.source.key(),
                 what,
-                "start over with a new copy, as `untorn status` says",
+                "reinitialize with a new copy, as described by `untorn status`",
             );
         }
     }
@@ -110,7 +110,7 @@ async fn check_postgres_source(
         password_file: tablet.password_file.clone(),
         publication: tablet.publication.clone(),
         slot: tablet.slot.clone(),
-        tables: std::sync::Arc::clone(&tablet.tables),
+        tables: Arc::clone(&tablet.tables),
         gids,
         gid_watch,
         slot_lock_timeout: SLOT_LOCK_TIMEOUT,
@@ -123,8 +123,8 @@ impl ConnectReport {
     async fn check_leaders(&mut self, urls: &[String], tls: Option<&ClientFiles>) {
         let results =
             urls.iter().zip(join_all(urls.iter().map(|url| check_leader(url, tls))).await);
-        let errors =
-            results.map(|(url, result)| Some(format!("{url} does not answer: {}", result.err()?)));
+        let errors = results
+            .map(|(url, result)| Some(format!("could not connect to {url}: {}", result.err()?)));
         if let Some(errors) = errors.collect::<Option<Vec<_>>>() {
             self.faults.push(
                 "leader.url",
@@ -158,16 +158,22 @@ impl ConnectReport {
             source.tablets.iter().map(|tablet| check_postgres_source(source, tablet, gids.clone())),
         )
         .await;
-        if let Some(remark) = gids.warning() {
+        if let Some(warning) = gids.warning() {
             self.warnings.push(
                 "source.gid_pattern",
-                remark,
-                "name the part of the gids that their branches share",
+                warning,
+                "specify the part of the gid that a transaction's branches share",
             );
         }
         for (i, (tablet, result)) in source.tablets.iter().zip(&results).enumerate() {
-            if let (Some(log), Ok(SourceCheck { slot_active: Some(is_read), .. })) = (log, result) {
-                self.check_slot_owner(&format!("{}[{i}].slot", source.key), log, tablet, *is_read);
+            if let (Some(log), Ok(SourceCheck { slot_active: Some(is_active), .. })) = (log, result)
+            {
+                self.check_slot_owner(
+                    &format!("{}[{i}].slot", source.key),
+                    log,
+                    tablet,
+                    *is_active,
+                );
             }
         }
         let pairs = source.tablets.iter().zip(&results);
@@ -187,11 +193,8 @@ impl ConnectReport {
         tablet: &PostgresTabletConfig,
         is_active: bool,
     ) {
-        let found = format!(
-            "slot {:?}{}",
-            tablet.slot,
-            if is_active { ", which is being read now," } else { "" }
-        );
+        let found =
+            format!("slot {:?}{}", tablet.slot, if is_active { ", which is active," } else { "" });
         if let Err(Refused::ForeignSlot(foreign)) = log.check_slot_owner(&tablet.name, &found) {
             let list = if is_active { &mut self.warnings } else { &mut self.faults };
             list.push(key, foreign.to_string(), foreign.remedy());
@@ -202,13 +205,12 @@ impl ConnectReport {
     /// configuration.
     fn warn_about_removed_sources(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
         let names = config.source.names();
-        let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
         let log = log
             .filter(|_| matches!(config.replica, ReplicaConfig::Postgres(_)) && !names.is_empty());
         for (_, name) in log.iter().flat_map(|log| log.unconfigured(&names)) {
             let what = format!(
-                "source server {name} is not named any more: its rows stay at the replica only \
-                 until their table is copied again, which a migration can cause"
+                "source server {name} is no longer configured: its rows remain on the replica \
+                 only until their table is copied again, which a migration can cause"
             );
             self.warnings.push(
                 config.source.key(),
@@ -232,14 +234,14 @@ impl ConnectReport {
         for warning in status.warnings {
             self.warnings.push(
                 "source",
-                format!("the daemon at {url} says: {warning}"),
-                "look at it there",
+                format!("the daemon at {url} reports: {warning}"),
+                "see untorn status",
             );
         }
         for problem in status.problems.iter().take(PROBLEMS_PRINTED) {
             self.warnings.push(
                 "source",
-                format!("the daemon at {url} says: {}", problem.description()),
+                format!("the daemon at {url} reports: {}", problem.description()),
                 "see untorn status",
             );
         }
@@ -249,11 +251,11 @@ impl ConnectReport {
             let cause = stream
                 .cause
                 .as_ref()
-                .map_or_else(|| "it does not say why".to_owned(), |cause| cause.description());
+                .map_or_else(|| "no cause was reported".to_owned(), |cause| cause.description());
             self.warnings.push(
                 config.source.key(),
                 format!("the daemon at {url} has stopped {:?}: {cause}", stream.name),
-                "see untorn status; untorn retry tries again at once",
+                "see untorn status; untorn retry retries immediately",
             );
         }
         if matches!(config.source, SourceConfig::Cdc(_)) {
@@ -262,9 +264,9 @@ impl ConnectReport {
         }
         let rows_remain = matches!(config.replica, ReplicaConfig::Postgres(_));
         let rows = if rows_remain {
-            "stay as they are until their table is copied again"
+            "remain unchanged until their table is copied again"
         } else {
-            "are not seen from then on"
+            "become invisible"
         };
         for removed in
             status.streams.iter().filter(|stream| names.iter().all(|name| *name != stream.name))
@@ -272,14 +274,14 @@ impl ConnectReport {
             self.warnings.push(
                 config.source.key(),
                 format!(
-                    "the daemon at {url} has source tablet {:?}, which is not named here: at its \
-                     next start that leaves, its rows {rows}, and what it had prepared is \
-                     discarded; its slot stays on its server",
+                    "the daemon at {url} has source tablet {:?}, which is not in this \
+                     configuration: at the next start it is removed, its rows {rows}, and its \
+                     prepared transactions are discarded; its slot remains on its server",
                     removed.name
                 ),
                 format!(
-                    "leave the entry in, or stop the daemon and run `untorn source drop --config \
-                     FILE --server {}` before you take it out",
+                    "keep the entry, or stop the daemon and run `untorn source drop --config FILE \
+                     --server {}` before removing it",
                     removed.name
                 ),
             );
@@ -306,8 +308,8 @@ impl ConnectReport {
         let mut placed: Vec<Vec<TableSchema>> = config.servers.iter().map(|_| Vec::new()).collect();
         for table in tables.iter() {
             match placement.sharding_of(table) {
-                Ok(places) => {
-                    places.servers().iter().for_each(|server| placed[*server].push(table.clone()))
+                Ok(sharding) => {
+                    sharding.servers().iter().for_each(|server| placed[*server].push(table.clone()))
                 }
                 Err(PlacementError { key, what, remedy }) => self.faults.push(&key, what, remedy),
             }
@@ -342,7 +344,7 @@ impl ConnectReport {
         for Finding { is_error, text, sql } in findings {
             let remedy = match (sql.is_empty(), is_error) {
                 (false, _) => "run there:",
-                (true, true) => "change it at the server",
+                (true, true) => "fix it on the server",
                 (true, false) => "untorn runs anyway",
             };
             let entry = ConfigError {
@@ -405,11 +407,8 @@ impl ConnectReport {
             match (one.started_at == other.started_at, one.database == other.database) {
                 (true, true) => self.faults.push(
                     &format!("{key}.url"),
-                    format!(
-                        "this is the same database as {first:?}'s: {database:?} of cluster \
-                         {system}"
-                    ),
-                    "name another server or database, or remove the entry",
+                    format!("is the same database as {first:?}: {database:?} of cluster {system}"),
+                    "specify another server or database, or remove the entry",
                 ),
                 (true, false) if source.gid_pattern.is_none() => self.warnings.push(
                     "source.gid_pattern",
@@ -418,18 +417,18 @@ impl ConnectReport {
                          one transaction cannot prepare the same gid in both",
                         source.tablets[j].name
                     ),
-                    "name the part of the gids that their branches share",
+                    "specify the part of the gid that a transaction's branches share",
                 ),
                 (true, false) => {}
                 (false, _) => self.warnings.push(
                     &format!("{key}.url"),
                     format!(
-                        "it has the system identifier of {first:?} ({system}), as a clone or a \
-                         standby of it has: if one took the other's place behind its URL, nobody \
-                         could tell"
+                        "has the same system identifier as {first:?} ({system}), like a clone or \
+                         standby of it: if one replaced the other behind its URL, untorn could \
+                         not detect it"
                     ),
-                    "give a clone that goes its own way an identifier of its own: \
-                     pg_createsubscriber, or initdb and a restored dump",
+                    "give an independent clone its own identifier with pg_createsubscriber, or \
+                     with initdb and a restored dump",
                 ),
             }
         }
@@ -440,12 +439,12 @@ impl ConnectReport {
                 self.faults.push(
                     "source.clock_skew",
                     format!(
-                        "the clocks of {first:?} and {:?} differ by {} ms at least, and \
-                         {allowed} ms are allowed: uses of one gid may be taken for each other",
+                        "the clocks of {first:?} and {:?} differ by at least {} ms, which exceeds \
+                         the limit of {allowed} ms: transactions that reuse a gid may be confused",
                         source.tablets[j].name,
                         skew.as_millis()
                     ),
-                    "set the clocks right (NTP), or raise it above the difference",
+                    "synchronize the clocks (NTP), or raise it above the difference",
                 );
             }
         }
@@ -465,7 +464,7 @@ async fn check_tablet_server(tablet: &GrpcTabletConfig) -> Result<(), String> {
             .map_err(|error| error.to_string())
     };
     let result =
-        timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|late| Err(late.to_string()));
+        timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
     result.map(|_| ()).map_err(|error| format!("{url} does not serve tablet {name:?}: {error}"))
 }
 

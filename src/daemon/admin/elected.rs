@@ -38,7 +38,7 @@ impl ElectedDaemon {
     fn confirmed_leading(&self) -> Result<InspectedApplier, String> {
         let applier = self.leading()?;
         if !self.view.is_up_to_date() {
-            return Err("this daemon does not know whether it still leads; try again".into());
+            return Err("this daemon cannot confirm that it is still the leader; try again".into());
         }
         Ok(applier)
     }
@@ -74,9 +74,9 @@ impl Inspect for ElectedDaemon {
         }
         let roster = self.view.roster();
         match roster.own_obstacle() {
-            Some(obstacle) => Err(format!("not ready: it could not take over: {obstacle}\n")),
+            Some(obstacle) => Err(format!("not ready: unable to take over: {obstacle}\n")),
             None if roster.other_leads() => {
-                Ok(format!("ready: it stands by; {}\n", roster.who_leads()))
+                Ok(format!("ready: running as a standby; {}\n", roster.who_leads()))
             }
             None => Err(format!("not ready: {}\n", roster.who_leads())),
         }

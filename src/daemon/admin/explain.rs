@@ -69,7 +69,7 @@ impl fmt::Display for Explanation {
         let commit = if self.commit_known { "commit known" } else { "commit not known" };
         writeln!(
             f,
-            "{} ({}) is {} for {:.1} s, {commit}",
+            "{} ({}) has been {} for {:.1} s, {commit}",
             self.transaction, self.source_id, self.status, self.since_seconds
         )?;
         match &self.waits_for {
@@ -81,7 +81,7 @@ impl fmt::Display for Explanation {
             None => writeln!(f, "waits for nothing")?,
         }
         if self.behind_it > 0 {
-            writeln!(f, "{} transactions wait behind it", self.behind_it)?;
+            writeln!(f, "{} transactions are blocked by it", self.behind_it)?;
         }
         if self.involved.is_empty() {
             return Ok(());
@@ -137,7 +137,7 @@ pub(super) mod tests {
             waits_for: Some(WaitsFor {
                 cause: Cause::Applying,
                 tablet: Some("shard-b".into()),
-                text: "shard-b has not said that it carried everything.".into(),
+                text: "shard-b has not sent its Applying record.".into(),
             }),
             behind_it: 4,
         }
@@ -146,16 +146,22 @@ pub(super) mod tests {
     #[test]
     fn golden_json() {
         let expected = json!({
-            "transaction": "x12", "source_id": "order-4711", "status": "WAITING_TO_COMMIT", "since_seconds": 1.5,
-            "commit_known": true,
+            "transaction": "x12", "source_id": "order-4711", "status": "WAITING_TO_COMMIT",
+            "since_seconds": 1.5, "commit_known": true,
             "involved": [
-                { "tablet": "shard-a", "applying": true, "records": 3, "expected": 3, "position": "0/10",
-                  "lag_seconds": 0.5 },
-                { "tablet": "shard-b", "applying": false, "records": 0, "expected": null, "position": "1.2",
-                  "lag_seconds": 9.0 },
+                {
+                    "tablet": "shard-a", "applying": true, "records": 3, "expected": 3,
+                    "position": "0/10", "lag_seconds": 0.5,
+                },
+                {
+                    "tablet": "shard-b", "applying": false, "records": 0, "expected": null,
+                    "position": "1.2", "lag_seconds": 9.0,
+                },
             ],
-            "waits_for": { "cause": "applying", "tablet": "shard-b",
-                           "text": "shard-b has not said that it carried everything." },
+            "waits_for": {
+                "cause": "applying", "tablet": "shard-b",
+                "text": "shard-b has not sent its Applying record.",
+            },
             "behind_it": 4,
         });
         assert_eq!(serde_json::to_value(sample()).unwrap(), expected);
@@ -167,9 +173,9 @@ pub(super) mod tests {
     #[test]
     fn golden_text() {
         let text = "\
-x12 (order-4711) is WAITING_TO_COMMIT for 1.5 s, commit known
-waits for applying · shard-b: shard-b has not said that it carried everything.
-4 transactions wait behind it
+x12 (order-4711) has been WAITING_TO_COMMIT for 1.5 s, commit known
+waits for applying · shard-b: shard-b has not sent its Applying record.
+4 transactions are blocked by it
 
 SERVER   APPLYING  RECORDS  POSITION  LAG
 shard-a  yes       3 of 3   0/10      0.5 s
@@ -177,8 +183,8 @@ shard-b  no        0        1.2       9.0 s
 ";
         assert_eq!(sample().to_string(), text);
         let formatted = sample().format_at(1_798_011_613_400_000);
-        let head = "x12 (order-4711) is WAITING_TO_COMMIT for 1.5 s, commit known, since 2026-12-23 \
-             07:40:11 UTC\n";
+        let head = "x12 (order-4711) has been WAITING_TO_COMMIT for 1.5 s, commit known, since \
+             2026-12-23 07:40:11 UTC\n";
         assert_eq!(formatted.strip_prefix(head), text.split_once('\n').map(|(_, rest)| rest));
     }
 }

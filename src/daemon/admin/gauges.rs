@@ -76,7 +76,8 @@ pub fn set(status: &Status) {
         // the alert.
         gauge!(LEADER_KNOWN).set(one_if(roster.other_leads() || status.role == DaemonRole::Leader));
         gauge!(LEADER_SINCE).set(roster.since_micros.map_or(0.0, |micros| micros as f64 / 1e6));
-        gauge!(STANDBYS).set(roster.standbys.iter().filter(|standby| standby.obstacle.is_none()).count() as f64);
+        let eligible = roster.standbys.iter().filter(|standby| standby.obstacle.is_none());
+        gauge!(STANDBYS).set(eligible.count() as f64);
     }
 }
 

@@ -60,8 +60,8 @@ impl Health {
     /// Returns the response to the readiness probe.
     async fn readiness(&self) -> Result<String, String> {
         match self.phase() {
-            Phase::Starting => Err("not ready: it is starting\n".into()),
-            Phase::Draining => Err("not ready: it is draining\n".into()),
+            Phase::Starting => Err("not ready: starting\n".into()),
+            Phase::Draining => Err("not ready: draining\n".into()),
             Phase::Running(None) => Ok("ready\n".into()),
             Phase::Running(Some(inspect)) => inspect.readiness().await,
         }

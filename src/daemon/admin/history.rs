@@ -3,14 +3,14 @@
 
 use super::replication::LATE_SECONDS;
 use super::status::{DaemonRole, Status, StreamCondition};
-use crate::limits::{HISTORY_EVERY, HISTORY_PROBLEMS_MAX, HISTORY_SAMPLES};
+use crate::limits::{HISTORY_INTERVAL, HISTORY_PROBLEMS_MAX, HISTORY_SAMPLES};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 use std::collections::VecDeque;
 use untorn_core::record::HybridTime;
 
 /// How long samples and finished disruptions are retained.
-const RETENTION_SECONDS: u64 = HISTORY_EVERY.as_secs() * HISTORY_SAMPLES as u64;
+const RETENTION_SECONDS: u64 = HISTORY_INTERVAL.as_secs() * HISTORY_SAMPLES as u64;
 /// A disruption that recurs within this many seconds counts as the same one.
 const MERGE_WITHIN_SECONDS: u64 = 60;
 /// The maximum length of a stored cause, in characters.
@@ -45,7 +45,20 @@ struct Disruption {
     until: Option<u64>,
     /// The number of samples in which the disruption was seen.
     #[serde(skip)]
-    looks: u32,
+    sample_count: u32,
+}
+
+/// A disruption as seen in one sample.
+struct Observation {
+    stream: Option<String>,
+    state: &'static str,
+    cause: String,
+}
+
+impl Observation {
+    fn is_of(&self, disruption: &Disruption) -> bool {
+        self.stream == disruption.stream && self.state == disruption.state
+    }
 }
 
 /// The samples and disruptions of the last hour.
@@ -98,21 +111,20 @@ impl History {
         for stream in status.streams.iter().filter(|_| status.role == DaemonRole::Leader) {
             if matches!(stream.state, StreamCondition::Stopped | StreamCondition::Waiting) {
                 let cause = stream.cause.as_ref().map(|cause| cause.sentence()).unwrap_or_default();
-                current.push((Some(stream.name.clone()), stream.state.as_str(), cause));
+                let state = stream.state.as_str();
+                current.push(Observation { stream: Some(stream.name.clone()), state, cause });
             }
         }
         let late = status.safe_time.is_some() && status.safe_time_lag_seconds >= LATE_SECONDS;
         if late && current.is_empty() {
-            current.push((
-                status.held_by.clone(),
-                "late",
-                "readers were a minute behind, or more".into(),
-            ));
+            current.push(Observation {
+                stream: status.held_by.clone(),
+                state: "late",
+                cause: "readers were at least a minute behind".into(),
+            });
         }
         for disruption in self.disruptions.iter_mut().filter(|past| past.until.is_none()) {
-            if !current.iter().any(|(stream, state, _)| {
-                (stream, *state) == (&disruption.stream, disruption.state)
-            }) {
+            if !current.iter().any(|observed| observed.is_of(disruption)) {
                 disruption.until = Some(at);
             }
         }
@@ -120,18 +132,18 @@ impl History {
         self.disruptions.retain(|disruption| match disruption.until {
             Some(until) => {
                 until + RETENTION_SECONDS > at
-                    && (disruption.looks > 1 || disruption.state == "stopped")
+                    && (disruption.sample_count > 1 || disruption.state == "stopped")
             }
             None => true,
         });
-        for (stream, state, cause) in current {
+        for observed in current {
             let same = |disruption: &&mut Disruption| {
-                (&disruption.stream, disruption.state) == (&stream, state)
+                observed.is_of(disruption)
                     && disruption.until.is_none_or(|until| until + MERGE_WITHIN_SECONDS > at)
             };
             if let Some(disruption) = self.disruptions.iter_mut().rev().find(same) {
                 disruption.until = None;
-                disruption.looks += 1;
+                disruption.sample_count += 1;
                 continue;
             }
             if self.disruptions.len() == HISTORY_PROBLEMS_MAX {
@@ -142,6 +154,7 @@ impl History {
                     None => continue,
                 }
             }
+            let Observation { stream, state, cause } = observed;
             let cause = cause.chars().take(CAUSE_MAX).collect();
             self.disruptions.push(Disruption {
                 stream,
@@ -149,7 +162,7 @@ impl History {
                 cause,
                 from: at,
                 until: None,
-                looks: 1,
+                sample_count: 1,
             });
         }
     }
@@ -232,9 +245,16 @@ mod tests {
         let expected = json!({
             "at": [START, START + 5], "lag_seconds": [2.5, 2.5], "commits_per_second": [0.0, 2.0],
             "streams_waiting": [0, 0], "streams_stopped": [0, 1], "wal_retained_bytes": [9, 9],
-            "slots": [{ "stream": "a", "wal_retained_bytes": 7 }, { "stream": "b", "wal_retained_bytes": 9 }],
-            "troubles": [{ "stream": "b", "state": "stopped", "cause": "the counts do not match", "from": START + 5,
-                           "until": null }],
+            "slots": [
+                { "stream": "a", "wal_retained_bytes": 7 },
+                { "stream": "b", "wal_retained_bytes": 9 },
+            ],
+            "troubles": [
+                {
+                    "stream": "b", "state": "stopped", "cause": "the counts do not match",
+                    "from": START + 5, "until": null,
+                },
+            ],
         });
         assert_eq!(json, expected);
     }

@@ -153,8 +153,8 @@ impl InspectedApplier {
         }
         if !view.has_joined && cause.is_none() {
             cause = Some(
-                "it joins: its tables appear when all are copied and earlier prepared \
-                 transactions have ended"
+                "it is joining: its tables become visible when all are copied and earlier \
+                 prepared transactions have ended"
                     .into(),
             );
         }
@@ -162,17 +162,17 @@ impl InspectedApplier {
         if awaits_slot && cause.as_ref().is_some_and(|cause| cause.kind == Kind::Starting) {
             let problem = Problem::new(
                 Kind::Starting,
-                "its slot is being created, which waits for the transactions that are open at \
-                 its server",
+                "its slot is being created, which waits for the transactions that are open on its \
+                 server",
             );
             cause = Some(problem.with_remedy(
-                "SELECT pid, xact_start FROM pg_stat_activity WHERE backend_xid IS NOT NULL \
-                     names them",
+                "SELECT pid, xact_start FROM pg_stat_activity WHERE backend_xid IS NOT NULL lists \
+                 them",
             ));
         }
         let is_visible = |copy: &TableCopy| {
             copy.is_complete()
-                && read_position.is_some_and(|seen_at| copy.visible_at <= seen_at)
+                && read_position.is_some_and(|position| copy.visible_at <= position)
                 && self.inspector.is_visible(copy.visible_at)
         };
         let mut copied = copy_status(
@@ -185,8 +185,8 @@ impl InspectedApplier {
             view.copy_awaited.clone().map(|cause| Problem::new(Kind::CopyWaits, cause))
         });
         let checks = self.inspector.table_checks();
-        let (check, needs_no_check) =
-            (checks.streams.get(&view.name), !self.inspector.checks_tables(&view.name));
+        let check = checks.streams.get(&view.name);
+        let needs_no_check = !self.inspector.checks_tables(&view.name);
         let check_age = check.map(|check| check.as_of.seconds_behind(snapshot.now));
         let valid_for = self
             .inspector
@@ -263,9 +263,9 @@ impl InspectedApplier {
             return (StreamCondition::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
         }
         match self.inspector.apply_failures().into_iter().next() {
-            Some(hold) if state == StreamCondition::Running => (
-                if hold.stopped { StreamCondition::Stopped } else { StreamCondition::Waiting },
-                Some(hold.cause),
+            Some(failure) if state == StreamCondition::Running => (
+                if failure.stopped { StreamCondition::Stopped } else { StreamCondition::Waiting },
+                Some(failure.cause),
             ),
             _ => (state, cause),
         }
@@ -299,7 +299,7 @@ impl InspectedApplier {
     }
 
     /// Returns the status of a process that pulls for a remote leader.
-    fn follower_status(&self) -> Status {
+    fn puller_status(&self) -> Status {
         let progress: Vec<_> = self.inspector.all_progress().collect();
         let stream = |(name, progress): &(String, StreamProgress)| {
             let (state, cause) = stream_condition(progress.state.clone());
@@ -346,14 +346,14 @@ impl Inspect for InspectedApplier {
         // If another process is the leader, it serves the reads. This process is then ready as long
         // as all its streams are being pulled.
         if self.inspector.epoch().is_none() && self.is_pulling() {
-            return Ok("ready: it pulls its streams for a leader elsewhere\n".into());
+            return Ok("ready: pulling streams for a remote leader\n".into());
         }
         if status.ready { Ok(status.readiness()) } else { Err(status.readiness()) }
     }
 
     async fn status(&self) -> Status {
         let Ok(snapshot) = self.inspector.query(CoordinatorSnapshot::of).await else {
-            return self.follower_status();
+            return self.puller_status();
         };
         let safe = self.inspector.reader().and_then(|reader| reader.safe().ok());
         let read_position = safe.map(|safe| safe.position);
@@ -468,11 +468,12 @@ impl Inspect for InspectedApplier {
 
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
         let reader = self.inspector.reader();
-        let reader = reader
-            .ok_or_else(|| ScanError::NotReady("another process leads; ask that one".into()))?;
+        let reader = reader.ok_or_else(|| {
+            ScanError::NotReady("another process is the leader; connect to it instead".into())
+        })?;
         if let Ok(tables) = self.inspector.local_tables()
             && let Some(local) =
-                tables.all_local().into_iter().find(|own| matches_table(table, &own.table.name))
+                tables.all_local().into_iter().find(|local| matches_table(table, &local.table.name))
         {
             return local_rows(&tables, AnyTable::Local(local), at);
         }
@@ -502,7 +503,7 @@ fn scan_error(error: NotReady) -> ScanError {
             let [asked, safe] =
                 [asked, safe].map(|time| format!("{} ({time})", timestamp::utc(time.micros())));
             ScanError::NotServed(format!(
-                "{asked} lies above safe time, which is {safe}; --at safe reads the newest state"
+                "{asked} is after safe time, which is {safe}; --at safe reads the newest state"
             ))
         }
         error if error.is_transient() => ScanError::NotReady(error.to_string()),
@@ -513,32 +514,32 @@ fn scan_error(error: NotReady) -> ScanError {
 /// Builds the error for an unknown table, and suggests a similar name: omitting the schema is the
 /// likeliest mistake.
 fn unknown_table(inspector: &Inspector, reader: &Reader, table: &str) -> ScanError {
-    let (schemas, local_tables) = (
-        reader.schemas(),
-        inspector.local_tables().map(|tables| tables.all_local()).unwrap_or_default(),
-    );
+    let schemas = reader.schemas();
+    let local_tables =
+        inspector.local_tables().map(|tables| tables.all_local()).unwrap_or_default();
     let mut names = schemas
         .iter()
         .map(|schema| &schema.name)
-        .chain(local_tables.iter().map(|own| &own.table.name));
+        .chain(local_tables.iter().map(|local| &local.table.name));
     let suggestion = names.find(|name| name.rsplit('.').next() == table.rsplit('.').next());
     ScanError::UnknownTable(match suggestion {
-        Some(name) => format!("{table}; there is {name}"),
+        Some(name) => format!("{table}; did you mean {name}?"),
         None => table.to_owned(),
     })
 }
 
 fn stream_condition(state: StreamState) -> (StreamCondition, Option<Problem>) {
     match state {
-        StreamState::NotPolled => {
-            (StreamCondition::Waiting, Some(Problem::new(Kind::Starting, "nobody pulls it yet")))
-        }
+        StreamState::NotPolled => (
+            StreamCondition::Waiting,
+            Some(Problem::new(Kind::Starting, "no process is pulling it yet")),
+        ),
         StreamState::Copying { .. } => (StreamCondition::Copying, None),
         StreamState::Running => (StreamCondition::Running, None),
         StreamState::Waiting { cause } => (StreamCondition::Waiting, Some(cause)),
         StreamState::BackPressure { tablet } => (
             StreamCondition::Waiting,
-            Some(Problem::new(Kind::BackPressure, format!("its writes wait for {tablet}"))),
+            Some(Problem::new(Kind::BackPressure, format!("its writes are waiting for {tablet}"))),
         ),
         StreamState::Stopped { cause } => (StreamCondition::Stopped, Some(cause)),
     }

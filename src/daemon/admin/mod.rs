@@ -109,7 +109,7 @@ pub trait Inspect: Send + Sync + 'static {
     /// # Errors
     /// Explains why this process has no applier.
     fn applier(&self) -> Result<Inspector, String> {
-        Err("nothing is replicated here".into())
+        Err("this process does not replicate".into())
     }
 
     /// Returns the handle for transactions over replicated and local tables.
@@ -130,7 +130,7 @@ pub trait Inspect: Send + Sync + 'static {
     /// # Errors
     /// The replica is not rejecting that transaction.
     async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
-        Err(format!("{transaction} is not refused: nothing is replicated here"))
+        Err(format!("{transaction} was not rejected: this process does not replicate"))
     }
 
     /// Immediately retries everything that is waiting or stopped, and returns the names.
@@ -146,7 +146,7 @@ pub trait Inspect: Send + Sync + 'static {
         _tablet: Option<&str>,
         _table: Option<&str>,
     ) -> Result<Vec<(String, String)>, RecopyError> {
-        Err(RecopyError::Refused("nothing is replicated here".into()))
+        Err(RecopyError::Refused("this process does not replicate".into()))
     }
 
     /// Returns the names of the tables that can be compared with their sources.

@@ -4,7 +4,7 @@
 use super::status::{DaemonRole, Status, StreamCondition, StreamStatus, TableState};
 use crate::standby::Roster;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::HybridTime;
@@ -120,17 +120,16 @@ impl Replication {
 fn headline(status: &Status) -> (ReplicationState, String) {
     let streams = &status.streams;
     let count = |state| streams.iter().filter(|stream| stream.state == state).count();
-    let (stopped, waiting, of) =
-        (count(StreamCondition::Stopped), count(StreamCondition::Waiting), streams.len());
-    let of_total = format!("of {of} {}", if of == 1 { "stream" } else { "streams" });
+    let (stopped, waiting) = (count(StreamCondition::Stopped), count(StreamCondition::Waiting));
+    let total = streams.len();
+    let of_total = format!("of {total} {}", if total == 1 { "stream" } else { "streams" });
     let failing = streams
         .iter()
         .filter(|stream| stream.state == StreamCondition::Copying && stream.copy.is_interrupted())
         .count();
     let waits = match waiting {
         0 => format!("{failing} {of_total} cannot copy a table"),
-        1 => format!("1 {of_total} waits"),
-        _ => format!("{waiting} {of_total} wait"),
+        _ => format!("{waiting} {of_total} waiting"),
     };
     if stopped > 0 {
         return (
@@ -139,7 +138,8 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         );
     }
     if status.role == DaemonRole::Standby {
-        let unnamed = || "another process leads, and knows the state of replication".into();
+        let unnamed =
+            || "another process is the leader and reports the state of replication".into();
         let leader = status.leadership.as_ref().map_or_else(unnamed, Roster::who_leads);
         return (ReplicationState::Standby, format!("standby: {leader}"));
     }
@@ -188,7 +188,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
     }
     if status.safe_time == Some(HybridTime::MAX) {
         return match status.warnings.is_empty() {
-            true => (ReplicationState::Running, "no source: readers see the latest".into()),
+            true => (ReplicationState::Running, "no source: readers see the latest data".into()),
             false => (
                 ReplicationState::Degraded,
                 "no source, and some rows cannot be read or written".into(),
@@ -199,7 +199,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
     if backlog_mib > 0 {
         return (
             ReplicationState::Degraded,
-            format!("replication catches up: {backlog_mib} MiB of WAL to read"),
+            format!("replication is catching up: {backlog_mib} MiB of WAL to read"),
         );
     }
     let lag = status.safe_time_lag_seconds;
@@ -213,7 +213,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         status.held_by.as_ref().map(|name| format!(", held by {name}")).unwrap_or_default();
     (
         ReplicationState::Degraded,
-        format!("replication is late: {} behind{held_by}", format_age(lag)),
+        format!("replication is lagging: {} behind{held_by}", format_age(lag)),
     )
 }
 
@@ -244,27 +244,26 @@ fn summarize_problems(status: &Status) -> Vec<ProblemSummary> {
     groups.sort_by_key(|(_, affected)| {
         !affected.iter().any(|stream| stream.state == StreamCondition::Stopped)
     });
-    let names =
-        |affected: &[&StreamStatus]| affected.iter().map(|stream| stream.name.clone()).collect();
-    let of_streams = groups.iter().map(|(problem, affected)| {
-        (format!("{}: ", describe_streams(affected)), *problem, names(affected))
-    });
-    let of_copies = status.streams.iter().filter_map(|stream| {
-        Some((
-            format!("copies from {}: ", stream.name),
-            stream.copy.cause.as_ref()?,
-            names(&[stream]),
-        ))
-    });
-    let of_tables = status.problems.iter().map(|problem| (String::new(), problem, Vec::new()));
-    let mut seen = std::collections::HashSet::new();
-    let distinct = of_streams
-        .chain(of_copies)
-        .chain(of_tables)
-        .filter(|(_, problem, _)| seen.insert(*problem));
-    distinct
-        .map(|(prefix, problem, streams)| ProblemSummary::new(&prefix, problem, streams))
-        .collect()
+    let mut seen = HashSet::new();
+    let mut summaries = Vec::new();
+    let mut add = |prefix: &str, problem, affected: &[&StreamStatus]| {
+        if seen.insert(problem) {
+            let names = affected.iter().map(|stream| stream.name.clone()).collect();
+            summaries.push(ProblemSummary::new(prefix, problem, names));
+        }
+    };
+    for (problem, affected) in groups {
+        add(&format!("{}: ", describe_streams(&affected)), problem, &affected);
+    }
+    for stream in &status.streams {
+        if let Some(problem) = &stream.copy.cause {
+            add(&format!("copies from {}: ", stream.name), problem, &[stream]);
+        }
+    }
+    for problem in &status.problems {
+        add("", problem, &[]);
+    }
+    summaries
 }
 
 /// Describes the states of streams, as in `a is stopped, b and c are waiting`.
@@ -331,7 +330,7 @@ mod tests {
         let mut behind = status_with(&[S::Running, S::Running]);
         behind.streams[1].backlog_bytes = Some(3 << 20);
         let cases = [
-            (behind, Degraded, "replication catches up: 3 MiB of WAL to read"),
+            (behind, Degraded, "replication is catching up: 3 MiB of WAL to read"),
             (status_with(&[S::Running, S::Running]), Running, "replication runs, 2.5 s behind"),
             (
                 status_with(&[S::Running, S::Stopped]),
@@ -346,10 +345,10 @@ mod tests {
             (
                 status_with(&[S::Waiting, S::Running]),
                 Degraded,
-                "replication degraded: 1 of 2 streams waits",
+                "replication degraded: 1 of 2 streams waiting",
             ),
-            (late, Degraded, "replication is late: 12 min behind, held by shard-b"),
-            (starting(&[S::Waiting, S::Waiting]), Starting, "starting: 2 of 2 streams wait"),
+            (late, Degraded, "replication is lagging: 12 min behind, held by shard-b"),
+            (starting(&[S::Waiting, S::Waiting]), Starting, "starting: 2 of 2 streams waiting"),
             (
                 starting(&[S::Running]),
                 Starting,
@@ -357,11 +356,11 @@ mod tests {
             ),
             (starting(&[S::Copying, S::Running]), Copying, "copying: 2 of 4 tables"),
             (status_with(&[S::Copying]), Copying, "copying: 1 of 2 tables"),
-            (no_source, Running, "no source: readers see the latest"),
+            (no_source, Running, "no source: readers see the latest data"),
             (
                 Status { role: DaemonRole::Standby, ..starting(&[S::Waiting]) },
                 Standby,
-                "standby: another process leads, and knows the state of replication",
+                "standby: another process is the leader and reports the state of replication",
             ),
         ];
         for (status, state, headline) in cases {

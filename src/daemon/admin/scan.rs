@@ -15,13 +15,13 @@ pub enum ScanError {
     #[error("not ready: {0}")]
     NotReady(String),
     /// The replica has no such table.
-    #[error("no table {0}")]
+    #[error("the replica has no table {0}")]
     UnknownTable(String),
     /// The read point is after safe time, or older than the retained versions.
     #[error("{0}")]
     NotServed(String),
     /// The maximum number of concurrent scans is running.
-    #[error("{0} scans are running; try again when one is done")]
+    #[error("{0} scans are running; try again when one has finished")]
     Busy(usize),
     /// A tablet failed or did not respond.
     #[error("{0}")]
@@ -46,7 +46,7 @@ pub struct Scan {
 
 /// A cell that cannot be printed faithfully.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("column {column}: the value is not UTF-8")]
+#[error("column {column}: the value is not valid UTF-8")]
 pub struct BadCell {
     column: String,
 }

@@ -35,7 +35,7 @@ impl RateHistory {
         let data: Vec<u64> =
             self.0.iter().copied().skip(self.0.len().saturating_sub(width)).collect();
         let peak = data.iter().max().copied().unwrap_or(0);
-        let peak_title = Line::from(format!(" most {} ", grouped(peak))).right_aligned().dim();
+        let peak_title = Line::from(format!(" peak {} ", grouped(peak))).right_aligned().dim();
         // The two titles would overlap if they did not both fit.
         let fits = title.chars().count() + 2 + peak_title.width() <= width;
         let block = if fits { block.title_top(peak_title) } else { block };

@@ -9,7 +9,7 @@ use super::page;
 use super::scan::{ScanAt, ScanError};
 use super::verify::VerifyError;
 use super::{Inspect, RecopyError};
-use crate::limits::{HISTORY_EVERY, SCANS_MAX};
+use crate::limits::{HISTORY_INTERVAL, SCANS_MAX};
 use crate::telemetry;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
@@ -64,7 +64,7 @@ pub async fn admin(
 
 /// Takes a sample every few seconds.
 async fn record_history(history: &Mutex<History>, inspect: &dyn Inspect) {
-    let mut ticks = interval(HISTORY_EVERY);
+    let mut ticks = interval(HISTORY_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -181,7 +181,7 @@ impl Service {
     fn reject_on_standby(&self) -> Result<(), Status> {
         self.inspect
             .redirect()
-            .map_or(Ok(()), |elsewhere| Err(Status::failed_precondition(elsewhere)))
+            .map_or(Ok(()), |redirect| Err(Status::failed_precondition(redirect)))
     }
 }
 
@@ -202,7 +202,7 @@ impl AdminService for Service {
         let transaction = request.into_inner().transaction;
         let explanations = self.inspect.explain(&transaction).await;
         if explanations.is_empty() {
-            return Err(Status::not_found(format!("no transaction {transaction}")));
+            return Err(Status::not_found(format!("transaction {transaction} not found")));
         }
         Ok(Response::new(proto::ExplainResponse {
             explanations: explanations.into_iter().map(Into::into).collect(),
@@ -224,7 +224,7 @@ impl AdminService for Service {
         let skipped = self.inspect.skip(&transaction).await;
         let left_out = skipped.iter().flat_map(|skipped| &skipped.left_out);
         let subject = left_out
-            .fold(transaction.clone(), |subject, part| format!("{subject}; left out at {part}"));
+            .fold(transaction.clone(), |subject, part| format!("{subject}; omitted on {part}"));
         audit(peer.as_ref(), "skip", &subject, &skipped);
         let skipped = skipped.map_err(Status::failed_precondition)?;
         let to_proto = |name: TransactionName| proto::SkippedTransaction {
@@ -286,7 +286,7 @@ impl AdminService for Service {
         let peer = request.extensions().get::<Peer>().cloned();
         let proto::RecopyRequest { tablet, table } = request.into_inner();
         if tablet.is_none() && table.is_none() {
-            return Err(Status::invalid_argument("name a source tablet, a table, or both"));
+            return Err(Status::invalid_argument("specify a source tablet, a table, or both"));
         }
         let result = self.inspect.recopy(tablet.as_deref(), table.as_deref()).await;
         let subject: Vec<String> = tablet.into_iter().chain(table).collect();
@@ -333,7 +333,7 @@ impl AdminService for Service {
         };
         let permit = Arc::clone(&self.scans).try_acquire_owned().map_err(|error| match error {
             TryAcquireError::NoPermits => scan_error_status(ScanError::Busy(SCANS_MAX)),
-            TryAcquireError::Closed => Status::unavailable("the process is stopping"),
+            TryAcquireError::Closed => Status::unavailable("the process is shutting down"),
         })?;
         let scan = self.inspect.scan(&request.table, at).await.map_err(scan_error_status)?;
         let header =
@@ -384,7 +384,7 @@ impl AdminService for Service {
         // Only one verification runs at a time, because each holds checksums of a complete table in
         // memory.
         let permit = Arc::clone(&self.verifications).try_acquire_owned();
-        let permit = permit.map_err(|_| "a verification is already running; wait for it");
+        let permit = permit.map_err(|_| "a verification is already running; wait for it to finish");
         // Verification changes nothing, but it reads every row of servers that others depend on, so
         // its start is audited.
         audit(peer.as_ref(), "verify", &table, &permit);

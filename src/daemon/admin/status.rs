@@ -349,7 +349,7 @@ impl fmt::Display for CopyStatus {
             (CopyPhase::Done, _) => write!(f, "done, {} rows", self.rows),
         }?;
         if self.rows_per_second > 0 {
-            write!(f, ", {} a second", self.rows_per_second)?;
+            write!(f, ", {} rows/s", self.rows_per_second)?;
         }
         self.eta_seconds
             .map_or(Ok(()), |seconds| write!(f, ", {} min {} s left", seconds / 60, seconds % 60))
@@ -393,27 +393,47 @@ mod tests {
             "ready": false, "role": "leader", "epoch": "3", "safe_time": "18446744073709551614",
             "safe_time_lag_seconds": 2.5, "held_by": "shard-b",
             "streams": [
-                { "name": "shard-a", "state": "running", "cause": null, "received": "1/6B374D28",
-                  "durable": "1/6B374D00", "checkpointed": "0/0", "lag_seconds": 0.25, "records_total": 41, "tables": [],
-                  "copy": { "state": "running", "rows": 10, "total": 70, "tables_done": 1, "tables": 2,
-                            "rows_per_second": 1, "eta_seconds": 60, "cause": "the server went away" } },
-                { "name": "b", "state": "stopped", "cause": "the counts do not match", "received": "2.7",
-                  "durable": "2.7", "checkpointed": "1.9", "lag_seconds": 60.0, "records_total": 0, "tables": [],
-                  "copy": { "state": "pending", "rows": 0, "total": null, "tables_done": 0, "tables": 0,
-                            "rows_per_second": 0, "eta_seconds": null, "cause": null } },
+                {
+                    "name": "shard-a", "state": "running", "cause": null, "received": "1/6B374D28",
+                    "durable": "1/6B374D00", "checkpointed": "0/0", "lag_seconds": 0.25,
+                    "records_total": 41, "tables": [],
+                    "copy": {
+                        "state": "running", "rows": 10, "total": 70, "tables_done": 1, "tables": 2,
+                        "rows_per_second": 1, "eta_seconds": 60, "cause": "the server went away",
+                    },
+                },
+                {
+                    "name": "b", "state": "stopped", "cause": "the counts do not match",
+                    "received": "2.7", "durable": "2.7", "checkpointed": "1.9", "lag_seconds": 60.0,
+                    "records_total": 0, "tables": [],
+                    "copy": {
+                        "state": "pending", "rows": 0, "total": null, "tables_done": 0, "tables": 0,
+                        "rows_per_second": 0, "eta_seconds": null, "cause": null,
+                    },
+                },
             ],
-            "transactions": { "pending": 1, "waiting_to_commit": 2, "committed_not_applied": 3,
-                              "oldest_waiting_seconds": 4.5, "committed_total": 5, "aborted_total": 6 },
+            "transactions": {
+                "pending": 1, "waiting_to_commit": 2, "committed_not_applied": 3,
+                "oldest_waiting_seconds": 4.5, "committed_total": 5, "aborted_total": 6,
+            },
             "warnings": ["two gids are alike"],
-            "replication": { "state": "stopped", "headline": "replication stopped: 1 of 2 streams stopped",
-                             "troubles": [{ "streams": ["b"], "text": "b is stopped: the counts do not match",
-                                             "sql": null, "kind": "other", "server": "b", "table": null,
-                                             "message": "the counts do not match", "remedy": null, "sql_server": null,
-                                             "commands": [], "offline": false },
-                                           { "streams": ["shard-a"], "text": "copies from shard-a: the server went away",
-                                             "sql": null, "kind": "other", "server": "shard-a", "table": null,
-                                             "message": "the server went away", "remedy": null, "sql_server": null,
-                                             "commands": [], "offline": false }] },
+            "replication": {
+                "state": "stopped", "headline": "replication stopped: 1 of 2 streams stopped",
+                "troubles": [
+                    {
+                        "streams": ["b"], "text": "b is stopped: the counts do not match",
+                        "sql": null, "kind": "other", "server": "b", "table": null,
+                        "message": "the counts do not match", "remedy": null, "sql_server": null,
+                        "commands": [], "offline": false,
+                    },
+                    {
+                        "streams": ["shard-a"], "text": "copies from shard-a: the server went away",
+                        "sql": null, "kind": "other", "server": "shard-a", "table": null,
+                        "message": "the server went away", "remedy": null, "sql_server": null,
+                        "commands": [], "offline": false,
+                    },
+                ],
+            },
         });
         assert_eq!(serde_json::to_value(&status).unwrap(), expected);
         assert_eq!(serde_json::from_value::<Status>(expected).unwrap(), status);
@@ -430,12 +450,12 @@ replication stopped: 1 of 2 streams stopped
 not ready · leader, epoch 3 · 2.5 s behind, held by shard-b · safe time 2112-09-17 23:53:47.370495 UTC (18446744073709551614)
 
 STREAM   STATE    RECEIVED    DURABLE     CHECKPOINTED  LAG     COPY
-shard-a  running  1/6B374D28  1/6B374D00  0/0           0.2 s   [=.........] 10 of about 70 rows, 1 a second, 1 min 0 s left
+shard-a  running  1/6B374D28  1/6B374D00  0/0           0.2 s   [=.........] 10 of about 70 rows, 1 rows/s, 1 min 0 s left
 b        stopped  2.7         2.7         1.9           60.0 s  pending
 
 transactions: 1 pending, 2 waiting to commit (oldest 4.5 s), 3 committed and not applied
 
-look at this: two gids are alike
+warning: two gids are alike
 
 b is stopped: the counts do not match
 
@@ -447,7 +467,7 @@ copies from shard-a: the server went away
     }
 
     #[test]
-    fn a_replica_without_a_source_has_no_safe_time_to_show() {
+    fn a_replica_without_a_source_reports_no_safe_time() {
         let status = Status {
             safe_time: Some(HybridTime::MAX),
             held_by: None,
@@ -456,7 +476,7 @@ copies from shard-a: the server went away
         };
         assert_eq!(
             status.readiness().lines().next().unwrap(),
-            "not ready · leader, epoch 3 · no source: a safe read shows the latest"
+            "not ready · leader, epoch 3 · no source: safe reads return the latest data"
         );
     }
 

@@ -59,10 +59,10 @@ impl Status {
         }
         let Replication { state, headline, troubles } = Replication::of(self);
         if state == ReplicationState::Running {
-            return Some("the last commits are on their way".into());
+            return Some("the latest commits are not visible yet".into());
         }
         let details: String =
-            troubles.iter().take(PROBLEMS_PRINTED).map(|trouble| format!("\n{trouble}")).collect();
+            troubles.iter().take(PROBLEMS_PRINTED).map(|problem| format!("\n{problem}")).collect();
         Some(headline + &details)
     }
 
@@ -79,7 +79,7 @@ impl Status {
         });
         let held_by = held_by.unwrap_or_default();
         let read = match self.safe_time {
-            Some(HybridTime::MAX) => "no source: a safe read shows the latest".to_owned(),
+            Some(HybridTime::MAX) => "no source: safe reads return the latest data".to_owned(),
             // The lag comes first because it is what users look for. The time itself is for
             // `scan --at`.
             Some(time) => {
@@ -163,16 +163,16 @@ impl fmt::Display for Status {
             counts.committed_not_applied
         )?;
         for warning in &self.warnings {
-            writeln!(f, "\nlook at this: {warning}")?;
+            writeln!(f, "\nwarning: {warning}")?;
         }
         // Problems come last, so that any SQL to run is next to the prompt.
         if troubles.len() > PROBLEMS_PRINTED {
             writeln!(
                 f,
-                "\nthe first {PROBLEMS_PRINTED} of {} problems; --format json has all",
+                "\nthe first {PROBLEMS_PRINTED} of {} problems; --format json lists all of them",
                 troubles.len()
             )?;
         }
-        troubles.iter().take(PROBLEMS_PRINTED).try_for_each(|trouble| writeln!(f, "\n{trouble}"))
+        troubles.iter().take(PROBLEMS_PRINTED).try_for_each(|problem| writeln!(f, "\n{problem}"))
     }
 }

@@ -93,16 +93,16 @@ async fn run_screen(
     let mut last_poll: Option<Instant> = None;
     loop {
         ticks.tick().await;
-        if last_poll.is_none_or(|looked| looked.elapsed() >= POLL_INTERVAL) {
+        if last_poll.is_none_or(|polled_at| polled_at.elapsed() >= POLL_INTERVAL) {
             let elapsed_seconds = last_poll
                 .replace(Instant::now())
-                .map_or(0.0, |looked| looked.elapsed().as_secs_f64());
+                .map_or(0.0, |polled_at| polled_at.elapsed().as_secs_f64());
             let request =
                 async { Ok::<_, ClientError>((client.status().await?, client.waiting().await?)) };
             match timeout(RESPONSE_TIMEOUT, request).await {
                 Ok(Ok((status, waiting))) => view.update(status, waiting, elapsed_seconds),
                 Ok(Err(error)) => view.poll_error = Some(error.to_string()),
-                Err(_) => view.poll_error = Some("it does not answer".into()),
+                Err(_) => view.poll_error = Some("timed out".into()),
             }
         }
         if quits_pressed()? > 0 {
@@ -170,7 +170,7 @@ impl View {
             Layout::horizontal([Constraint::Length(40), Constraint::Min(20)]).areas(top);
         self.draw_title(frame, title, status);
         draw_summary(frame, left, status, self.commit_rate);
-        self.history.draw(frame, right, "commits a second");
+        self.history.draw(frame, right, "commits per second");
         let capacity = usize::from(streams.height.saturating_sub(2));
         if lines.len() > capacity {
             lines.truncate(capacity.saturating_sub(1));
@@ -178,7 +178,7 @@ impl View {
         }
         let running =
             status.streams.iter().filter(|stream| stream.state == StreamCondition::Running).count();
-        let title_of_streams = format!("{running} of {} streams run", status.streams.len());
+        let title_of_streams = format!("{running} of {} streams running", status.streams.len());
         frame.render_widget(Paragraph::new(lines).block(block(&title_of_streams)), streams);
         self.draw_waiting(frame, waits, status);
         self.draw_footer(frame, footer, status);
@@ -213,7 +213,7 @@ impl View {
                 line.push(missing.join(", ").yellow());
             }
             if waiting.behind_it > 0 {
-                line.push(format!(" · {} behind it", grouped(waiting.behind_it)).dim());
+                line.push(format!(" · {} blocked by it", grouped(waiting.behind_it)).dim());
             }
             lines.push(Line::from(line));
             if let Some(waits) = &waiting.waits_for {
@@ -228,15 +228,17 @@ impl View {
                 // The list is fetched after the count, so transactions that waited only briefly are
                 // already decided.
                 _ if counts.waiting_to_commit > 0 => Line::from(
-                    format!(" the oldest for {}", seconds(counts.oldest_waiting_seconds)).dim(),
+                    format!(" the oldest has waited {}", seconds(counts.oldest_waiting_seconds))
+                        .dim(),
                 ),
-                ReplicationState::Running => Line::from(" nothing waits".dim()),
+                ReplicationState::Running => Line::from(" nothing is waiting".dim()),
                 _ => Line::from(
-                    " no transaction, but replication does not run well: see above".yellow(),
+                    " no transaction is waiting, but replication is not healthy: see above"
+                        .yellow(),
                 ),
             });
         }
-        let title = format!("{} wait to commit", grouped(status.transactions.waiting_to_commit));
+        let title = format!("{} waiting to commit", grouped(status.transactions.waiting_to_commit));
         frame.render_widget(
             Paragraph::new(lines).wrap(Wrap { trim: false }).block(block(&title)),
             area,
@@ -248,7 +250,7 @@ impl View {
         let process = format!(" · {ready} · {}, epoch {}", status.role.as_str(), status.epoch.0);
         let mut keys = vec![" q".bold(), " quits".dim(), process.dim()];
         if let Some(error) = &self.poll_error {
-            keys.push(format!(" · no answer: {error}").red());
+            keys.push(format!(" · no response: {error}").red());
         }
         frame.render_widget(Line::from(keys), area);
     }
@@ -303,7 +305,7 @@ fn draw_summary(frame: &mut Frame<'_>, area: Rect, status: &Status, commit_rate:
                 .alignment(Alignment::Left),
             None => Line::default(),
         },
-        count(commit_rate, " committed a second"),
+        count(commit_rate, " commits per second"),
         count(counts.pending, " open"),
         count(counts.committed_not_applied, " being applied"),
     ];
@@ -360,7 +362,7 @@ fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> 
         lines.push(Line::from(line));
         // A problem that affects several streams is displayed once, under the first.
         for problem in
-            problems.iter().filter(|trouble| trouble.streams.first() == Some(&stream.name))
+            problems.iter().filter(|problem| problem.streams.first() == Some(&stream.name))
         {
             let parts = [&problem.text]
                 .into_iter()
@@ -397,7 +399,7 @@ mod tests {
         second.streams[0].records_total += 8_400;
         view.update(first, Vec::new(), 0.0);
         view.update(second, vec![explain::tests::sample()], 2.0);
-        view.poll_error = Some("it does not answer".into());
+        view.poll_error = Some("timed out".into());
         let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
         let text = terminal.backend().to_string();
@@ -406,18 +408,18 @@ mod tests {
             "http://127.0.0.1:7100",
             "2500 ms behind the source",
             "held by shard-b",
-            "1,500 committed a second",
-            "most 1,500",
-            "1 of 2 streams run",
+            "1,500 commits per second",
+            "peak 1,500",
+            "1 of 2 streams running",
             "shard-a running ",
             "4,200 rec/s  at 1/6B374D00",
             "stopped ██████████    60 s",
             "copy pending",
             "the counts do not match",
-            "2 wait to commit",
-            "order-4711 for 1500 ms · missing shard-b · 4 behind it",
-            "shard-b has not said that it carried everything.",
-            "q quits · not ready · leader, epoch 3 · no answer: it does not answer",
+            "2 waiting to commit",
+            "order-4711 for 1500 ms · missing shard-b · 4 blocked by it",
+            "shard-b has not sent its Applying record.",
+            "q quits · not ready · leader, epoch 3 · no response: timed out",
         ];
         for part in expected {
             assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
@@ -425,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn titles_do_not_run_into_each_other() {
+    fn titles_do_not_overlap() {
         let mut view = View::default();
         view.update(sample_status::sample(), Vec::new(), 0.0);
         let drawn = |width| {
@@ -433,15 +435,16 @@ mod tests {
             terminal.draw(|frame| view.draw(frame)).unwrap();
             terminal.backend().to_string()
         };
-        assert!(drawn(90).contains(" commits a second ─") && drawn(90).contains("─ most 0 "));
+        assert!(drawn(90).contains(" commits per second ─") && drawn(90).contains("─ peak 0 "));
         assert!(
-            drawn(62).contains(" commits a second ─") && !drawn(62).contains("most"),
+            drawn(64).contains(" commits per second ─") && !drawn(64).contains("peak"),
             "{}",
-            drawn(62)
+            drawn(64)
         );
         // Two transactions are waiting, but the list of them is empty.
         assert!(
-            drawn(90).contains("the oldest for 4500 ms") && !drawn(90).contains("nothing waits")
+            drawn(90).contains("the oldest has waited 4500 ms")
+                && !drawn(90).contains("nothing is waiting")
         );
     }
 
@@ -478,7 +481,8 @@ mod tests {
         let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
         let text = terminal.backend().to_string();
-        for part in ["63 of 64 streams run", "shard-63 stopped", "shard-40 running", "and more"] {
+        for part in ["63 of 64 streams running", "shard-63 stopped", "shard-40 running", "and more"]
+        {
             assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
         }
     }

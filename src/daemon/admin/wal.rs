@@ -20,7 +20,7 @@ pub(super) async fn cut(
     // must not pile up in that case.
     let cut = timeout_at(deadline + CONNECT_TIMEOUT, cut).await;
     let cut = cut.unwrap_or_else(|_| {
-        Err("the leader or a source server did not answer in time; see untorn status".into())
+        Err("the leader or a source server did not respond in time; see untorn status".into())
     });
     let cut = cut.map_err(Status::failed_precondition)?;
     let servers = cut.servers.into_iter().map(|ServerCut { name, cut, beyond }| proto::ServerCut {

@@ -24,7 +24,9 @@ pub enum BadMessage {
 }
 
 admin_enum_conversions!(DaemonRole, Role, "role": Leader, Standby);
-admin_enum_conversions!(StreamCondition, StreamState, "stream state": Copying, Running, Stopped, Waiting);
+admin_enum_conversions!(
+    StreamCondition, StreamState, "stream state": Copying, Running, Stopped, Waiting
+);
 admin_enum_conversions!(CopyPhase, CopyState, "copy state": Pending, Running, Done);
 
 impl From<Status> for proto::StatusResponse {

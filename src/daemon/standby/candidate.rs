@@ -6,7 +6,7 @@ use super::heartbeat::Profile;
 use super::mismatch::Mismatch;
 use super::roster::Roster;
 use super::rounds;
-use crate::limits::{FOLLOW_EVERY, TAKEOVER_TABLET_TIMEOUT};
+use crate::limits::{FOLLOW_INTERVAL, TAKEOVER_TABLET_TIMEOUT};
 use ::metrics::counter;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
@@ -87,7 +87,7 @@ pub struct Candidate {
     known_leader: Option<String>,
     /// Closed after the last round.
     rounds: oneshot::Receiver<()>,
-    #[expect(dead_code, reason = "held, so that dropping the candidate ends it")]
+    #[expect(dead_code, reason = "dropping the candidate aborts these tasks")]
     source_checks: JoinSet<()>,
 }
 
@@ -157,7 +157,7 @@ impl Candidate {
                 Err(StartError::NotYet(cause)) => {
                     self.set_error(Some(cause));
                     // Wait long enough for the other daemons to see the error and take over first.
-                    sleep(FOLLOW_EVERY).await;
+                    sleep(FOLLOW_INTERVAL).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -184,12 +184,15 @@ impl Candidate {
         election.send_modify(|election| {
             election.handle_claimed(after, Host::default().clock.now().micros())
         });
+        let term_end = until(&election, |election| election.term_end().map(str::to_owned));
         let result = tokio::select! {
             biased;
-            why = until(&election, |election| election.term_end().map(str::to_owned)) => Ok(why),
+            why = term_end => Ok(why),
             result = Box::pin(self.lead(after)) => match result {
                 Ok(fenced @ ExitReason::Fenced(_)) => Ok(fenced.to_string()),
-                Err(StartError::Recovery(RecoveryError::Log(late @ LogError::Fenced { .. }))) => Ok(late.to_string()),
+                Err(StartError::Recovery(RecoveryError::Log(fenced @ LogError::Fenced { .. }))) => {
+                    Ok(fenced.to_string())
+                }
                 other => Err(other),
             },
         };
@@ -199,9 +202,9 @@ impl Candidate {
         election.send_modify(Election::handle_resigned);
         match result {
             Ok(why) if has_led => {
-                warn!(why, "this daemon leads no more: it gives its slots back, and stands by")
+                warn!(why, "this daemon leads no more: it releases its slots and becomes a standby")
             }
-            Ok(why) => info!(why, "this daemon does not take over"),
+            Ok(why) => info!(why, "this daemon did not take over"),
             // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as
             // misconfigured.
             Err(other) if self.known_leader.is_none() => return other.map(Some),
@@ -214,7 +217,7 @@ impl Candidate {
     async fn stand_by(&mut self) -> Result<Option<Epoch>, StartError> {
         let elected = |election: &Election| election.is_elected().then(|| election.epoch());
         loop {
-            self.note_leader()?;
+            self.log_leader_change()?;
             let (is_elected, has_error) = {
                 let election = self.election.borrow();
                 (election.is_elected(), election.heartbeat().fault.is_some())
@@ -225,7 +228,7 @@ impl Candidate {
             if is_elected && let Some(after) = elected(&self.election.borrow()) {
                 return Ok(after);
             }
-            timeout(FOLLOW_EVERY, until(&self.election, elected)).await.ok();
+            timeout(FOLLOW_INTERVAL, until(&self.election, elected)).await.ok();
         }
     }
 
@@ -241,9 +244,10 @@ impl Candidate {
             let unreachable = follower.compare(tablets, TAKEOVER_TABLET_TIMEOUT).await?;
             unreachable.map_or(Ok(()), |cause| Err(StartError::NotYet(cause)))
         };
+        let round_error = until(election, |election| election.round_error().map(str::to_owned));
         tokio::select! {
             biased;
-            cause = until(election, |election| election.round_error().map(str::to_owned)) => return Err(StartError::Heartbeat(cause)),
+            cause = round_error => return Err(StartError::Heartbeat(cause)),
             read = read => read?,
         }
         check_map(follower, tablets)?;
@@ -259,10 +263,10 @@ impl Candidate {
             .replayed
             .as_ref()
             .filter(|_| self.known_leader.is_some() && !names.is_empty());
-        match replayed.and_then(|fold| fold.coordinator.unconfigured(&names).pop()) {
+        match replayed.and_then(|replayed| replayed.coordinator.unconfigured(&names).pop()) {
             Some((_, name)) => Err(StartError::NotYet(format!(
-                "its configuration lacks source server {name}; add it and restart, or stop all \
-                 daemons to remove that server"
+                "its configuration is missing source server {name}; add it and restart, or stop \
+                 all daemons to remove that server"
             ))),
             None => Ok(()),
         }
@@ -281,7 +285,7 @@ impl Candidate {
         info!(
             name = profile.name,
             epoch = applier.inspector().epoch().unwrap_or_default().0,
-            "this daemon leads"
+            "this daemon is now the leader"
         );
         counter!(TAKEOVERS).increment(u64::from(after.is_some()));
         self.known_leader = Some(profile.name.clone());
@@ -291,7 +295,7 @@ impl Candidate {
     }
 
     /// Logs the leader when it changes.
-    fn note_leader(&mut self) -> Result<(), StartError> {
+    fn log_leader_change(&mut self) -> Result<(), StartError> {
         let Some(leader) = self.election.borrow().live_leader().cloned() else { return Ok(()) };
         if self.config.tablets.are_in_process() {
             return Err(FollowError::from(Mismatch::second_daemon(&leader.name)).into());
@@ -300,7 +304,7 @@ impl Candidate {
             info!(
                 leader = leader.name,
                 admin = leader.admin,
-                "another daemon leads; this one stands by"
+                "another daemon is the leader; this one is a standby"
             );
             self.known_leader = Some(leader.name);
         }

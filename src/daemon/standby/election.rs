@@ -113,8 +113,9 @@ impl Election {
             }
             Err(cause) => {
                 if let Some(term) = self.term.as_mut().filter(|_| gap >= LOG_LOST_AFTER) {
-                    term.end
-                        .get_or_insert(format!("the log has not answered for {gap:.1?}: {cause}"));
+                    term.end.get_or_insert(format!(
+                        "the transaction log has not responded for {gap:.1?}: {cause}"
+                    ));
                 }
                 self.round_error = Some(cause);
             }
@@ -167,10 +168,10 @@ impl Election {
                 better.map(|name| format!("{name} reaches more source servers"))
             }
             Some((owner_epoch, name)) if epoch > term.after => Some(format!(
-                "another process has taken over: {name} owns the log under epoch {}",
+                "another process has taken over: {name} owns the transaction log in epoch {}",
                 owner_epoch.0
             )),
-            _ => Some("the log has gone back to an earlier epoch".into()),
+            _ => Some("the transaction log has reverted to an earlier epoch".into()),
         };
         term.end = term.end.take().or(end);
     }
@@ -271,19 +272,20 @@ impl Election {
             return Some(error.clone());
         }
         let Some(unreached) = &standby.unreached else { return Some("it is starting".into()) };
-        let owner = match self.peers.get(&self.owner.as_ref()?.1) {
+        let (_, owner_name) = self.owner.as_ref()?;
+        let owner = match self.peers.get(owner_name) {
             Some(owner) => (owner.silence < HEARTBEAT_EXPIRES_AFTER).then_some(&owner.heartbeat)?,
             None => &self.own,
         };
         (standby.unreachable_count() > owner.unreachable_count()
             && standby.profile.home != owner.profile.home)
-            .then(|| format!("it does not reach {}", unreached.join(", ")))
+            .then(|| format!("it cannot reach {}", unreached.join(", ")))
     }
 
     /// Returns all daemons except the leader in order of succession, with the ineligible ones last.
     fn standbys(&self) -> Vec<&Heartbeat> {
         let alive =
-            self.peers.values().filter(|peer| peer.may_be_alive()).map(|rival| &rival.heartbeat);
+            self.peers.values().filter(|peer| peer.may_be_alive()).map(|peer| &peer.heartbeat);
         let mut standbys: Vec<_> =
             alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
         standbys.sort_by_cached_key(|&daemon| {

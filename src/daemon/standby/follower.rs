@@ -76,16 +76,16 @@ impl Follower {
         let results = join_all(tablets.named().iter().map(|tablet| async move {
             match timeout(tablet_timeout, tablet.leader.binding()).await {
                 Ok(result) => result.map_err(|error| format!("{}: {error}", tablet.name)),
-                Err(_) => Err(format!("{} is silent", tablet.name)),
+                Err(_) => Err(format!("{} does not respond", tablet.name)),
             }
         }))
         .await;
         let are_empty = results.iter().all(|result| matches!(result, Ok(None)));
         if let Some(replayed) =
-            self.replayed.as_ref().filter(|fold| are_empty && fold.has_replica())
+            self.replayed.as_ref().filter(|replayed| are_empty && replayed.has_replica())
         {
             return Err(FollowError::Mismatch(match tablets.are_in_process() {
-                true => Mismatch::second_daemon("the first"),
+                true => Mismatch::second_daemon("the first daemon"),
                 false => Mismatch::of_empty_tablets(replayed),
             }));
         }
@@ -100,7 +100,7 @@ impl Follower {
         }
         Ok(match results.first() {
             Some(Err(cause)) if results.iter().all(Result::is_err) => {
-                Some(format!("no replica tablet answers ({cause}); start the tablet servers"))
+                Some(format!("no replica tablet responds ({cause}); start the tablet servers"))
             }
             _ => None,
         })

@@ -7,11 +7,11 @@ use untorn_api::txn_log::Opened;
 use untorn_applier::ReplayedLog;
 
 /// The remedy for a setup that does not allow a second daemon.
-const ONE_DAEMON: &str = "run one daemon, with that data folder, or keep the replica at tablet \
-     servers (replica.kind = \"grpc\"); another replica needs a place of its own in [log]";
+const ONE_DAEMON: &str = "run a single daemon with that data directory, or store the replica on \
+     tablet servers (replica.kind = \"grpc\"); a different replica needs its own location in [log]";
 
-const OWN_LOG: &str = "name this replica's own log in [log], or start over with empty tablets \
-     and an empty place for the log";
+const OWN_LOG: &str = "specify this replica's own transaction log in [log], or reinitialize with \
+     empty tablets and an empty log location";
 
 /// Why a daemon must not take over a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -25,9 +25,9 @@ impl Mismatch {
     /// The replica is stored in another daemon's data directory.
     pub fn second_daemon(first: &str) -> Self {
         let what = format!(
-            "a second daemon cannot use this log: embedded tablets, and what is staged for a \
-             PostgreSQL replica, are in the data folder of {first}, and a successor could not \
-             reach them"
+            "a second daemon cannot use this transaction log: embedded tablets and the staged \
+             rows of a PostgreSQL replica are in the data directory of {first}, where a successor \
+             could not access them"
         );
         Self { what, remedy: ONE_DAEMON }
     }
@@ -36,33 +36,38 @@ impl Mismatch {
     pub(super) fn of_empty_tablets(log: &ReplayedLog) -> Self {
         let id = &log.opened.log_id;
         Self {
-            what: format!("log {id} belongs to another replica: these tablets are empty"),
+            what: format!(
+                "transaction log {id} belongs to another replica: these tablets are empty"
+            ),
             remedy: OWN_LOG,
         }
     }
 
     /// Compares a tablet with the log, which must have been read after the tablet.
     pub(super) fn of_tablet(name: &str, tablet: &LogBinding, log: Option<&Opened>) -> Option<Self> {
-        let bound = format!("replica tablet {name} belongs to log {}", tablet.log_id);
+        let bound = format!("replica tablet {name} belongs to transaction log {}", tablet.log_id);
         let Some(Opened { log_id, epoch, last }) = log else {
-            let remedy = "correct [log], bring the log here with `untorn log copy`, or start over with \
-                 empty tablets";
-            return Some(Self { what: format!("there is no log here, and {bound}"), remedy });
+            let remedy = "correct [log], copy the transaction log here with `untorn log copy`, or \
+                 reinitialize with empty tablets";
+            return Some(Self {
+                what: format!("there is no transaction log here, but {bound}"),
+                remedy,
+            });
         };
         if *log_id != tablet.log_id {
             return Some(Self {
-                what: format!("this is a foreign log, {log_id}: {bound}"),
+                what: format!("found a different transaction log, {log_id}: {bound}"),
                 remedy: OWN_LOG,
             });
         }
         (tablet.received > *last || tablet.owner > *epoch).then(|| Self {
             what: format!(
-                "the log is an older copy, like a restored backup: it ends at entry {} and epoch \
-                 {}, and replica tablet {name} has seen entry {} and epoch {}",
+                "the transaction log is an older copy, such as a restored backup: it ends at \
+                 entry {} and epoch {}, but replica tablet {name} has seen entry {} and epoch {}",
                 last.0, epoch.0, tablet.received.0, tablet.owner.0
             ),
-            remedy: "bring the newest log back, or start over with empty tablets and an empty place \
-                 for the log",
+            remedy: "restore the latest transaction log, or reinitialize with empty tablets and an \
+                 empty log location",
         })
     }
 }

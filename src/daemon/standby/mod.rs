@@ -36,7 +36,7 @@
 //! | these rules, without clock or I/O | `election` |
 //! | what a daemon reports to other daemons, and to users | `heartbeat`, `roster` |
 //! | rounds, and checks of the source servers | `rounds` |
-//! | a standby's replay of the log, and whether log and tablets belong together | `follower`, `mismatch` |
+//! | a standby's replay of the log, and its check against the tablets | `follower`, `mismatch` |
 //! | the main loop: watch, lead, resign | `candidate` |
 //!
 //! [`TAKE_OVER_AFTER`]: crate::limits::TAKE_OVER_AFTER

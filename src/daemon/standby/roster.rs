@@ -47,8 +47,10 @@ impl Roster {
     pub fn who_leads(&self) -> String {
         match &self.leader {
             Some(leader) if leader.name == self.name => "this daemon is taking over".into(),
-            Some(leader) => format!("{} leads; ask it at {}", leader.name, leader.admin),
-            None => "no daemon is known to lead".into(),
+            Some(leader) => {
+                format!("{} is the leader; connect to it at {}", leader.name, leader.admin)
+            }
+            None => "no leader is known".into(),
         }
     }
 
@@ -70,9 +72,9 @@ impl fmt::Display for Roster {
         }
         for (index, standby) in self.standbys.iter().enumerate() {
             let outlook = match &standby.obstacle {
-                Some(obstacle) => format!("would not follow: {obstacle}"),
-                None if index == 0 => "would follow".into(),
-                None => "would follow after that".into(),
+                Some(obstacle) => format!("cannot take over: {obstacle}"),
+                None if index == 0 => "is next in line".into(),
+                None => "is later in line".into(),
             };
             writeln!(f, "standby: {} {outlook}", self.describe(standby))?;
         }

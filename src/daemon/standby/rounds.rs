@@ -44,7 +44,7 @@ pub(super) async fn run_rounds(
             }
             log.poll().await
         };
-        let timed_out = |_| Err(LogError::Unavailable("it does not answer".into()));
+        let timed_out = |_| Err(LogError::Unavailable("it does not respond".into()));
         let result = timeout(round_timeout, round)
             .await
             .unwrap_or_else(timed_out)

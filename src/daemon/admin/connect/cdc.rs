@@ -21,6 +21,17 @@ const AHEAD_SECONDS: f64 = 60.0;
 /// How many tables are named in a tablet's summary. The rest are only counted.
 const TABLES_NAMED: usize = 5;
 
+/// Where a stream would start reading.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamOrigin {
+    /// At its checkpoint, or after a copy.
+    Resumed,
+    /// At the beginning of the service's log.
+    New,
+    /// At the beginning, unless the transaction log, which is unavailable, has a checkpoint.
+    PossiblyNew,
+}
+
 impl ConnectReport {
     /// Reads and checks a few pages of each tablet. `log` is the state in the data directory;
     /// without it, the daemon may be further along than this check assumes.
@@ -29,10 +40,8 @@ impl ConnectReport {
         entries: &[CdcTabletConfig],
         log: Option<&Coordinator>,
     ) {
-        let (now, names) = (
-            Host::default().clock.now(),
-            entries.iter().map(|entry| &*entry.name).collect::<Vec<_>>(),
-        );
+        let now = Host::default().clock.now();
+        let names: Vec<_> = entries.iter().map(|entry| &*entry.name).collect();
         // A failure here has already been reported as an error in the configuration or the data
         // directory.
         let Ok(sources) = CdcTabletConfig::sources(entries, &mut Keyring::default()) else {
@@ -50,7 +59,7 @@ impl ConnectReport {
             .collect();
         for (name, sample) in dry_run.run(&sources, &all_tablets).await {
             let index = names.iter().position(|known| *known == name);
-            let key = index.map_or_else(|| KEY.to_owned(), |place| format!("{KEY}[{place}]"));
+            let key = index.map_or_else(|| KEY.to_owned(), |index| format!("{KEY}[{index}]"));
             self.check_sample(&key, &name, &sample, now);
             match sample.error {
                 None => self.servers.push(summary(&name, &sample, now)),
@@ -58,12 +67,17 @@ impl ConnectReport {
                     let stream = log.and_then(|log| log.state().stream_named(&name));
                     let is_new = stream.is_none_or(|stream| stream.checkpoint == OpId::ZERO)
                         && !sample.serves_copies;
-                    self.add_stream_error(&key, error, log.is_some(), is_new);
+                    let origin = match log {
+                        _ if !is_new => StreamOrigin::Resumed,
+                        Some(_) => StreamOrigin::New,
+                        None => StreamOrigin::PossiblyNew,
+                    };
+                    self.add_stream_error(&key, error, origin);
                 }
             }
         }
         if let Some((_, cause)) = dry_run.coordinator.lock().overdue() {
-            self.add_stream_error(KEY, SourceError::Stop(cause), true, false);
+            self.add_stream_error(KEY, SourceError::Stop(cause), StreamOrigin::Resumed);
         }
         let is_read = |tablet: &String| {
             entries.iter().any(|entry| entry.tablet == *tablet)
@@ -75,16 +89,16 @@ impl ConnectReport {
             .filter(|tablet| !is_read(tablet))
             .collect::<BTreeSet<_>>()
         {
-            let is_named =
+            let is_warning =
                 log.is_none() || dry_run.coordinator.lock().state().adopted.contains_key(tablet);
-            let list = if is_named { &mut self.warnings } else { &mut self.faults };
+            let list = if is_warning { &mut self.warnings } else { &mut self.faults };
             list.push(
                 KEY,
                 format!(
-                    "the service lists tablet {tablet:?}, and no entry reads it: its rows are \
+                    "the service lists tablet {tablet:?}, but no entry reads it: its rows are \
                      missing until a record names it"
                 ),
-                "add an entry for it, or let ListTablets fill `all_tablets`",
+                "add an entry for it, or have ListTablets fill in `all_tablets`",
             );
         }
     }
@@ -98,7 +112,7 @@ impl ConnectReport {
                      \"safe time\")",
                     RESPONSE_TIMEOUT.as_secs()
                 ),
-                "let every tablet send one several times a second, also while nothing is written",
+                "make every tablet send one several times per second, even when idle",
             ),
             None => {}
             Some(time) => match plain_unit(time, now) {
@@ -111,43 +125,36 @@ impl ConnectReport {
                 None if now.seconds_behind(time) > AHEAD_SECONDS => self.warnings.push(
                     key,
                     format!(
-                        "the SafeTime of {name} lies {:.0} s ahead, and nothing may commit below \
-                         it",
+                        "the SafeTime of {name} is {:.0} s in the future, and nothing may commit \
+                         before it",
                         now.seconds_behind(time)
                     ),
-                    "set the clocks right",
+                    "synchronize the clocks",
                 ),
                 None => {}
             },
         }
-        if sample.has_gone_back {
+        if sample.has_safe_time_decreased {
             let what = format!(
-                "the SafeTime of {name} goes back, and its highest counts (rule \"safe time\")"
+                "the SafeTime of {name} decreased, and its highest value is used (rule \"safe \
+                 time\")"
             );
-            self.warnings.push(key, what, "take times from a clock that never goes back");
+            self.warnings.push(key, what, "use a clock that never goes backward");
         }
         if !sample.has_history && sample.error.is_none() {
             let what = format!(
-                "{name} names no history, so untorn cannot notice a failover or a restore by \
-                 itself"
+                "{name} reports no history, so untorn cannot detect a failover or a restore"
             );
             self.warnings.push(
                 key,
                 what,
-                "fill `history` in every answer, or keep the rule that stands there in cdc.proto",
+                "set `history` in every response, or follow the rule for that field in cdc.proto",
             );
         }
     }
 
-    /// Reports an error that would stop a stream or make it wait. `is_new` is whether the stream
-    /// has not consumed anything yet.
-    fn add_stream_error(
-        &mut self,
-        key: &str,
-        error: SourceError,
-        is_log_known: bool,
-        is_new: bool,
-    ) {
+    /// Reports an error that would stop a stream or make it wait.
+    fn add_stream_error(&mut self, key: &str, error: SourceError, origin: StreamOrigin) {
         let problem = error.into_problem();
         let (what, remedy) =
             (problem.description(), problem.remedy.as_deref().unwrap_or("fix the service"));
@@ -158,12 +165,13 @@ impl ConnectReport {
                 what,
                 "start the server, or correct the URL",
             ),
-            Kind::CheckpointLost if is_new => {
-                let list = if is_log_known { &mut self.faults } else { &mut self.warnings };
+            Kind::CheckpointLost if origin != StreamOrigin::Resumed => {
+                let is_error = origin == StreamOrigin::New;
+                let list = if is_error { &mut self.faults } else { &mut self.warnings };
                 list.push(
                     key,
-                    format!("a new replica cannot begin: {what}"),
-                    "let the service serve Subscribe and GetRows",
+                    format!("a new replica cannot be initialized: {what}"),
+                    "implement Subscribe and GetRows in the service",
                 );
             }
             _ => self.faults.push(key, what, remedy),
@@ -202,7 +210,7 @@ fn summary(name: &str, sample: &TabletSample, now: HybridTime) -> String {
     let safe = sample.safe_time.map_or("no SafeTime".to_owned(), |time| {
         format!("SafeTime {:.1} s behind", time.seconds_behind(now))
     });
-    let history = if sample.has_history { "names its history" } else { "no history" };
+    let history = if sample.has_history { "reports its history" } else { "no history" };
     let copies = if sample.serves_copies { "serves copies" } else { "no copies" };
     format!("{name}: {kinds}; {tables}; {safe}; {history}; {copies}")
 }

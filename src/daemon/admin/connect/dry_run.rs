@@ -34,7 +34,7 @@ pub(super) struct TabletSample {
     pub(super) tables: BTreeSet<String>,
     pub(super) safe_time: Option<HybridTime>,
     /// Whether a SafeTime record was earlier than a previous one.
-    pub(super) has_gone_back: bool,
+    pub(super) has_safe_time_decreased: bool,
     /// Whether the stream was read until it had no more records.
     pub(super) has_caught_up: bool,
     pub(super) has_history: bool,
@@ -64,7 +64,7 @@ async fn with_timeout<T>(
 ) -> Result<T, SourceError> {
     let timed_out = |_| {
         Err(SourceError::Retry(
-            format!("stream {name}: the CDC service does not answer; start it").into(),
+            format!("stream {name}: the CDC service does not respond; start it").into(),
         ))
     };
     timeout_at(Instant::now() + RESPONSE_TIMEOUT, work).await.unwrap_or_else(timed_out)
@@ -226,8 +226,9 @@ impl DryRun {
                     StreamEvent::Notice(Notice::RowsChanged) => return Ok(()),
                     StreamEvent::Notice(notice) => {
                         sample.has_history |= matches!(notice, Notice::Identity { .. });
-                        let noted = self.coordinator.lock().handle_notice(self.now, puller, notice);
-                        router.add_streams(noted.map_err(stop_error)?.value.streams);
+                        let handled =
+                            self.coordinator.lock().handle_notice(self.now, puller, notice);
+                        router.add_streams(handled.map_err(stop_error)?.value.streams);
                     }
                     StreamEvent::Chunk(_) | StreamEvent::Dropped(_) => {}
                 }
@@ -326,7 +327,7 @@ impl TabletSample {
                     "Schema"
                 }
                 Record::SafeTime { time } => {
-                    self.has_gone_back |=
+                    self.has_safe_time_decreased |=
                         self.kinds.contains_key("SafeTime") && self.safe_time > Some(*time);
                     self.safe_time = Some(*time);
                     "SafeTime"

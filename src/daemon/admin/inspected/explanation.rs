@@ -48,13 +48,15 @@ impl InspectedApplier {
 
     /// Adds the cause that the awaited replica tablet reported for not applying, if any.
     fn with_tablet_cause(&self, waits: WaitsFor) -> WaitsFor {
-        let tablet_hold = self
+        let failure = self
             .inspector
             .apply_failures()
             .into_iter()
-            .find(|hold| waits.tablet.as_ref() == Some(&hold.tablet));
-        match tablet_hold {
-            Some(hold) => WaitsFor { text: format!("{}: {}", waits.text, hold.cause), ..waits },
+            .find(|failure| waits.tablet.as_ref() == Some(&failure.tablet));
+        match failure {
+            Some(failure) => {
+                WaitsFor { text: format!("{}: {}", waits.text, failure.cause), ..waits }
+            }
             None => waits,
         }
     }
@@ -68,7 +70,7 @@ impl InspectedApplier {
         match self.inspector.stream_state(stream, name) {
             StreamState::NotPolled => WaitsFor {
                 cause: Cause::NotPolled,
-                text: format!("{}; nobody pulls {name}", waits.text),
+                text: format!("{}; no process is pulling {name}", waits.text),
                 ..waits
             },
             StreamState::Waiting { cause } => WaitsFor {
@@ -79,7 +81,7 @@ impl InspectedApplier {
             StreamState::BackPressure { tablet } => WaitsFor {
                 cause: Cause::BackPressure,
                 text: format!(
-                    "{}; {name} is held up because its writes wait for {tablet}",
+                    "{}; {name} is delayed because its writes are waiting for {tablet}",
                     waits.text
                 ),
                 tablet: Some(tablet),

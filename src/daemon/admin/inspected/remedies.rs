@@ -29,15 +29,16 @@ impl Installation<'_> {
             return problem.with_remedy(remedy).with_command(command("recopy --server", stream));
         }
         let loss = match self.reset_sql.len() {
-            0 => "local tables are lost by that; empty the tablet servers' folders, too",
-            1 => "that empties the replica's tables, and keeps the schema untorn",
+            0 => "this deletes local tables; also empty the tablet servers' data directories",
+            1 => "this empties the replica's tables and keeps the schema untorn",
             _ => {
-                "that empties the replica's tables, and keeps the schema untorn; the SQL is for \
+                "this empties the replica's tables and keeps the schema untorn; run the SQL on \
                  every replica server"
             }
         };
         let remedy = format!(
-            "{otherwise}start over with a new copy ({loss}; remove a log that is not in data_dir)"
+            "{otherwise}reinitialize with a new copy ({loss}; also remove the transaction log if \
+             it is not in data_dir)"
         );
         let empty = (!self.data_dir.is_empty())
             .then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
@@ -62,7 +63,10 @@ pub(super) fn partially_visible(
     PartialTransactions { count, latest, message }: &PartialTransactions,
 ) -> Problem {
     let earlier = if *count > 1 {
-        format!(" ({} earlier ones were shown in part, too; the log names them)", count - 1)
+        format!(
+            " ({} earlier transactions were also partially visible; the daemon's log lists them)",
+            count - 1
+        )
     } else {
         String::new()
     };
@@ -78,7 +82,7 @@ pub(super) fn partially_visible(
 pub(super) fn skipped(transaction: &str, stream: &str) -> Problem {
     Problem::new(
         Kind::TransactionSkipped,
-        format!("transaction {transaction} was given up, so rows may differ from the source's"),
+        format!("transaction {transaction} was skipped, so rows may differ from the source's"),
     )
     .with_remedy("copy the source again")
     .with_command(command("recopy --server", stream))

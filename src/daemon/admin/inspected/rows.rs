@@ -15,14 +15,14 @@ pub(super) fn rows(reader: Reader, schema: TableSchema, at: ReadPoint) -> Scan {
     let schemas =
         TableVersions { versions: reader.schemas().of(schema.table).to_vec(), newest: schema };
     let scan = reader.scan(schemas.newest.table, at, false);
-    let pages = try_unfold((scan, schemas), |(mut scan, shapes)| async move {
+    let pages = try_unfold((scan, schemas), |(mut scan, schemas)| async move {
         let page = scan.next().await.map_err(|error| match error {
             TabletError::TooOld { .. } => ScanError::NotServed(error.to_string()),
             error => ScanError::Failed(error.to_string()),
         })?;
         let Some(page) = page else { return Ok(None) };
-        let rows: Vec<_> = page.into_iter().filter_map(|row| shapes.row(row)).collect();
-        Ok(Some((rows, (scan, shapes))))
+        let rows: Vec<_> = page.into_iter().filter_map(|row| schemas.row(row)).collect();
+        Ok(Some((rows, (scan, schemas))))
     });
     Scan { columns, rows: pages.boxed() }
 }
@@ -84,7 +84,7 @@ impl TableVersions {
                 let columns = self.newest.columns.iter();
                 columns
                     .map(|column| {
-                        text(index_of(&column.name).and_then(|place| row.cells.get(place)))
+                        text(index_of(&column.name).and_then(|index| row.cells.get(index)))
                     })
                     .collect()
             }

@@ -24,12 +24,12 @@ pub(super) async fn run(
     let (mut written, mut bytes) = (Vec::new(), 0);
     for (index, operation) in reads.into_iter().chain(writes) {
         let is_write = !is_read(&operation);
-        let result = match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
-            true => {
-                Err(Reason::TooLarge.error("the answer is full; ask for this row in another batch"))
-            }
-            false => run_one(&transaction, operation).await,
-        };
+        let result =
+            match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
+                true => Err(Reason::TooLarge
+                    .error("the response is full; request this row in another batch")),
+                false => run_one(&transaction, operation).await,
+            };
         match result {
             Ok(_) if is_write => written.push(index),
             Ok(row) => results[index].row = row,
@@ -51,7 +51,7 @@ async fn run_one(
 ) -> Result<Option<pb::Row>, LocalError> {
     let table = transaction.table(&operation.table)?;
     let change = match operation.operation.ok_or_else(|| {
-        Reason::BadRequest.error("the operation is none of get, put, insert and delete")
+        Reason::BadRequest.error("the operation must be get, put, insert or delete")
     })? {
         Operation::Get(key) => {
             let row = transaction.get(&table, &table.key(&wire::key(key))?).await?;

@@ -32,8 +32,8 @@ pub struct LocalClient(LocalServiceClient<Channel>);
 
 /// Converts the response to a call without durable effects. A missing response is reported as
 /// `Unavailable`.
-fn or_unavailable<T>(answer: Result<Response<T>, Status>) -> Result<T, LocalError> {
-    answer.map(Response::into_inner).map_err(|status| from_status(&status, Reason::Unavailable))
+fn or_unavailable<T>(response: Result<Response<T>, Status>) -> Result<T, LocalError> {
+    response.map(Response::into_inner).map_err(|status| from_status(&status, Reason::Unavailable))
 }
 
 /// Converts the response to a call that may have taken effect. A missing response is reported as

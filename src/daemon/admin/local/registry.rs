@@ -1,6 +1,6 @@
 //! The transactions that gRPC clients have started, by ID.
 
-use crate::limits::LOCAL_ENDED_KEPT;
+use crate::limits::LOCAL_OUTCOMES_RETAINED;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -35,21 +35,21 @@ impl Registry {
             },
             None => self.finished.lock().get(id).cloned(),
         };
-        if let Some(error) = outcome.filter(|ended| ended.reason != Reason::OutcomeUnknown) {
+        if let Some(error) = outcome.filter(|outcome| outcome.reason != Reason::OutcomeUnknown) {
             return Err(error);
         }
         Err(match tables.outcome(id).await? {
             TransactionOutcome::Committed(time) => already_committed(time),
             TransactionOutcome::Aborted => Reason::Aborted.error(
-                "the transaction is aborted: it ended a while ago, or with its leader; begin \
-                     another",
+                "the transaction is aborted: it ended earlier, or its leader stopped; begin a new \
+                 one",
             ),
             TransactionOutcome::Open => Reason::OutcomeUnknown.error(
-                "the transaction is being committed, or is a console's; ask for its outcome",
+                "the transaction is being committed, or belongs to a console session; query its \
+                 outcome",
             ),
-            TransactionOutcome::TooLongAgo => {
-                Reason::OutcomeUnknown.error("the transaction ended too long ago to say how")
-            }
+            TransactionOutcome::TooLongAgo => Reason::OutcomeUnknown
+                .error("the transaction ended too long ago, and its outcome is no longer known"),
         })
     }
 
@@ -67,7 +67,7 @@ impl Registry {
         if let Some(error) = outcome {
             let mut finished = self.finished.lock();
             finished.insert(id.to_owned(), error);
-            if finished.len() > LOCAL_ENDED_KEPT {
+            if finished.len() > LOCAL_OUTCOMES_RETAINED {
                 finished.pop_first();
             }
         }
@@ -90,7 +90,7 @@ impl Registry {
                 if let Err(outcome) = transaction.check_open() {
                     self.remove(
                         &id,
-                        Some(outcome).filter(|ended| ended.reason != Reason::AlreadyCommitted),
+                        Some(outcome).filter(|outcome| outcome.reason != Reason::AlreadyCommitted),
                     );
                 }
             }

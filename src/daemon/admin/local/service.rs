@@ -257,7 +257,7 @@ impl LocalService for LocalHandler {
 
     async fn trim(&self, request: Request<pb::TrimRequest>) -> RpcResult<pb::TrimResponse> {
         let trimmed = self.tables().map_err(to_status)?.trim().await;
-        audit(request.extensions().get::<Peer>(), "trim", "tables of one's own", &trimmed);
+        audit(request.extensions().get::<Peer>(), "trim", "local tables", &trimmed);
         Ok(Response::new(trimmed.map_err(to_status)?.into()))
     }
 }

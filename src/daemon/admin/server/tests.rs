@@ -3,7 +3,7 @@ use crate::admin::client::{AdminClient, ClientError};
 use crate::admin::explain::{self, Explanation};
 use crate::admin::scan::{Scan, ScanRow};
 use crate::admin::verify::{self, VerifyError};
-use crate::admin::{RecopyError, sample_status};
+use crate::admin::{RecopyError, sample_status, status};
 use crate::limits::SCANS_MAX;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -53,7 +53,7 @@ impl Inspect for Fake {
             }
             ("public.empty", _) => Vec::new(),
             ("public.broken", _) => {
-                vec![page(0), Err(ScanError::Failed("tablet r1 does not answer".into()))]
+                vec![page(0), Err(ScanError::Failed("tablet r1 does not respond".into()))]
             }
             ("public.endless", _) => {
                 let rows = stream::iter([page(0)]).chain(stream::pending()).boxed();
@@ -107,7 +107,8 @@ async fn status_and_explanations_round_trip() {
     assert_eq!(explanations, vec![explain::tests::sample(); 2]);
     let error = client.explain("nothing").await.unwrap_err();
     assert!(
-        matches!(error, ClientError::Refused(_)) && error.to_string() == "no transaction nothing",
+        matches!(error, ClientError::Refused(_))
+            && error.to_string() == "transaction nothing not found",
         "{error}"
     );
 }
@@ -141,11 +142,11 @@ async fn an_interrupted_scan_never_reports_success() {
     let mut client = client().await;
     let mut rows = client.scan("public.broken", ScanAt::Safe).await.unwrap();
     assert_eq!(rows.next().await.unwrap().unwrap().len(), 100);
-    assert_eq!(rows.next().await.unwrap_err().to_string(), "tablet r1 does not answer");
+    assert_eq!(rows.next().await.unwrap_err().to_string(), "tablet r1 does not respond");
     let error = client.scan("public.t", ScanAt::Latest).await.err().unwrap();
     assert_eq!(error.to_string(), "not ready: no safe point yet");
     let error = client.scan("public.none", ScanAt::Safe).await.err().unwrap();
-    assert_eq!(error.to_string(), "no table public.none");
+    assert_eq!(error.to_string(), "the replica has no table public.none");
 }
 
 #[tokio::test]
@@ -234,17 +235,11 @@ async fn metrics_and_probes_share_a_listener() {
         }));
     let (code, body) = get_text(&address, "/metrics").await;
     assert!(code == 200 && body.contains("untorn_log_appends_total 3"), "{body}");
-    assert_eq!(
-        get_text(&address, "/readyz").await,
-        (503, "not ready: it is starting\n".to_owned())
-    );
+    assert_eq!(get_text(&address, "/readyz").await, (503, "not ready: starting\n".to_owned()));
     health.set_running(None);
     assert_eq!(get_text(&address, "/readyz").await, (200, "ready\n".to_owned()));
     health.set_draining();
-    assert_eq!(
-        get_text(&address, "/readyz").await,
-        (503, "not ready: it is draining\n".to_owned())
-    );
+    assert_eq!(get_text(&address, "/readyz").await, (503, "not ready: draining\n".to_owned()));
     assert_eq!(get_text(&address, "/livez").await.0, 200);
     stop.send(()).unwrap();
     server.await.unwrap().unwrap();
@@ -256,22 +251,21 @@ async fn one_verification_runs_at_a_time_and_ends_with_its_result() {
     assert_eq!(client.verify_tables().await.unwrap(), ["public.t"]);
     let mut events = client.verify("public.t").await.unwrap();
     assert!(matches!(events.next().await, Ok(verify::Event::Progress(_))));
-    assert!(
-        matches!(events.next().await, Ok(verify::Event::Finished(result)) if result.source_rows == 3)
-    );
+    let last = events.next().await;
+    assert!(matches!(last, Ok(verify::Event::Finished(result)) if result.source_rows == 3));
     assert!(
         matches!(events.next().await, Err(ClientError::Truncated(_))),
-        "there is nothing behind a verdict"
+        "the result is the last event"
     );
     drop(events);
     let mut none = client.verify("public.none").await.unwrap();
+    let next = none.next().await;
     assert!(
-        matches!(none.next().await, Err(ClientError::Refused(text)) if text.contains("no server publishes"))
+        matches!(next, Err(ClientError::Refused(text)) if text.contains("no server publishes"))
     );
     drop(none);
     let endless = client.verify("public.endless").await.unwrap();
-    assert!(
-        matches!(client.verify("public.t").await, Err(ClientError::Refused(text)) if text.contains("already running"))
-    );
+    let second = client.verify("public.t").await;
+    assert!(matches!(second, Err(ClientError::Refused(text)) if text.contains("already running")));
     drop(endless);
 }

@@ -222,23 +222,27 @@ mod tests {
         assert_eq!(
             row,
             digest_of(&new, &[text("2"), Cell::Null, text("1")]),
-            "a column that is not there is NULL"
+            "a missing column is NULL"
         );
         assert_ne!(
             row,
             digest_of(&new, &[text("1"), Cell::Null, text("2")]),
-            "values that changed places"
+            "swapped values differ"
         );
         assert_ne!(
             row,
             digest_of(&new, &[text("2"), text(""), text("1")]),
-            "NULL is not the empty text"
+            "NULL differs from the empty string"
         );
-        assert_ne!(row, SECRET.digest(&key("l"), &old, &[text("1"), text("2")]), "the key counts");
+        assert_ne!(
+            row,
+            SECRET.digest(&key("l"), &old, &[text("1"), text("2")]),
+            "the key affects the digest"
+        );
         assert_ne!(
             row,
             DigestKey(1, 3).digest(&key("k"), &old, &[text("1"), text("2")]),
-            "so does the secret"
+            "the secret affects the digest"
         );
         let names = SECRET.by_column(&new, &[text("2"), Cell::Null, text("1")]);
         assert_eq!(names.keys().collect::<Vec<_>>(), ["a", "b"]);
@@ -259,13 +263,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn equal_sets_sum_to_nothing_and_others_show_where_they_differ(
+        fn equal_sets_cancel_out_and_a_difference_marks_its_range(
             rows in prop::collection::vec(("[a-z]{1,3}", "[a-z]{0,3}"), 1..60),
             damaged in any::<prop::sample::Index>(),
             how in 0..3_u8,
         ) {
-            let shape = columns(&["v"]);
-            let digest = |(k, v): &(String, String)| SECRET.digest(&key(k), &shape, &[text(v)]);
+            let layout = columns(&["v"]);
+            let digest = |(k, v): &(String, String)| SECRET.digest(&key(k), &layout, &[text(v)]);
             let mut sums = Sums::new(128);
             rows.iter().for_each(|row| sums.count(Side::Source, digest(row)));
             rows.iter().rev().for_each(|row| sums.count(Side::Replica, digest(row)));

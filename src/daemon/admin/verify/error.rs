@@ -12,12 +12,12 @@ pub enum VerifyError {
     #[error("no server publishes table {0}")]
     UnknownTable(String),
     /// This kind of source does not support reading rows for verification.
-    #[error("verify compares with PostgreSQL servers, not with a CDC service")]
+    #[error("verify supports only PostgreSQL sources, not a CDC service")]
     NotReadable,
     /// A source server is unreachable or rejected a request.
     #[error("{0}")]
     Source(#[from] SourceError),
     /// A replica tablet is unreachable or rejected a request.
-    #[error("a replica tablet: {0}")]
+    #[error("could not read a replica tablet: {0}")]
     Tablet(#[from] TabletError),
 }

@@ -16,7 +16,7 @@ use super::digest::{Digest, Side, Sums};
 use super::error::VerifyError;
 use super::events::{Events, ProgressReporter};
 use super::settle::{CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ROUNDS};
-use super::table::{ComparedTable, RowSink, key_text};
+use super::table::{Change, ComparedTable, RowSink, key_text};
 use super::{Difference, Event, TableResult};
 use crate::limits::VERIFY_DIFFERENCES_MAX;
 use parking_lot::Mutex;
@@ -72,11 +72,11 @@ impl RowSink for RowCounts<'_> {
         }
     }
 
-    fn changed(&mut self, key: Key, digest: Digest, is_insert: bool) {
-        match self.count_mut(key, digest) {
-            Some(counted) if is_insert => counted.inserted += 1,
-            Some(counted) => counted.deleted += 1,
-            None => {}
+    fn changed(&mut self, key: Key, digest: Digest, change: Change) {
+        match (change, self.count_mut(key, digest)) {
+            (Change::Inserted, Some(counted)) => counted.inserted += 1,
+            (Change::Deleted, Some(counted)) => counted.deleted += 1,
+            (_, None) => {}
         }
     }
 
@@ -85,7 +85,7 @@ impl RowSink for RowCounts<'_> {
     }
 }
 
-/// Reports the rows in these ranges of which the same side has more copies in every reading.
+/// Reports the rows in these ranges of which the same side has more copies in every pass.
 pub(super) async fn narrow(
     table: &ComparedTable,
     sums: &Sums,
@@ -96,14 +96,14 @@ pub(super) async fn narrow(
 ) -> Result<(), VerifyError> {
     let mut differing: Option<HashMap<Key, i64>> = None;
     let mut has_versions = table.servers.reader.keeps_versions();
-    // The number of readings taken after every transaction visible on the replica had finished on
+    // The number of passes taken after every transaction visible on the replica had finished on
     // its server.
-    let mut quiet_readings = 0;
-    for reading in 1..=ROUNDS {
+    let mut quiet_passes = 0;
+    for pass in 1..=ROUNDS {
         let new_counts = || {
             let reporter = ProgressReporter::new(
                 events,
-                &format!("comparing rows without a key, reading {reading}"),
+                &format!("comparing rows without a key, pass {pass}"),
                 total,
             );
             Mutex::new(RowCounts { sums, ranges, rows: HashMap::new(), reporter })
@@ -116,7 +116,7 @@ pub(super) async fn narrow(
         let is_quiet = table.servers.wait_for_open_transactions().await?;
         let after = table.read(&now).await?;
         if has_versions && !table.read_changes(before, after, &now).await? {
-            // The changes during this reading are unknown, and they would be in the next one too.
+            // The changes during this pass are unknown, and they would be in the next one too.
             has_versions = false;
             continue;
         }
@@ -142,9 +142,8 @@ pub(super) async fn narrow(
             return Ok(());
         }
         differing = Some(now);
-        quiet_readings += usize::from(is_quiet);
-        if quiet_readings
-            >= if has_versions { CONFIRMATIONS } else { CONFIRMATIONS_WITHOUT_HISTORY }
+        quiet_passes += usize::from(is_quiet);
+        if quiet_passes >= if has_versions { CONFIRMATIONS } else { CONFIRMATIONS_WITHOUT_HISTORY }
         {
             return report_differences(table, differing.unwrap_or_default(), events, result).await;
         }

@@ -94,7 +94,7 @@ impl fmt::Display for TableReport {
             writeln!(f, "  and {} more, which --format json lists", count - PRINTED_MAX)?;
         }
         for row in &self.unsettled {
-            writeln!(f, "  not settled: {row}")?;
+            writeln!(f, "  inconclusive: {row}")?;
         }
         Ok(())
     }

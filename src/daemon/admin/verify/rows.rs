@@ -79,7 +79,7 @@ impl ComparedTable {
                 if pending.is_empty() {
                     break;
                 }
-                let phase = format!("settling {} rows that may differ", pending.len());
+                let phase = format!("rechecking {} rows that may differ", pending.len());
                 let _ =
                     events.try_send(Ok(Event::Progress(Progress { phase, ..Progress::default() })));
                 let keys: Vec<Key> = pending.iter().map(|(key, _)| key.clone()).collect();
@@ -165,22 +165,22 @@ impl ComparedTable {
         key: Key,
         source_row: SourceRow,
     ) -> Result<(RowOutcome, Difference), VerifyError> {
-        let ReadWindow { before, after, quiet, schemas: shapes, snapshots: moments } = window;
-        let (history, complete) = match (shapes, moments) {
+        let ReadWindow { before, after, quiet, schemas, snapshots } = window;
+        let (history, complete) = match (schemas, snapshots) {
             (_, Some(snapshots)) => (history_from_snapshots(&key, snapshots, *before), true),
             (Some(schemas), None) => {
                 self.servers.reader.history(schemas.newest.table, &key, *after).await?
             }
             (None, None) => (Vec::new(), true),
         };
-        let newest = history.first().and_then(|version| version.row.as_ref()).zip(shapes.as_ref());
+        let newest = history.first().and_then(|version| version.row.as_ref()).zip(schemas.as_ref());
         let newest = newest.and_then(|(row, schemas)| {
             Some(self.secret.by_column(schemas.columns(row.schema_version)?, &row.cells))
         });
         let version = |version: VersionedRow| {
             let before = version.position <= before.position && version.time <= before.time;
             let stream = version.stream;
-            let value = shapes.as_ref().and_then(|shapes| self.replica_digest(shapes, version));
+            let value = schemas.as_ref().and_then(|schemas| self.replica_digest(schemas, version));
             RowVersion { value: value.map(|(_, digest)| digest.row), stream, before }
         };
         let versions: Vec<RowVersion> = history.into_iter().map(version).collect();

@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(
             evaluate(&history(&[9, 8], 2), &observed(&[])),
             RowOutcome::Changing,
-            "it was not there yet"
+            "the row did not exist yet"
         );
         assert_eq!(evaluate(&history(&[9, 0, 7], 2), &observed(&[])), RowOutcome::Changing);
         assert_eq!(
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(
             evaluate(&history(&[0, 7], 1), &observed(&[7])),
             RowOutcome::Changing,
-            "it is deleted since"
+            "the row has since been deleted"
         );
     }
 
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(
             evaluate(&history(&[7, 6, 5], 0), &open(&[5])),
             RowOutcome::Different(DifferenceKind::Changed),
-            "its locks held"
+            "the transaction's locks were held"
         );
     }
 

@@ -12,13 +12,19 @@ use untorn_api::tablet::{ReadRequest, TabletError, VersionedRow};
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::record::{Cell, Column, Key, TableSchema};
 
+/// What happened to a row on the replica.
+#[derive(Clone, Copy)]
+pub(super) enum Change {
+    Inserted,
+    Deleted,
+}
+
 /// A consumer of the rows that are read.
 pub(super) trait RowSink: Send {
     /// Receives a row from one side.
     fn row(&mut self, side: Side, key: Key, digest: Digest);
-    /// Receives a row that was inserted (`true`) or deleted (`false`) on the replica between two
-    /// read points.
-    fn changed(&mut self, _: Key, _: Digest, _: bool) {}
+    /// Receives a row that was inserted or deleted on the replica between two read points.
+    fn changed(&mut self, _: Key, _: Digest, _: Change) {}
     /// Called after each page, with the number of rows that it contained.
     fn page(&mut self, side: Side, rows: u64);
 }
@@ -133,12 +139,11 @@ impl ComparedTable {
         for tablet in 0..self.servers.reader.tablet_count() {
             let mut after: Option<Key> = None;
             loop {
-                let (table, after_now) = (schemas.newest.table, after.clone());
                 let request = ReadRequest {
-                    table,
+                    table: schemas.newest.table,
                     at,
                     key: None,
-                    after: after_now,
+                    after: after.clone(),
                     history: false,
                     max_bytes: PAGE_BYTES,
                 };
@@ -192,7 +197,9 @@ impl ComparedTable {
                     version.position > before.position || version.time > before.time
                 };
                 for version in row.iter().filter(newer) {
-                    sink.changed(key.clone(), digest, version.row.is_some());
+                    let change =
+                        if version.row.is_some() { Change::Inserted } else { Change::Deleted };
+                    sink.changed(key.clone(), digest, change);
                 }
             }
         }

@@ -35,13 +35,12 @@ impl Verifier {
 
     fn servers(&self) -> Result<ComparedServers, VerifyError> {
         let reader = self.inspector.reader();
-        let reader = reader
-            .ok_or_else(|| VerifyError::NotReady("another process leads; ask that one".into()))?;
+        let reader = reader.ok_or_else(|| {
+            VerifyError::NotReady("another process is the leader; connect to it instead".into())
+        })?;
         let sources = self.inspector.sources();
         if sources.is_empty() {
-            return Err(VerifyError::NotReady(
-                "this process' configuration names no source".into(),
-            ));
+            return Err(VerifyError::NotReady("this process has no source configured".into()));
         }
         let servers = ComparedServers { inspector: self.inspector.clone(), reader, sources };
         servers.safe()?;
@@ -84,7 +83,7 @@ impl Verifier {
         let servers = self.servers()?;
         if let Some(stream) = servers.copying_stream(&name).await? {
             return Err(VerifyError::NotReady(format!(
-                "{stream} is copying {name}; verify it when that is done"
+                "{stream} is copying {name}; verify it when the copy has finished"
             )));
         }
         let mut random = StdRng::from_os_rng();
@@ -151,12 +150,18 @@ impl RowSink for Checksums<'_> {
 
 /// The second pass, which collects the rows of the differing ranges by key. Equal rows cancel each
 /// other.
-pub(super) struct DifferingRows<'a> {
-    pub(super) sums: &'a Sums,
-    pub(super) ranges: &'a BTreeSet<usize>,
-    /// For each key, source minus replica: the sum of the digests, and the row count.
-    pub(super) rows: HashMap<Key, (u128, i64)>,
-    pub(super) reporter: ProgressReporter<'a>,
+struct DifferingRows<'a> {
+    sums: &'a Sums,
+    ranges: &'a BTreeSet<usize>,
+    rows: HashMap<Key, Delta>,
+    reporter: ProgressReporter<'a>,
+}
+
+/// One key's rows on the source minus those on the replica.
+#[derive(Default, PartialEq, Eq)]
+struct Delta {
+    digest_sum: u128,
+    rows: i64,
 }
 
 impl RowSink for DifferingRows<'_> {
@@ -164,11 +169,16 @@ impl RowSink for DifferingRows<'_> {
         if !self.ranges.contains(&self.sums.range(digest.key_hash)) {
             return;
         }
-        let entry = self.rows.entry(key);
-        let delta = entry.or_default();
+        let delta = self.rows.entry(key).or_default();
         match side {
-            Side::Source => *delta = (delta.0.wrapping_add(digest.row), delta.1 + 1),
-            Side::Replica => *delta = (delta.0.wrapping_sub(digest.row), delta.1 - 1),
+            Side::Source => {
+                delta.digest_sum = delta.digest_sum.wrapping_add(digest.row);
+                delta.rows += 1;
+            }
+            Side::Replica => {
+                delta.digest_sum = delta.digest_sum.wrapping_sub(digest.row);
+                delta.rows -= 1;
+            }
         }
     }
 
@@ -189,7 +199,7 @@ async fn narrow(
     let rows = sink.into_inner().rows;
     Ok(rows
         .into_iter()
-        .filter(|(_, difference)| *difference != (0, 0))
+        .filter(|(_, delta)| *delta != Delta::default())
         .map(|(key, _)| key)
         .collect())
 }

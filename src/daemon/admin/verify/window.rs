@@ -74,7 +74,7 @@ impl ComparedServers {
                 sleep(POLL_INTERVAL).await;
             }
         });
-        Ok(try_join_all(waits).await?.into_iter().all(|ended| ended))
+        Ok(try_join_all(waits).await?.into_iter().all(|finished| finished))
     }
 
     /// Waits until everything that is now visible on the servers is visible on the replica, and
@@ -110,10 +110,7 @@ impl ComparedServers {
                     }
                 }
             }
-            self.check_timeout(
-                started_at,
-                "streams have not passed what their servers have committed",
-            )?;
+            self.check_timeout(started_at, "the streams have not caught up with their servers")?;
             sleep(POLL_INTERVAL).await;
         };
         loop {
@@ -131,7 +128,7 @@ impl ComparedServers {
             return Ok(());
         }
         Err(VerifyError::NotReady(format!(
-            "after {} s {what}; see untorn status",
+            "timed out after {} s: {what}; see untorn status",
             VERIFY_WAIT.as_secs()
         )))
     }

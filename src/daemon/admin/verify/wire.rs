@@ -9,7 +9,9 @@ use untorn_api::proto::admin::verify_response::Event as Message;
 use untorn_api::proto::convert::admin::UnknownValue;
 use untorn_core::record::HybridTime;
 
-admin_enum_conversions!(DifferenceKind, DifferenceKind, "kind of difference": Missing, Extra, Changed, Twice);
+admin_enum_conversions!(
+    DifferenceKind, DifferenceKind, "kind of difference": Missing, Extra, Changed, Twice
+);
 
 impl From<Event> for proto::VerifyResponse {
     fn from(event: Event) -> Self {
@@ -55,40 +57,38 @@ impl TryFrom<proto::VerifyResponse> for Event {
     type Error = BadMessage;
 
     fn try_from(response: proto::VerifyResponse) -> Result<Self, BadMessage> {
-        Ok(
-            match response.event.ok_or(BadMessage::from(UnknownValue("event of a verification")))? {
-                Message::Progress(proto::VerifyProgress {
-                    phase,
-                    source_rows,
-                    replica_rows,
-                    total,
-                }) => Self::Progress(Progress { phase, source_rows, replica_rows, total }),
-                Message::Difference(difference) => Self::Difference(Difference {
-                    kind: difference.kind().try_into()?,
-                    key: difference.key.into_iter().map(|key| (key.column, key.value)).collect(),
-                    servers: difference.servers,
-                    columns: difference.columns,
-                }),
-                Message::Verdict(proto::Verdict {
+        Ok(match response.event.ok_or(BadMessage::from(UnknownValue("verification event")))? {
+            Message::Progress(proto::VerifyProgress {
+                phase,
+                source_rows,
+                replica_rows,
+                total,
+            }) => Self::Progress(Progress { phase, source_rows, replica_rows, total }),
+            Message::Difference(difference) => Self::Difference(Difference {
+                kind: difference.kind().try_into()?,
+                key: difference.key.into_iter().map(|key| (key.column, key.value)).collect(),
+                servers: difference.servers,
+                columns: difference.columns,
+            }),
+            Message::Verdict(proto::Verdict {
+                source_rows,
+                replica_rows,
+                differing,
+                more,
+                unsettled,
+                at,
+            }) => {
+                let at = HybridTime::from_u64(at);
+                Self::Finished(TableResult {
                     source_rows,
                     replica_rows,
                     differing,
                     more,
                     unsettled,
                     at,
-                }) => {
-                    let at = HybridTime::from_u64(at);
-                    Self::Finished(TableResult {
-                        source_rows,
-                        replica_rows,
-                        differing,
-                        more,
-                        unsettled,
-                        at,
-                    })
-                }
-            },
-        )
+                })
+            }
+        })
     }
 }
 

@@ -98,7 +98,7 @@ impl World {
 }
 
 #[test]
-fn a_silent_leader_is_succeeded_and_stands_by_when_it_wakes() {
+fn a_frozen_leader_is_succeeded_and_resumes_as_a_standby() {
     let mut world = World::of(3);
     assert_eq!(world.after(100 * SECOND), (1, vec![0]));
     world.links[0] = Link::Frozen;
@@ -107,11 +107,14 @@ fn a_silent_leader_is_succeeded_and_stands_by_when_it_wakes() {
     assert_eq!([0, 1].map(|daemon| world.daemons[daemon].is_up_to_date(world.now)), [false, true]);
     world.links[0] = Link::Up;
     assert_eq!(world.after(10 * SECOND), (2, vec![1]));
-    assert_eq!(world.ends, ["another process has taken over: d1 owns the log under epoch 2"]);
+    assert_eq!(
+        world.ends,
+        ["another process has taken over: d1 owns the transaction log in epoch 2"]
+    );
 }
 
 #[test]
-fn a_leader_without_the_log_resigns_and_alone_takes_it_again() {
+fn a_lone_leader_resigns_during_a_log_outage_and_takes_over_again() {
     let mut world = World::of(1);
     world.links[0] = Link::Cut;
     assert_eq!(world.after(SECOND), (1, vec![0]));
@@ -160,8 +163,8 @@ fn a_daemon_that_reaches_fewer_servers_leads_last_and_hands_over() {
     world.daemons[1].handle_unreachable(vec!["shard-b".into()]);
     world.after(SECOND);
     let roster = world.daemons[0].roster().to_string();
-    let standbys = "standby: d2 (here, version 0.9.0) would follow\nstandby: d1 (here, version 0.9.0) would \
-         not follow: it does not reach shard-b\n";
+    let standbys = "standby: d2 (here, version 0.9.0) is next in line\nstandby: d1 (here, version \
+         0.9.0) cannot take over: it cannot reach shard-b\n";
     assert!(
         roster.starts_with("leader:  d0 (this daemon, version 0.9.0) since 1970-01-01 00:00:01"),
         "{roster}"
@@ -210,25 +213,25 @@ fn an_owner_with_unreadable_heartbeats_is_alive_while_they_change() {
 }
 
 #[test]
-fn a_leader_resigns_from_a_log_that_went_back() {
+fn a_leader_resigns_if_the_epoch_decreases() {
     let mut world = World::of(1);
     world.log.owner = None;
     world.after(HEARTBEAT_EVERY);
-    assert_eq!(world.ends, ["the log has gone back to an earlier epoch"]);
+    assert_eq!(world.ends, ["the transaction log has reverted to an earlier epoch"]);
 }
 
 proptest! {
     #[test]
-    fn after_any_faults_one_healthy_daemon_keeps_the_lead(
-        faults in prop::collection::vec((0..3_usize, 0..3_usize, 1..15_u32), 0..12),
-        works in 0..3_usize,
+    fn after_any_failures_one_healthy_daemon_remains_the_leader(
+        failures in prop::collection::vec((0..3_usize, 0..3_usize, 1..15_u32), 0..12),
+        healthy in 0..3_usize,
     ) {
         let mut world = World::of(3);
-        for (index, link, rounds) in faults {
+        for (index, link, rounds) in failures {
             world.links[index] = [Link::Up, Link::Cut, Link::Frozen][link];
             world.after(rounds * HEARTBEAT_EVERY);
         }
-        world.links[works] = Link::Up;
+        world.links[healthy] = Link::Up;
         let (epoch, leaders) = world.after(3 * SECOND);
         prop_assert!(matches!(leaders[..], [one] if world.links[one] == Link::Up), "{leaders:?}");
         world.links.fill(Link::Up);
