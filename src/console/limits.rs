@@ -18,8 +18,10 @@ pub const CONSOLE_STATEMENTS_MAX: usize = 65_536;
 pub const CONSOLE_PREPARED_MAX: usize = 4_096;
 /// Maximum savepoints that a transaction can roll back to. Older ones are discarded.
 pub const CONSOLE_SAVEPOINTS_MAX: usize = 1_024;
-/// The number of values and of bytes that `COPY FROM` writes with one `INSERT`.
-pub const CONSOLE_COPY_BATCH: (usize, usize) = (4_096, 1 << 20);
+/// The number of buffered values at which `COPY FROM` writes them with one `INSERT`.
+pub const CONSOLE_COPY_BATCH_VALUES: usize = 4_096;
+/// The number of buffered bytes at which `COPY FROM` writes them with one `INSERT`.
+pub const CONSOLE_COPY_BATCH_BYTES: usize = 1 << 20;
 /// Maximum cursors and portals per session. Each may have a running query.
 pub const CONSOLE_PORTALS_MAX: usize = 256;
 /// Maximum total size of a session's prepared statement texts, and of the texts and parameters of

@@ -151,7 +151,11 @@ impl Input {
 
     /// Reads ahead while a request runs, to notice a cancel request or a disconnect.
     async fn watch(&mut self, cancel: &Cancel) -> Infallible {
-        while self.queued.iter().map(|queued| queued.0 + size_of_val(queued)).sum::<usize>()
+        while self
+            .queued
+            .iter()
+            .map(|queued @ (bytes, _)| bytes + size_of_val(queued))
+            .sum::<usize>()
             < CONSOLE_BUFFER_BYTES
         {
             match self.read().await {

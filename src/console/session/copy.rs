@@ -7,7 +7,7 @@ use super::{Client, Protocol, Reply, Session};
 use crate::database::Values;
 use crate::engine::Prepared;
 use crate::error::{Result, SqlError, SqlState};
-use crate::limits::CONSOLE_COPY_BATCH;
+use crate::limits::{CONSOLE_COPY_BATCH_BYTES, CONSOLE_COPY_BATCH_VALUES};
 use crate::statement::{CopyFormat, CopyFrom, Query};
 use crate::values::Formats;
 use crate::values::copy::CopyWriter;
@@ -99,7 +99,8 @@ impl Session {
             while let Some(row) = reader.row()? {
                 batch.bytes += row.iter().flatten().map(|value| value.len()).sum::<usize>();
                 batch.values.extend(row);
-                if batch.values.len() >= CONSOLE_COPY_BATCH.0 || batch.bytes >= CONSOLE_COPY_BATCH.1
+                if batch.values.len() >= CONSOLE_COPY_BATCH_VALUES
+                    || batch.bytes >= CONSOLE_COPY_BATCH_BYTES
                 {
                     self.write_batch(&mut batch).await?;
                 }

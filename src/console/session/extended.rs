@@ -3,7 +3,7 @@
 
 use super::machine::Status;
 use super::portal::{Portal, Progress};
-use super::{Client, Demand, Reply, Session};
+use super::{Arrival, Client, Demand, Reply, Session};
 use crate::database::Values;
 use crate::engine::Field;
 use crate::error::{Result, SqlError, SqlState};
@@ -30,7 +30,7 @@ impl Session {
                 "cannot insert multiple commands into a prepared statement",
             ));
         }
-        self.start(true, client)?;
+        self.start(Arrival::Alone, client)?;
         let analysis =
             self.analyze(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
         self.store_statement(name, analysis)
@@ -46,7 +46,7 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result {
         let analysis = self.statement(statement)?;
-        self.start(true, client)?;
+        self.start(Arrival::Alone, client)?;
         self.check_can_prepare(&analysis.statement, client)?;
         let parameters = to_text_format(parameters, &analysis.parameters)?;
         if let Some(fields) =
@@ -79,7 +79,7 @@ impl Session {
         if portal.analysis.statement == Statement::Empty {
             client.push(Reply::Empty);
         } else {
-            self.start(true, client)?;
+            self.start(Arrival::Alone, client)?;
             let tag = self.run(&mut portal, demand, client).await?;
             client.push(tag.as_deref().map_or(Reply::Suspended, Reply::Complete));
         }

@@ -37,6 +37,13 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use untorn_api::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
 
+/// Whether a statement is the only one in its query string.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Arrival {
+    Alone,
+    WithOthers,
+}
+
 /// One client's session. Dropping it rolls back its transaction.
 pub struct Session {
     shared: Arc<Shared>,
@@ -174,8 +181,9 @@ impl Session {
         if count > 1 {
             self.check_syntax(&statements).await?;
         }
+        let arrival = if count == 1 { Arrival::Alone } else { Arrival::WithOthers };
         for (index, statement) in statements.into_iter().enumerate() {
-            self.start(count == 1, client)?;
+            self.start(arrival, client)?;
             let analysis = self.analyze(statement, &[], client).await?;
             let mut portal = Portal::without_parameters(analysis, Formats::default())?;
             let tag = self.run(&mut portal, Demand::ALL, client).await?;
@@ -239,9 +247,9 @@ impl Session {
         self.shared.lock_settings().timeout(setting).map(|timeout| Instant::now() + timeout)
     }
 
-    fn start(&mut self, is_alone: bool, client: &mut dyn Client) -> Result {
+    fn start(&mut self, arrival: Arrival, client: &mut dyn Client) -> Result {
         self.interrupts.deadline = self.deadline("statement_timeout");
-        self.apply(Event::Start { is_alone }, client).map(drop)
+        self.apply(Event::Start { is_alone: arrival == Arrival::Alone }, client).map(drop)
     }
 
     async fn end(&mut self, client: &mut dyn Client) -> Result {

@@ -4,7 +4,7 @@ use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
 use super::portal::{Portal, Progress};
 use super::rows::{Rows, SendLimit, Sink};
-use super::{Client, Protocol, Reply, Session, subscribe};
+use super::{Arrival, Client, Protocol, Reply, Session, subscribe};
 use crate::database::Values;
 use crate::engine::{Field, Prepared, QueryResult};
 use crate::error::{Result, SqlError, SqlState};
@@ -154,8 +154,7 @@ impl Session {
     ) -> Result<Option<&'static str>> {
         Ok(Some(match statement {
             Statement::Begin { tag, modes } => {
-                self.apply(Event::Begin, client)?;
-                self.assign(modes, true)?;
+                self.begin(modes, client)?;
                 tag
             }
             Statement::Commit { is_chained } => {
@@ -171,6 +170,12 @@ impl Session {
             }
             _ => return Ok(None),
         }))
+    }
+
+    /// Runs `BEGIN`. Its modes are local to the transaction.
+    fn begin(&mut self, modes: &[Assignment], client: &mut dyn Client) -> Result {
+        self.apply(Event::Begin, client)?;
+        self.assign(modes, true)
     }
 
     /// Runs `COMMIT` or `ROLLBACK`. `AND CHAIN` begins the next transaction with the same modes.
@@ -197,9 +202,8 @@ impl Session {
             _ => self.commit().await.map(|()| "COMMIT")?,
         };
         if let Some(modes) = chained {
-            self.start(true, client)?;
-            self.apply(Event::Begin, client)?;
-            self.assign(&modes, true)?;
+            self.start(Arrival::Alone, client)?;
+            self.begin(&modes, client)?;
         }
         Ok(tag)
     }

@@ -66,7 +66,7 @@ impl Session {
         index.ok_or_else(|| {
             SqlError::new(
                 SqlState::S_E_INVALID_SPECIFICATION,
-                format!("savepoint \"{}\" does not exist", name),
+                format!("savepoint \"{name}\" does not exist"),
             )
         })
     }

@@ -131,9 +131,10 @@ impl Node {
             Self::Map(columns) => columns.iter().map(|(_, expr)| expr).collect(),
             Self::Expand(calls, _) => calls.iter().flat_map(|call| &call.args).collect(),
             Self::Join(join) => join.keys.iter().flatten().chain(&join.conditions).collect(),
-            Self::Group(keys, aggregates) => {
-                keys.iter().chain(aggregates.iter().flat_map(|it| it.1.exprs())).collect()
-            }
+            Self::Group(keys, aggregates) => keys
+                .iter()
+                .chain(aggregates.iter().flat_map(|(_, aggregate)| aggregate.exprs()))
+                .collect(),
             Self::Window(it) => it
                 .call
                 .exprs()

@@ -29,16 +29,19 @@ pub struct Worker {
 struct Throttle {
     next_check: Instant,
     /// The result of [`cpu_times`] at the last check.
-    times: Option<[u64; 2]>,
+    times: Option<CpuTimes>,
 }
 
 /// Cancels its statement when dropped.
-pub struct CancelGuard(Arc<Worker>, Thread);
+pub struct CancelGuard {
+    worker: Arc<Worker>,
+    thread: Thread,
+}
 
 impl Drop for CancelGuard {
     fn drop(&mut self) {
-        self.0.is_canceled.store(true, Ordering::Release);
-        self.1.unpark();
+        self.worker.is_canceled.store(true, Ordering::Release);
+        self.thread.unpark();
     }
 }
 
@@ -87,7 +90,7 @@ impl Workers {
             work(thread_worker);
             drop(permit);
         });
-        Ok(CancelGuard(worker, thread.map_err(no_thread)?.thread().clone()))
+        Ok(CancelGuard { worker, thread: thread.map_err(no_thread)?.thread().clone() })
     }
 
     pub async fn run<T: Send + 'static>(
@@ -100,20 +103,29 @@ impl Workers {
     }
 }
 
-/// Returns the nanoseconds that this thread has spent running and waiting for a CPU. Available only
-/// on Linux.
-fn cpu_times() -> Option<[u64; 2]> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
-    Some([numbers.next()?, numbers.next()?])
+/// The nanoseconds that a thread has spent running, and waiting for a CPU.
+#[derive(Clone, Copy)]
+struct CpuTimes {
+    running: u64,
+    waiting: u64,
 }
 
-struct Unparker(AtomicBool, Thread);
+/// Returns the current thread's times. Available only on Linux.
+fn cpu_times() -> Option<CpuTimes> {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
+    Some(CpuTimes { running: numbers.next()?, waiting: numbers.next()? })
+}
+
+struct Unparker {
+    is_woken: AtomicBool,
+    thread: Thread,
+}
 
 impl Wake for Unparker {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Release);
-        self.1.unpark();
+        self.is_woken.store(true, Ordering::Release);
+        self.thread.unpark();
     }
 }
 
@@ -133,7 +145,8 @@ impl Worker {
         if Instant::now() >= throttle.next_check {
             let before = std::mem::replace(&mut throttle.times, cpu_times());
             if let (Some(before), Some(now)) = (before, throttle.times)
-                && now[1].saturating_sub(before[1]) * 10 > now[0].saturating_sub(before[0])
+                && now.waiting.saturating_sub(before.waiting) * 10
+                    > now.running.saturating_sub(before.running)
             {
                 self.pause();
             }
@@ -154,14 +167,15 @@ impl Worker {
     /// Blocks on a DataFusion operator's future without entering the runtime, so that the operator
     /// cannot spawn tasks. Calls may be nested.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        let unparker = Arc::new(Unparker(AtomicBool::new(false), thread::current()));
+        let unparker =
+            Arc::new(Unparker { is_woken: AtomicBool::new(false), thread: thread::current() });
         let (waker, mut future) = (Waker::from(unparker.clone()), std::pin::pin!(future));
         loop {
             self.check()?;
             if let Poll::Ready(outcome) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(outcome);
             }
-            while !unparker.0.swap(false, Ordering::Acquire) {
+            while !unparker.is_woken.swap(false, Ordering::Acquire) {
                 self.check()?;
                 thread::park();
             }

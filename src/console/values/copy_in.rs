@@ -14,9 +14,10 @@ pub struct CopyReader<'a> {
     format: &'a CopyFormat,
     width: usize,
     buffer: BytesMut,
-    /// How many bytes of the buffer are known to contain no line ending, and whether a quote is
-    /// open at that offset.
-    searched: (usize, bool),
+    /// How many bytes of the buffer are known to contain no line ending.
+    searched: usize,
+    /// Whether a quote is open at the offset `searched`.
+    is_quoted: bool,
     /// The number of lines or tuples so far, including the header.
     lines: usize,
     /// The line ending of the first line. All lines must use it; otherwise a stray line ending
@@ -34,7 +35,8 @@ impl<'a> CopyReader<'a> {
             format,
             width,
             buffer: BytesMut::new(),
-            searched: (0, false),
+            searched: 0,
+            is_quoted: false,
             lines: 0,
             line_ending: None,
             is_eof: false,
@@ -94,7 +96,7 @@ impl<'a> CopyReader<'a> {
     }
 
     fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
-        let (at, is_quoted) = &mut self.searched;
+        let (at, is_quoted) = (&mut self.searched, &mut self.is_quoted);
         let escape = csv.map_or(b'\\', |csv| csv.escape);
         let ending = loop {
             match self.buffer[*at..] {

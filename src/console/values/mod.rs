@@ -91,29 +91,37 @@ fn rounded(number: f64, digits: i8) -> Option<String> {
 /// Converts rows to the formats and style that a client requested.
 pub struct RowEncoder {
     style: Style,
-    /// The columns that need conversion: the index, the type, and whether it is binary.
-    columns: Vec<(usize, Type, bool)>,
+    conversions: Vec<Conversion>,
+}
+
+/// A column whose values cannot be sent as they are.
+struct Conversion {
+    index: usize,
+    ty: Type,
+    /// Whether the values are converted to the binary format, instead of to the session's style.
+    is_binary: bool,
 }
 
 impl RowEncoder {
     /// # Errors
     /// Fails if binary output is requested for a type that has no binary format here.
     pub fn new(fields: &[Field], formats: &Formats, style: Style) -> Result<Self> {
-        let mut columns = Vec::new();
+        let mut conversions = Vec::new();
         for (index, field) in fields.iter().enumerate() {
             if formats.is_binary(index) {
-                columns.push((index, binary::supported_type(field.type_oid)?, true));
+                let ty = binary::supported_type(field.type_oid)?;
+                conversions.push(Conversion { index, ty, is_binary: true });
             } else if let Some(ty) = Type::from_oid(field.type_oid).filter(|of| style.affects(of)) {
-                columns.push((index, ty, false));
+                conversions.push(Conversion { index, ty, is_binary: false });
             }
         }
-        Ok(Self { style, columns })
+        Ok(Self { style, conversions })
     }
 
     /// # Errors
     /// Fails if a value is not valid for its column's type.
     pub fn encode(&self, row: &mut Values) -> Result {
-        for (index, ty, is_binary) in &self.columns {
+        for Conversion { index, ty, is_binary } in &self.conversions {
             let Some(Some(value)) = row.get_mut(*index) else { continue };
             let text = utf8(value)?;
             if *is_binary {

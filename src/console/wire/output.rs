@@ -165,15 +165,13 @@ impl<W: Writer> Client for Output<W> {
             let (reply, next) = oneshot::channel();
             drop(self.frame_requests.as_ref().map(|requests| requests.try_send(reply)));
             let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
-            match next
-                .ok_or_else(|| {
-                    SqlError::new(
-                        SqlState::CONNECTION_FAILURE,
-                        "could not receive the rest of the COPY data",
-                    )
-                })?
-                .1?
-            {
+            let (_, message) = next.ok_or_else(|| {
+                SqlError::new(
+                    SqlState::CONNECTION_FAILURE,
+                    "could not receive the rest of the COPY data",
+                )
+            })?;
+            match message? {
                 Sent::CopyData(data) => return Ok(Some(data.data)),
                 Sent::CopyDone(_) => return Ok(None),
                 Sent::CopyFail(fail) => {

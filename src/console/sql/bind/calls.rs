@@ -1,6 +1,6 @@
 //! Binds calls of scalar, aggregate, window and set-returning functions.
 
-use super::{Binder, Output};
+use super::{Binder, Collected, Output};
 use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, too_complex, unsupported};
 use crate::sql::expr::{Expr, Op};
@@ -22,17 +22,32 @@ struct ResolvedCall {
     results: Vec<(&'static str, Type)>,
 }
 
+impl ResolvedCall {
+    /// Returns the result type of a function that has a single result.
+    fn result_type(&self) -> Type {
+        let (_, ty) = self.results[0];
+        ty
+    }
+}
+
+/// How many calls of each kind the current `SELECT` has collected.
+struct CallCounts {
+    aggregates: usize,
+    windows: usize,
+    sets: usize,
+}
+
 fn text(text: &str) -> Expr {
     Expr::constant(TEXT, text)
 }
 
 pub fn sort_key(expr: Expr, order: &Order) -> Result<SortKey> {
-    order::check(expr.ty, true)?;
+    order::check_ordering(expr.ty)?;
     Ok(SortKey { key: expr.key(), descending: order.descending, nulls_first: order.nulls_first })
 }
 
 pub fn group_key(expr: Expr) -> Result<Expr> {
-    order::check(expr.ty, false).map(|()| expr.key())
+    order::check_equality(expr.ty).map(|()| expr.key())
 }
 
 impl Binder<'_> {
@@ -48,7 +63,7 @@ impl Binder<'_> {
 
     fn scalar(&mut self, resolved: ResolvedCall) -> Expr {
         self.volatile_calls += usize::from(resolved.overload.is_volatile());
-        Expr::new(Op::Call(resolved.overload), resolved.results[0].1, resolved.args)
+        Expr::new(Op::Call(resolved.overload), resolved.result_type(), resolved.args)
     }
 
     /// Binds a call of a scalar function or an operator.
@@ -83,12 +98,13 @@ impl Binder<'_> {
         (SetCall { overload, args, columns }, outputs)
     }
 
+    fn call_counts(&self) -> CallCounts {
+        let Collected { aggregates, windows, sets, .. } = &self.collected;
+        CallCounts { aggregates: aggregates.len(), windows: windows.len(), sets: sets.len() }
+    }
+
     pub(super) fn explicit_call(&mut self, call: &Call) -> Result<Expr> {
-        let before = (
-            self.collected.aggregates.len(),
-            self.collected.windows.len(),
-            self.collected.sets.len(),
-        );
+        let before = self.call_counts();
         let is_star = call.name == "count"
             && matches!(&call.arguments[..], [Term::Star(name)] if name.parts.is_empty());
         let mut args = if is_star { Vec::new() } else { self.terms(&call.arguments)? };
@@ -108,18 +124,19 @@ impl Binder<'_> {
             return self.special_form(&call.name, args);
         }
         let resolved = self.resolve_call(&call.name, args)?;
-        let is_nested =
-            self.collected.windows.len() > before.1 || self.collected.sets.len() > before.2;
+        // Binding the arguments has collected any such calls that they contain.
+        let after = self.call_counts();
+        let contains_aggregate = after.aggregates > before.aggregates;
+        let contains_window = after.windows > before.windows;
+        let contains_set = after.sets > before.sets;
         match (resolved.overload.body, &call.over) {
-            (Body::Aggregate(_) | Body::Window(_), Some(_)) if is_nested => {
+            (Body::Aggregate(_) | Body::Window(_), Some(_)) if contains_window || contains_set => {
                 fail(SqlState::WINDOWING_ERROR, "window functions cannot be nested")
             }
             (Body::Aggregate(_) | Body::Window(_), Some(window)) => {
                 self.window_call(call, resolved, window)
             }
-            (Body::Aggregate(_), None)
-                if is_nested || self.collected.aggregates.len() > before.0 =>
-            {
+            (Body::Aggregate(_), None) if contains_aggregate || contains_window || contains_set => {
                 fail(SqlState::GROUPING_ERROR, "aggregate function calls cannot be nested")
             }
             (Body::Aggregate(kind), None) => self.aggregate_call(call, resolved, kind),
@@ -131,9 +148,7 @@ impl Binder<'_> {
                 SqlState::WRONG_OBJECT_TYPE,
                 format!("{} is not an aggregate function", call.name),
             ),
-            (Body::Set(_), _) if self.collected.sets.len() > before.2 => {
-                unsupported("nested set-returning functions")
-            }
+            (Body::Set(_), _) if contains_set => unsupported("nested set-returning functions"),
             (Body::Set(_), _) => self.set_in_list(resolved),
             _ => Ok(self.scalar(resolved)),
         }
@@ -145,7 +160,7 @@ impl Binder<'_> {
             ("greatest" | "least", 1.., _) => {
                 let ordering = if name == "least" { Ordering::Less } else { Ordering::Greater };
                 let expr = self.unified(&name.to_uppercase(), Op::Extreme(ordering), args)?;
-                order::check(expr.ty, true).map(|()| expr)
+                order::check_ordering(expr.ty).map(|()| expr)
             }
             ("nullif", 2, _) => self.let_value(args.remove(0), |binder, value| {
                 let is_equal = binder.binary("=", value.clone(), args.remove(0))?;
@@ -259,6 +274,7 @@ impl Binder<'_> {
         kind: AggregateKind,
     ) -> Result<Expr> {
         self.check_allowed(SqlState::GROUPING_ERROR, "aggregate functions")?;
+        let ty = resolved.result_type();
         let aggregate = self.aggregate(call, kind, resolved.args)?;
         let local = self.scopes.iter().rev().take(1).flat_map(|scope| {
             scope.relations.iter().flat_map(|relation| &relation.columns).chain(&scope.columns)
@@ -275,7 +291,7 @@ impl Binder<'_> {
         {
             return Ok((*column).into());
         }
-        let column = self.new_column(resolved.results[0].1, -1);
+        let column = self.new_column(ty, -1);
         self.collected.aggregates.push((column, aggregate));
         Ok(column.into())
     }
@@ -299,10 +315,9 @@ impl Binder<'_> {
             Body::Window(function) => (AggregateKind::Count, Some(function)),
             _ => (AggregateKind::Count, None),
         };
-        let (call, column) = (
-            self.aggregate(call, kind, resolved.args)?,
-            self.new_column(resolved.results[0].1, -1),
-        );
+        let ty = resolved.result_type();
+        let call = self.aggregate(call, kind, resolved.args)?;
+        let column = self.new_column(ty, -1);
         let frame = Frame { with_peers: true, start: None, end: Some(0) };
         let mut bound =
             Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };

@@ -88,8 +88,8 @@ impl Binder<'_> {
         })
     }
 
-    pub(super) fn cast(&mut self, expr: Expr, to: (Type, i32)) -> Result<Expr> {
-        self.coerce(expr, to, Coercion::Explicit, &|from| no_cast(from, to.0))
+    pub(super) fn cast(&mut self, expr: Expr, (ty, modifier): (Type, i32)) -> Result<Expr> {
+        self.coerce(expr, (ty, modifier), Coercion::Explicit, &|from| no_cast(from, ty))
     }
 
     pub(super) fn argument_of(&mut self, construct: &str, term: &Term, ty: Type) -> Result<Expr> {

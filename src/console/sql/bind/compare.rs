@@ -45,7 +45,7 @@ impl Binder<'_> {
             return self.call(operator, vec![left, right]);
         };
         if [left.ty, right.ty].contains(&FOREIGN) {
-            order::check(FOREIGN, false)?;
+            order::check_equality(FOREIGN)?;
         }
         let Some(ty) = comparison_type(left.ty, right.ty) else {
             return fail(
@@ -130,7 +130,7 @@ impl Binder<'_> {
         if let (true, Ok(ty)) =
             (is_list, common([&value].into_iter().chain(&items).map(|expr| expr.ty)))
         {
-            order::check(ty, false)?;
+            order::check_equality(ty)?;
             items = self.convert_all(items, ty)?;
             let key = |item: &Expr| {
                 if let Op::Constant(value) = &item.op { Some(order::key(ty, value)) } else { None }

@@ -25,6 +25,13 @@ pub struct Cte {
     work: Option<(u32, Vec<Output>)>,
 }
 
+/// The two sides of a set operation, after conversion to the same columns.
+struct Aligned {
+    plans: [Plan; 2],
+    columns: Vec<Column>,
+    outputs: Vec<Output>,
+}
+
 fn keys_of(outputs: &[Output]) -> Result<Vec<Expr>> {
     outputs.iter().map(|output| group_key(output.expr.clone())).collect()
 }
@@ -137,7 +144,7 @@ impl Binder<'_> {
     }
 
     /// Converts the results of two queries to the same columns.
-    fn align(&mut self, sides: [Bound; 2]) -> Result<([Plan; 2], Vec<Column>, Vec<Output>)> {
+    fn align(&mut self, sides: [Bound; 2]) -> Result<Aligned> {
         let [left, right] = sides;
         if left.outputs.len() != right.outputs.len() {
             return fail(
@@ -155,11 +162,11 @@ impl Binder<'_> {
             outputs.push(Output::new(first.name, column));
         }
         let [first, second] = maps;
-        Ok(([left.plan.map(first), right.plan.map(second)], columns, outputs))
+        Ok(Aligned { plans: [left.plan.map(first), right.plan.map(second)], columns, outputs })
     }
 
     fn combine(&mut self, operation: SetOperation, all: bool, sides: [Bound; 2]) -> Result<Bound> {
-        let (plans, _, outputs) = self.align(sides)?;
+        let Aligned { plans, outputs, .. } = self.align(sides)?;
         let plan = match (operation, all) {
             (SetOperation::Union, true) => Plan::new(Node::Union, plans.into()),
             (SetOperation::Union, false) => Plan::new(Node::Union, plans.into())
@@ -188,7 +195,7 @@ impl Binder<'_> {
             )
         });
         let (one, least) = (Expr::constant(INT8, 1), Op::Extreme(std::cmp::Ordering::Less));
-        let (mut left, right) = (Expr::from(counts[0].0), Expr::from(counts[1].0));
+        let [mut left, right] = counts.each_ref().map(|(column, _)| Expr::from(*column));
         if !all {
             left = Expr::new(least.clone(), INT8, [left, one.clone()]);
         }
@@ -256,14 +263,15 @@ impl Binder<'_> {
 
     /// Plans a CTE, with only the names that were visible where it was defined.
     fn expand(&mut self, index: usize, cte: &Cte) -> Result<Bound> {
-        let hidden = (self.scopes.split_off(cte.scopes), self.ctes.split_off(index));
+        let hidden_scopes = self.scopes.split_off(cte.scopes);
+        let hidden_ctes = self.ctes.split_off(index);
         let volatile_calls = self.volatile_calls;
         let bound = match self.recursive(cte)? {
             Some(bound) => bound,
             None => self.query(&cte.definition.query).and_then(|bound| self.finalize(bound))?,
         };
-        self.scopes.extend(hidden.0);
-        self.ctes.extend(hidden.1);
+        self.scopes.extend(hidden_scopes);
+        self.ctes.extend(hidden_ctes);
         if cte.is_used && self.volatile_calls > volatile_calls {
             return unsupported(
                 "multiple references to a WITH query that calls a volatile function",
@@ -292,7 +300,7 @@ impl Binder<'_> {
             return self.combine(SetOperation::Union, *all, [seed, step]).map(Some);
         }
         let types: Vec<_> = seed.outputs.iter().map(|output| output.expr.ty).collect();
-        let (plans, columns, outputs) = self.align([seed, step])?;
+        let Aligned { plans, columns, outputs } = self.align([seed, step])?;
         if !columns.iter().map(|column| column.ty).eq(types) {
             return fail(
                 SqlState::DATATYPE_MISMATCH,

@@ -32,9 +32,11 @@ fn name_of(term: &Term) -> Option<(&str, bool)> {
         Term::Cast(term, to) => {
             name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false)))
         }
-        Term::Case { otherwise, .. } => {
-            otherwise.as_deref().and_then(name_of).filter(|it| it.1).or(Some(("case", false)))
-        }
+        Term::Case { otherwise, .. } => otherwise
+            .as_deref()
+            .and_then(name_of)
+            .filter(|(_, is_kept)| *is_kept)
+            .or(Some(("case", false))),
         _ => None,
     }
 }
@@ -193,7 +195,8 @@ impl Binder<'_> {
         };
         let key = self.scalar_only("GROUP BY", |binder| binder.order_term(term, outputs))?;
         let Collected { aggregates, windows, sets, .. } = &self.collected;
-        let later = aggregates.iter().map(|it| it.0).chain(windows.iter().map(|it| it.column));
+        let later =
+            aggregates.iter().map(|(column, _)| *column).chain(windows.iter().map(|it| it.column));
         if key.reads_any(
             &later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>(),
         ) {

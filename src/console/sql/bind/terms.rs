@@ -129,17 +129,17 @@ impl Binder<'_> {
     }
 
     fn explicit_cast(&mut self, term: &Term, type_name: &TypeName) -> Result<Expr> {
-        let to = modifier::resolve(type_name)?;
-        let expr = match (term, to.0.element()) {
+        let (ty, modifier) = modifier::resolve(type_name)?;
+        let expr = match (term, ty.element()) {
             (Term::Array(elements), Some(element)) => {
                 let elements = elements
                     .iter()
                     .map(|it| self.term(it).and_then(|expr| self.cast(expr, (element, -1))));
-                Expr::new(Op::Array, to.0, elements.collect::<Result<Vec<_>>>()?)
+                Expr::new(Op::Array, ty, elements.collect::<Result<Vec<_>>>()?)
             }
             _ => self.term(term)?,
         };
-        self.cast(expr, to)
+        self.cast(expr, (ty, modifier))
     }
 
     fn array(&mut self, elements: &[Term]) -> Result<Expr> {

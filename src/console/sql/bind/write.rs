@@ -170,11 +170,16 @@ impl Binder<'_> {
         Ok((plan.join(JoinKind::Inner, other, Vec::new()), Scope::from(target).concat(scope)?))
     }
 
-    fn coerce_to_column(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
-        self.coerce(expr, to, Coercion::Assignment, &|from| {
+    fn coerce_to_column(
+        &mut self,
+        name: &str,
+        (ty, modifier): (Type, i32),
+        expr: Expr,
+    ) -> Result<Expr> {
+        self.coerce(expr, (ty, modifier), Coercion::Assignment, &|from| {
             SqlError::new(
                 SqlState::DATATYPE_MISMATCH,
-                format!("column \"{name}\" is of type {} but expression is of type {from}", to.0),
+                format!("column \"{name}\" is of type {ty} but expression is of type {from}"),
             )
             .with_hint("You will need to rewrite or cast the expression.")
         })
@@ -183,20 +188,20 @@ impl Binder<'_> {
     pub fn default_of(
         &mut self,
         name: &str,
-        to: (Type, i32),
+        (ty, modifier): (Type, i32),
         default: Option<&str>,
     ) -> Result<Expr> {
         fn reads_outside(expr: &Expr) -> bool {
             matches!(expr.op, Op::Subquery(..) | Op::Parameter(_))
                 || expr.args.iter().any(reads_outside)
         }
-        let Some(default) = default else { return Ok(Expr::constant(to.0, Value::Null)) };
+        let Some(default) = default else { return Ok(Expr::constant(ty, Value::Null)) };
         let term = parse_expression(default, self.depth_left)?;
         let expr = self.scalar_only("DEFAULT expressions", |binder| binder.term(&term))?;
         if reads_outside(&expr) {
             unsupported("subqueries and parameters in DEFAULT")
         } else {
-            self.coerce_to_column(name, to, expr)
+            self.coerce_to_column(name, (ty, modifier), expr)
         }
     }
 

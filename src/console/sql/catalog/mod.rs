@@ -106,9 +106,10 @@ impl Origin {
                 .iter()
                 .map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier))
                 .collect(),
-            Self::System(system) => {
-                system.columns().map(|(name, ty, _)| Attribute::plain(name, ty, -1)).collect()
-            }
+            Self::System(system) => system
+                .columns()
+                .map(|column| Attribute::plain(column.name, column.ty, -1))
+                .collect(),
         }
     }
 }
@@ -354,7 +355,8 @@ impl Catalog {
             return Ok(number.int());
         }
         if ty == REGTYPE {
-            return Ok(modifier::resolve(&parse_type(text)?)?.0.0.into());
+            let (Type(oid), _) = modifier::resolve(&parse_type(text)?)?;
+            return Ok(oid.into());
         }
         let name =
             parse_name(text).or_else(|_| fail(SqlState::INVALID_NAME, "invalid name syntax"))?;

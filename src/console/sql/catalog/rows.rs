@@ -93,12 +93,9 @@ pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
         .values()
         .flat_map(|table| table.numbered().map(move |column| (table, column)));
     let defaults = columns.filter_map(|(table, (number, column))| {
-        Some((table.oid, number, column.default.as_ref()?))
+        Some(row![adrelid: table.oid, adnum: number, adbin: column.default.as_ref()?])
     });
-    (FOREIGN_OID * 2..)
-        .zip(defaults)
-        .map(|(oid, it)| row![oid: oid, adrelid: it.0, adnum: it.1, adbin: it.2])
-        .collect()
+    (FOREIGN_OID * 2..).zip(defaults).map(|(oid, row)| [row![oid: oid], row].concat()).collect()
 }
 
 pub(super) fn types(catalog: &Catalog) -> Vec<Row> {

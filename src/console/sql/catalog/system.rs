@@ -13,6 +13,14 @@ pub struct System {
     columns: &'static str,
 }
 
+pub(super) struct SystemColumn {
+    pub name: &'static str,
+    pub ty: Type,
+    /// The value in rows that omit the column. In a table it is implicitly zero, false or empty, if
+    /// the type has such a value.
+    default: Option<&'static str>,
+}
+
 impl System {
     pub(super) fn all() -> impl Iterator<Item = &'static Self> {
         ALL.iter()
@@ -22,18 +30,15 @@ impl System {
         if self.name.starts_with("pg_") { PG_CATALOG } else { INFORMATION_SCHEMA }
     }
 
-    /// Returns each column's name, type and default, which applies to rows that omit the column. In
-    /// a table the implicit default is zero, false or empty, if the type has such a value.
-    pub(super) fn columns(
-        &self,
-    ) -> impl Iterator<Item = (&'static str, Type, Option<&'static str>)> {
+    pub(super) fn columns(&self) -> impl Iterator<Item = SystemColumn> {
         self.columns.split(' ').filter_map(|column| column.split_once(':')).map(|(name, rest)| {
             let (ty, default) =
                 rest.split_once('=').map_or((rest, None), |(ty, default)| (ty, Some(default)));
             let ty = Type::named(ty).unwrap_or(TEXT);
             let is_zero =
                 ty.storage() == Storage::Bool || (self.oid != 0 && ty.storage() != Storage::Text);
-            (name, ty, default.or(is_zero.then_some("0")).or((ty == CHAR).then_some("")))
+            let default = default.or(is_zero.then_some("0")).or((ty == CHAR).then_some(""));
+            SystemColumn { name, ty, default }
         })
     }
 
@@ -41,7 +46,7 @@ impl System {
     pub fn read(&self, catalog: &Catalog, indexes: &[usize]) -> Vec<Vec<Option<String>>> {
         let columns: Vec<_> = self.columns().collect();
         let value = |row: &Row, index: &usize| {
-            let (name, _, default) = columns[*index];
+            let SystemColumn { name, default, .. } = columns[*index];
             row.iter()
                 .find(|(named, _)| *named == name)
                 .map(|(_, value)| value.as_str())

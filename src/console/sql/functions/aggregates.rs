@@ -47,6 +47,7 @@ const EXTREMES: &str = "int2>int2 int4>int4 int8>int8 oid>oid numeric>numeric fl
 const NEIGHBORS: &str =
     "anyelement>anyelement anyelement,int4>anyelement anyelement,int4,anyelement>anyelement";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("count", ">int8 any>int8", Aggregate(AggregateKind::Count)),
     ("sum", SUMS, Aggregate(AggregateKind::Sum)),

@@ -20,6 +20,7 @@ const PLACES: &str = "numeric>numeric numeric,int4>numeric";
 const NUMBER: &str = "int2>int2 int4>int4 int8>int8 float4>float4 float8>float8 numeric>numeric";
 const SERIES: &str = "int4,int4>int4 int4,int4,int4>int4 int8,int8>int8 int8,int8,int8>int8";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("+", INTEGERS, Strict(|call| integer(call, call[0].int().checked_add(call[1].int())))),
     ("-", INTEGERS, Strict(|call| integer(call, call[0].int().checked_sub(call[1].int())))),

@@ -12,6 +12,7 @@ use untorn_core::limits::ARRAY_ELEMENTS_MAX;
 const BOUND: &str = "anyarray,int4>int4";
 const PAIR: &str = "anyarray,anyarray>bool";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("[]", "anyarray,int4>anyelement", Strict(element)),
     ("array_lower", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.lower)))),
@@ -69,7 +70,7 @@ fn insert(call: &Call<'_>, index: usize) -> Result<Value> {
 }
 
 fn keys(array: &Array) -> Result<Vec<Value>> {
-    order::check(array.element, false)?;
+    order::check_equality(array.element)?;
     array.values.iter().map(|value| order::key(array.element, value)).collect()
 }
 

@@ -8,6 +8,7 @@ use crate::sql::errors::unsupported;
 use crate::sql::types::Value;
 use untorn_core::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_offset};
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("to_char", "timestamp,text>text timestamptz,text>text", Strict(to_char)),
     (

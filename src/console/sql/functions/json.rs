@@ -9,6 +9,7 @@ use crate::sql::types::json::{self, Json};
 use crate::sql::types::text_form::parse;
 use crate::sql::types::{TEXT, Value};
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("->", "json,text>json json,int4>json jsonb,text>jsonb jsonb,int4>jsonb", Strict(step)),
     ("->>", "json,text>text json,int4>text jsonb,text>text jsonb,int4>text", Strict(step)),

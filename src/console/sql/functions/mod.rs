@@ -1,5 +1,25 @@
 //! All functions and operators that the console supports. Anything not listed here is rejected, so
 //! that nothing silently differs from PostgreSQL.
+//!
+//! # Signatures
+//!
+//! Each submodule lists its functions in a table of [`Entry`] rows. A signature is written as
+//! `parameters>result`, without spaces, with the type names of `pg_type`:
+//!
+//! | signature | in PostgreSQL's syntax |
+//! |---|---|
+//! | `text,int4>bool` | `(text, integer) RETURNS boolean` |
+//! | `>float8` | `() RETURNS double precision` |
+//! | `text>_text` | `(text) RETURNS text[]` |
+//! | `text,any...>text` | `(text, VARIADIC "any") RETURNS text` |
+//! | `>word:text,catcode:char` | `() RETURNS TABLE (word text, catcode "char")` |
+//!
+//! The pseudo-types `any`, `anyelement`, `anyarray` and `anynonarray` have their PostgreSQL
+//! meanings. A variadic parameter needs at least one argument. An optional parameter is written as
+//! a second signature, and an operator is a function whose name is its symbol. So
+//! `("% mod", "int4,int4>int4 int8,int8>int8", …)` defines four overloads with one body.
+//!
+//! The module `resolve` parses the signatures on first use, and its test checks every type name.
 
 mod aggregates;
 mod arithmetic;
@@ -111,8 +131,8 @@ pub enum Body {
     Unsupported,
 }
 
-/// Space-separated names, space-separated signatures, and the implementation. A signature looks
-/// like `int4,text>bool`; `any...` is variadic, and `name:type,…` lists result columns.
+/// One row of a function table: `(names, signatures, body)`. Names and signatures are separated by
+/// spaces, and each name gets each signature. The module's documentation explains the notation.
 type Entry = (&'static str, &'static str, Body);
 
 const ENTRIES: [&[Entry]; 10] = [

@@ -16,6 +16,7 @@ use std::sync::Arc;
 /// A `char(n)` value is matched including its padding.
 const MATCH: &str = "text,text>bool bpchar,text>bool";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("~~", MATCH, Strict(|call| ok(like(call, call[0].text(), call[1].text())?))),
     ("!~~", MATCH, Strict(|call| ok(!like(call, call[0].text(), call[1].text())?))),
@@ -26,16 +27,22 @@ pub(super) const ENTRIES: &[Entry] = &[
         Strict(|call| ok(!like(call, &lower(call[0].text()), &lower(call[1].text()))?)),
     ),
     ("like_escape", "text,text>text", Strict(with_escape)),
-    ("~", MATCH, Strict(|call| ok(compiled(call, false)?.is_match(call[0].text())))),
-    ("!~", MATCH, Strict(|call| ok(!compiled(call, false)?.is_match(call[0].text())))),
-    ("~*", MATCH, Strict(|call| ok(compiled(call, true)?.is_match(call[0].text())))),
-    ("!~*", MATCH, Strict(|call| ok(!compiled(call, true)?.is_match(call[0].text())))),
+    ("~", MATCH, Strict(|call| ok(compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
+    ("!~", MATCH, Strict(|call| ok(!compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
+    ("~*", MATCH, Strict(|call| ok(compiled(call, Case::Insensitive)?.is_match(call[0].text())))),
+    ("!~*", MATCH, Strict(|call| ok(!compiled(call, Case::Insensitive)?.is_match(call[0].text())))),
     ("substring", "text,text>text", Strict(substring)),
     ("regexp_replace", "text,text,text>text text,text,text,text>text", Strict(replace)),
 ];
 
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Case {
+    Sensitive,
+    Insensitive,
+}
+
 #[derive(Default)]
-pub(super) struct RegexCache(Mutex<HashMap<(String, bool), Arc<Regex>>>);
+pub(super) struct RegexCache(Mutex<HashMap<(String, Case), Arc<Regex>>>);
 
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
     let (mut text, mut pattern) = (text.chars(), pattern.chars());
@@ -63,11 +70,11 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             expected => text.next() == expected,
         };
         if !is_match {
-            let Some(start) = &mut retry else { break };
-            if start.0.next().is_none() {
+            let Some((retry_text, retry_pattern)) = &mut retry else { break };
+            if retry_text.next().is_none() {
                 break;
             }
-            (text, pattern) = start.clone();
+            (text, pattern) = (retry_text.clone(), retry_pattern.clone());
         }
         if step % 0x10000 == 0 {
             call.caller.worker.tick()?;
@@ -93,20 +100,22 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     ok(out)
 }
 
-fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
-    let (key, mut cache) =
-        ((call[1].text().to_owned(), ignores_case), call.caller.patterns.0.lock());
+fn compiled(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
+    let pattern = call[1].text();
+    let key = (pattern.to_owned(), case);
+    let mut cache = call.caller.patterns.0.lock();
     if let Some(regex) = cache.get(&key) {
         return Ok(regex.clone());
     }
-    if key.0.len() > SQL_PATTERN_BYTES_MAX {
+    if pattern.len() > SQL_PATTERN_BYTES_MAX {
         return fail(
             SqlState::INVALID_REGULAR_EXPRESSION,
             "invalid regular expression: pattern is too long",
         );
     }
-    let mut builder = RegexBuilder::new(&translate_regex(&key.0)?);
-    let regex = builder.case_insensitive(ignores_case).dot_matches_new_line(true).build();
+    let mut builder = RegexBuilder::new(&translate_regex(pattern)?);
+    let regex =
+        builder.case_insensitive(case == Case::Insensitive).dot_matches_new_line(true).build();
     let regex = Arc::new(regex.map_err(|error| {
         SqlError::new(
             SqlState::INVALID_REGULAR_EXPRESSION,
@@ -171,7 +180,7 @@ fn translate_escape(c: Option<char>) -> Result<String> {
 /// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the
 /// longest match and `regex` the first: they agree on whether there is a match, but not always on
 /// its extent.
-fn compile_for_extents(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
+fn compile_for_extents(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
     if ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"]
         .iter()
         .any(|it| call[1].text().contains(it))
@@ -181,11 +190,11 @@ fn compile_for_extents(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>
              regexp_replace",
         );
     }
-    compiled(call, ignores_case)
+    compiled(call, case)
 }
 
 fn substring(call: &Call<'_>) -> Result<Value> {
-    let found = compile_for_extents(call, false)?.captures(call[0].text());
+    let found = compile_for_extents(call, Case::Sensitive)?.captures(call[0].text());
     ok(found
         .and_then(|groups| groups.get(usize::from(groups.len() > 1)))
         .map(|group| group.as_str()))
@@ -193,7 +202,8 @@ fn substring(call: &Call<'_>) -> Result<Value> {
 
 fn replace(call: &Call<'_>) -> Result<Value> {
     let (text, flags) = (call[0].text(), call[3].text());
-    let regex = compile_for_extents(call, flags.contains('i'))?;
+    let case = if flags.contains('i') { Case::Insensitive } else { Case::Sensitive };
+    let regex = compile_for_extents(call, case)?;
     if flags.contains(|flag| flag != 'g' && flag != 'i')
         || (flags.contains('g') && regex.is_match(""))
     {

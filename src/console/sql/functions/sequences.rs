@@ -10,6 +10,7 @@ use crate::sql::syntax::parse_name;
 use crate::sql::types::Value;
 use crate::statement::keywords::quoted;
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("nextval", "text>int8", Volatile(next)),
     ("setval", "text,int8>int8 text,int8,bool>int8", Volatile(set)),

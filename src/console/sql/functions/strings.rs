@@ -13,6 +13,7 @@ use untorn_core::pg_text::scalar::hex;
 const TRIMMED: &str = "text>text text,text>text";
 const PADDED: &str = "text,int4>text text,int4,text>text";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     (
         "||",

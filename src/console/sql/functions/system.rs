@@ -25,6 +25,7 @@ const DEFINITIONS: &str = "pg_get_viewdef pg_get_partkeydef pg_get_triggerdef pg
      pg_get_function_identity_arguments pg_get_statisticsobjdef pg_get_statisticsobjdef_columns";
 const SIZES: &str = "pg_relation_size pg_table_size pg_indexes_size pg_total_relation_size";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("version", ">text", Strict(version)),
     (

@@ -27,6 +27,7 @@ const BINS: &str =
 const SERIES: &str =
     "timestamp,timestamp,interval>timestamp timestamptz,timestamptz,interval>timestamptz";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("+", "date,int4>date", Strict(|call| days_later(call[0].int(), call[1].int()))),
     ("+", "int4,date>date", Strict(|call| days_later(call[1].int(), call[0].int()))),
@@ -210,7 +211,7 @@ pub(super) fn date_field(unit: &str, days: i64) -> Option<i64> {
     let (year, month, day) = calendar::civil(days);
     // A week belongs to the year of its Thursday.
     let thursday = days - calendar::weekday(days) + 3;
-    let iso_year = calendar::civil(thursday).0;
+    let (iso_year, ..) = calendar::civil(thursday);
     let without_zero = |number: i64| if number > 0 { number } else { number - 1 };
     Some(match unit {
         "day" => day,
@@ -326,13 +327,14 @@ fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
     let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
     let (early, late) = (call.zone_of(0).to_local(early), call.zone_of(0).to_local(late));
-    let (from, to) =
-        (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
+    let (early_year, early_month, early_day) = calendar::civil(early.div_euclid(DAY));
+    let (late_year, late_month, late_day) = calendar::civil(late.div_euclid(DAY));
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
-    let (mut months, mut days) =
-        ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
+    let mut months = (late_year - early_year) * 12 + late_month - early_month;
+    let mut days = late_day - early_day + micros.div_euclid(DAY);
     while days < 0 {
-        (months, days) = (months - 1, days + calendar::days_in_month(from.0, from.1));
+        months -= 1;
+        days += calendar::days_in_month(early_year, early_month);
     }
     ok(Interval::new(
         (months * sign).into(),

@@ -210,7 +210,7 @@ impl State {
             .as_mut()
             .map(|extra| std::mem::take(&mut extra.buffered))
             .unwrap_or_default();
-        buffered.sort_by(|left, right| compare_rows(&aggregate.order, &left.0, &right.0));
+        buffered.sort_by(|(left, _), (right, _)| compare_rows(&aggregate.order, left, right));
         if let AggregateKind::Percentile { is_continuous } = aggregate.kind {
             buffered.retain(|(_, values)| !values.iter().any(Value::is_null));
             return percentile(&buffered, is_continuous);
@@ -284,7 +284,10 @@ fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result
             format!("percentile value {fraction} is not between 0 and 1"),
         );
     }
-    let at = |position: f64| &sorted[position as usize].1[1];
+    let at = |position: f64| {
+        let (_, arguments) = &sorted[position as usize];
+        &arguments[1]
+    };
     if !is_continuous {
         return Ok(at((fraction * sorted.len() as f64).ceil() - 1.0).clone());
     }

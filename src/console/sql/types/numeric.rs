@@ -205,8 +205,9 @@ impl Numeric {
         let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
             return self.divided_to(other, 0, Rounding::HalfAway);
         };
-        let (upper, lower) = (leading(left, *left_scale), leading(right, *right_scale));
-        let weight = upper.0 - lower.0 - i64::from(upper.1 <= lower.1);
+        let (left_weight, left_digit) = leading(left, *left_scale);
+        let (right_weight, right_digit) = leading(right, *right_scale);
+        let weight = left_weight - right_weight - i64::from(left_digit <= right_digit);
         let scale =
             (16 - weight * 4).max(i64::from(*left_scale.max(right_scale))).min(QUOTIENT_SCALE_MAX);
         self.divided_to(other, scale as u32, Rounding::HalfAway)
@@ -265,8 +266,8 @@ impl Numeric {
             );
         }
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
-        let places =
-            (15 - leading(digits, *scale).0 * 2).max(i64::from(*scale)).min(QUOTIENT_SCALE_MAX);
+        let (weight, _) = leading(digits, *scale);
+        let places = (15 - weight * 2).max(i64::from(*scale)).min(QUOTIENT_SCALE_MAX);
         self.square_root_to(places as u32)
     }
 

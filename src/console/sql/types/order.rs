@@ -23,6 +23,14 @@ pub fn check(ty: Type, needs_order: bool) -> Result {
     }
 }
 
+pub fn check_equality(ty: Type) -> Result {
+    check(ty, false)
+}
+
+pub fn check_ordering(ty: Type) -> Result {
+    check(ty, true)
+}
+
 fn not_comparable(ty: Type) -> Result {
     let what = if ty == FOREIGN { "a user-defined type".to_owned() } else { format!("type {ty}") };
     Err(unsupported_error(format_args!("comparing, grouping or ordering by {what}"))
