@@ -148,7 +148,10 @@ impl Authenticator {
         });
         // Compare hashes of the keys, so that timing reveals nothing about the stored key.
         let is_same = |key: &[u8]| Sha256::digest(key) == Sha256::digest(stored_key);
-        let is_valid = matches!(derived.await, Ok(ScramSecret::Verifier { stored_key, .. }) if is_same(&stored_key));
+        let is_valid = match derived.await {
+            Ok(ScramSecret::Verifier { stored_key, .. }) => is_same(&stored_key),
+            _ => false,
+        };
         self.finish_password_login(peer, user, is_valid)
     }
 }

@@ -43,16 +43,18 @@ impl Console {
         let Some(listener) = listener else { return };
         let mut connections = JoinSet::new();
         loop {
+            let has_room = connections.len() < CONNECTIONS_MAX;
             tokio::select! {
                 () = self.stopping.cancelled() => break,
                 Some(_) = connections.join_next() => {}
                 // Connections beyond the limit wait in the kernel's backlog.
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                accepted = listener.accept(), if has_room => match accepted {
                     Ok((tcp, address)) => {
                         tcp.set_nodelay(true).ok();
                         // Without keepalives, a subscriber whose machine has failed would occupy
                         // its connection slot forever.
-                        SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT)).ok();
+                        let keepalive = TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT);
+                        SockRef::from(&tcp).set_tcp_keepalive(&keepalive).ok();
                         connections.spawn(serve(Arc::clone(self), tcp, address));
                     }
                     Err(error) => {

@@ -18,7 +18,12 @@ impl Columns {
             Type::from_oid(field.type_oid).map(|ty| ty.name().to_owned()).unwrap_or_default()
         };
         let described = fields.iter().map(|field| {
-            json!({ "name": field.name, "type": type_name(field), "type_oid": field.type_oid, "type_mod": field.type_modifier })
+            json!({
+                "name": field.name,
+                "type": type_name(field),
+                "type_oid": field.type_oid,
+                "type_mod": field.type_modifier,
+            })
         });
         let forms = fields.iter().map(|field| JsonForm::of(&type_name(field)));
         (Self(forms.collect()), json!({ "columns": described.collect::<Value>() }))

@@ -55,20 +55,20 @@ pub(super) struct Interrupts {
 impl Interrupts {
     /// Runs `work`, and drops it if the statement is interrupted.
     pub async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let canceled = |cause| {
+            SqlError::new(SqlState::QUERY_CANCELED, format!("canceling statement due to {cause}"))
+        };
         // A timer fires only when the runtime polls it, which rows that are always ready could
         // delay.
-        let timed_out = || {
-            SqlError::new(SqlState::QUERY_CANCELED, "canceling statement due to statement timeout")
-        };
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-            return Err(timed_out());
+            return Err(canceled("statement timeout"));
         }
         tokio::select! {
             biased;
-            () = self.cancel.wait() => Err(SqlError::new(SqlState::QUERY_CANCELED, "canceling statement due to user request")),
+            () = self.cancel.wait() => Err(canceled("user request")),
             () = self.stopping.cancelled() => Err(shutdown_error()),
             result = work => result,
-            () = until(self.deadline) => Err(timed_out()),
+            () = until(self.deadline) => Err(canceled("statement timeout")),
         }
     }
 }

@@ -142,8 +142,10 @@ impl Session {
         let (deadline, stopping) = (self.deadline(setting), self.interrupts.stopping.clone());
         async move {
             tokio::select! {
-                () = interrupt::until(deadline) => SqlError::new(code, format!("terminating connection due to {kind} timeout"))
-                    .with_hint(format!("The timeout is set by {setting}.")),
+                () = interrupt::until(deadline) => {
+                    SqlError::new(code, format!("terminating connection due to {kind} timeout"))
+                        .with_hint(format!("The timeout is set by {setting}."))
+                }
                 () = stopping.cancelled() => interrupt::shutdown_error(),
             }
         }

@@ -55,7 +55,8 @@ fn session_statements_are_parsed() {
         ("show Streams", Statement::ShowView("streams")),
         ("END WORK AND NO CHAIN", Statement::Commit { is_chained: false }),
         (
-            r#"DECLARE c NO SCROLL CURSOR FOR SUBSCRIBE TO "S".T WITH (SNAPSHOT = false, PROGRESS)"#,
+            "DECLARE c NO SCROLL CURSOR FOR SUBSCRIBE TO \"S\".T \
+             WITH (SNAPSHOT = false, PROGRESS)",
             Statement::Declare { name: "c".into(), inner: Box::new(subscribe) },
         ),
         (

@@ -205,10 +205,14 @@ async fn listen(
     cancel: &Cancel,
 ) -> SqlError {
     loop {
+        let disconnected = async {
+            input.wait_for_close().await;
+            cancel.abandon().await
+        };
         let reply = tokio::select! {
             biased;
             Some(reply) = frame_requests.recv() => reply,
-            never = async { input.wait_for_close().await; cancel.abandon().await } => match never {},
+            never = disconnected => match never {},
         };
         if reply.is_closed() {
             continue;

@@ -8,7 +8,9 @@ use crate::sql::types::{NAME, NUMERIC, Type};
 pub(super) type Row = Vec<(&'static str, String)>;
 
 macro_rules! row {
-    ($($column:ident: $value:expr),* $(,)?) => { vec![$((stringify!($column), $value.to_string())),*] };
+    ($($column:ident: $value:expr),* $(,)?) => {
+        vec![$((stringify!($column), $value.to_string())),*]
+    };
 }
 pub(super) use row;
 
@@ -31,17 +33,20 @@ pub(super) fn namespaces(catalog: &Catalog) -> Vec<Row> {
 
 pub(super) fn classes(catalog: &Catalog) -> Vec<Row> {
     let relations = catalog.relations.values().map(|relation| {
-        let (kind, method, identity) = if relation.is_view() { ("v", 0, "n") } else { ("r", HEAP, "d") };
+        let (kind, method, identity) =
+            if relation.is_view() { ("v", 0, "n") } else { ("r", HEAP, "d") };
         row![
-            oid: relation.oid, relname: relation.origin.name(), relnamespace: catalog.schema_oid(relation),
-            relkind: kind, relam: method, relreplident: identity, relnatts: relation.attributes.len(),
+            oid: relation.oid, relname: relation.origin.name(),
+            relnamespace: catalog.schema_oid(relation), relkind: kind, relam: method,
+            relreplident: identity, relnatts: relation.attributes.len(),
             relhasindex: relation.key().next().is_some(),
         ]
     });
     let indexes = catalog.relations_with_key().map(|table| {
         row![
-            oid: table.index_oid(), relname: table.key_name(), relnamespace: catalog.schema_oid(table), relkind: "i",
-            relam: BTREE, relnatts: table.key().count(),
+            oid: table.index_oid(), relname: table.key_name(),
+            relnamespace: catalog.schema_oid(table), relkind: "i", relam: BTREE,
+            relnatts: table.key().count(),
         ]
     });
     relations.chain(indexes).collect()
@@ -65,12 +70,18 @@ fn storage(ty: Type) -> &'static str {
 
 pub(super) fn attributes(catalog: &Catalog) -> Vec<Row> {
     let describe = |oid: i64, number: usize, it: &Attribute, is_index: bool| {
+        let identity = match it.identity.filter(|_| !is_index) {
+            None => "",
+            Some(Numbering::Always) => "a",
+            Some(_) => "d",
+        };
         row![
-            attrelid: oid, attnum: number, attname: it.name, atttypid: catalog.type_oid(it), atttypmod: it.modifier,
-            attlen: it.ty.bytes(), attbyval: (1..=8).contains(&it.ty.bytes()), attstorage: storage(it.ty),
+            attrelid: oid, attnum: number, attname: it.name, atttypid: catalog.type_oid(it),
+            atttypmod: it.modifier, attlen: it.ty.bytes(),
+            attbyval: (1..=8).contains(&it.ty.bytes()), attstorage: storage(it.ty),
             attndims: u8::from(it.ty.element().is_some()), attcollation: collation(it.ty),
             attnotnull: it.not_null && !is_index, atthasdef: it.default.is_some() && !is_index,
-            attidentity: it.identity.filter(|_| !is_index).map_or("", |it| if it == Numbering::Always { "a" } else { "d" }),
+            attidentity: identity,
         ]
     };
     let mut rows = Vec::new();
@@ -100,7 +111,8 @@ pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
 
 pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
     let builtin = Type::all().map(|ty| {
-        let [input, receive] = PROCEDURES.map(|(oid, _)| if ty.name().starts_with('_') { oid } else { 0 });
+        let [input, receive] =
+            PROCEDURES.map(|(oid, _)| if ty.name().starts_with('_') { oid } else { 0 });
         let kind = match ty.category() {
             'P' | 'X' => "p",
             'R' if ty.name().contains("multi") => "m",
@@ -108,10 +120,11 @@ pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
             _ => "b",
         };
         row![
-            oid: ty.0, typname: ty.name(), typlen: ty.bytes(), typbyval: (1..=8).contains(&ty.bytes()), typtype: kind,
-            typcategory: ty.category(), typispreferred: ty.is_preferred(), typelem: ty.element().map_or(0, |it| it.0),
-            typarray: ty.array().map_or(0, |it| it.0), typinput: input, typreceive: receive, typstorage: storage(ty),
-            typcollation: collation(ty),
+            oid: ty.0, typname: ty.name(), typlen: ty.bytes(),
+            typbyval: (1..=8).contains(&ty.bytes()), typtype: kind, typcategory: ty.category(),
+            typispreferred: ty.is_preferred(), typelem: ty.element().map_or(0, |it| it.0),
+            typarray: ty.array().map_or(0, |it| it.0), typinput: input, typreceive: receive,
+            typstorage: storage(ty), typcollation: collation(ty),
         ]
     });
     let public = catalog.schemas.get("public").copied().unwrap_or_default();
@@ -137,8 +150,10 @@ pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
     let index = |table: &Relation| {
         row![
             indexrelid: table.index_oid(), indrelid: table.oid, indnatts: table.key().count(),
-            indnkeyatts: table.key().count(), indkey: join_key_columns(table, " ", |number, _| number as i64),
-            indcollation: join_key_columns(table, " ", |_, column| collation(column.ty)), indclass: join_key_columns(table, " ", |_, _| 0),
+            indnkeyatts: table.key().count(),
+            indkey: join_key_columns(table, " ", |number, _| number as i64),
+            indcollation: join_key_columns(table, " ", |_, column| collation(column.ty)),
+            indclass: join_key_columns(table, " ", |_, _| 0),
             indoption: join_key_columns(table, " ", |_, _| 0),
         ]
     };
@@ -148,8 +163,9 @@ pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
 pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
     let constraint = |table: &Relation| {
         row![
-            oid: table.constraint_oid(), conname: table.key_name(), connamespace: catalog.schema_oid(table),
-            conrelid: table.oid, conindid: table.index_oid(), confupdtype: " ", confdeltype: " ", confmatchtype: " ",
+            oid: table.constraint_oid(), conname: table.key_name(),
+            connamespace: catalog.schema_oid(table), conrelid: table.oid,
+            conindid: table.index_oid(), confupdtype: " ", confdeltype: " ", confmatchtype: " ",
             conkey: format!("{{{}}}", join_key_columns(table, ",", |number, _| number as i64)),
         ]
     };
@@ -189,8 +205,8 @@ pub(super) fn settings(catalog: &Catalog) -> Vec<Row> {
 pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
     let table = |it: &Relation| {
         row![
-            schemaname: it.origin.schema(), tablename: it.origin.name(), tableowner: catalog.context.user(),
-            hasindexes: it.key().next().is_some(),
+            schemaname: it.origin.schema(), tablename: it.origin.name(),
+            tableowner: catalog.context.user(), hasindexes: it.key().next().is_some(),
         ]
     };
     catalog.relations.values().filter(|relation| !relation.is_view()).map(table).collect()
@@ -199,8 +215,9 @@ pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
 pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
     let views =
         catalog.relations.values().filter(|relation| relation.is_view()).map(|view| &view.origin);
+    let user = catalog.context.user();
     views
-        .map(|view| row![schemaname: view.schema(), viewname: view.name(), viewowner: catalog.context.user()])
+        .map(|view| row![schemaname: view.schema(), viewname: view.name(), viewowner: user])
         .collect()
 }
 

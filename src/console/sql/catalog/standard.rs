@@ -22,7 +22,8 @@ fn relation_row(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
     let (database, schema) = (catalog.context.database_name(), relation.origin.schema());
     let mut row = row![
         table_catalog: database, table_schema: schema, table_name: relation.origin.name(),
-        constraint_catalog: database, constraint_schema: schema, constraint_name: relation.key_name(),
+        constraint_catalog: database, constraint_schema: schema,
+        constraint_name: relation.key_name(),
     ];
     row.extend(rest);
     row
@@ -66,8 +67,9 @@ pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
             None => (column.ty.to_string(), PG_CATALOG, column.ty.name()),
         };
         let mut row = row![
-            column_name: column.name, ordinal_position: number, is_nullable: yes_or_no(!column.not_null),
-            data_type: data_type, udt_catalog: catalog.context.database_name(), udt_schema: schema, udt_name: name,
+            column_name: column.name, ordinal_position: number,
+            is_nullable: yes_or_no(!column.not_null), data_type: data_type,
+            udt_catalog: catalog.context.database_name(), udt_schema: schema, udt_name: name,
             is_updatable: is_writable(relation),
         ];
         row.extend(
@@ -90,7 +92,8 @@ pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
 fn sizes(column: &Attribute) -> Row {
     match (column.ty, column.modifier) {
         (INT2 | INT4 | INT8, _) => {
-            row![numeric_precision: column.ty.bytes() * 8, numeric_precision_radix: 2, numeric_scale: 0]
+            let bits = column.ty.bytes() * 8;
+            row![numeric_precision: bits, numeric_precision_radix: 2, numeric_scale: 0]
         }
         (FLOAT4, _) => row![numeric_precision: 24, numeric_precision_radix: 2],
         (FLOAT8, _) => row![numeric_precision: 53, numeric_precision_radix: 2],

@@ -9,6 +9,7 @@ use crate::sql::syntax::parse_name;
 use crate::sql::types::array::Array;
 use crate::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
 use crate::statement::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
+use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::cell::RefCell;
 use untorn_core::pg_text::scalar::print_uuid;
@@ -104,7 +105,7 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 pub(super) fn random_bits() -> u128 {
-    thread_local!(static GENERATOR: RefCell<rand::rngs::StdRng> = RefCell::new(SeedableRng::from_os_rng()));
+    thread_local!(static GENERATOR: RefCell<StdRng> = RefCell::new(StdRng::from_os_rng()));
     GENERATOR.with_borrow_mut(|generator| generator.random())
 }
 

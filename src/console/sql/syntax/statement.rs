@@ -12,9 +12,10 @@ use std::sync::Arc;
 /// as syntax errors.
 #[rustfmt::skip]
 const COMMANDS: [&str; 34] = [
-    "alter", "analyse", "analyze", "call", "checkpoint", "close", "cluster", "comment", "copy", "create", "deallocate", "declare",
-    "discard", "do", "drop", "execute", "explain", "fetch", "grant", "import", "listen", "load", "lock", "merge", "move", "notify",
-    "prepare", "reassign", "refresh", "reindex", "revoke", "security", "set", "vacuum",
+    "alter", "analyse", "analyze", "call", "checkpoint", "close", "cluster", "comment", "copy",
+    "create", "deallocate", "declare", "discard", "do", "drop", "execute", "explain", "fetch",
+    "grant", "import", "listen", "load", "lock", "merge", "move", "notify", "prepare", "reassign",
+    "refresh", "reindex", "revoke", "security", "set", "vacuum",
 ];
 
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
