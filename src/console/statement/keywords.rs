@@ -45,3 +45,24 @@ pub fn quoted(name: &str) -> String {
         && COLUMN_NAME_KEYWORDS.binary_search(&name).is_err();
     if is_plain { name.to_owned() } else { quote(name) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
+
+    #[test]
+    fn keywords_are_sorted_for_binary_search() {
+        assert!(RESERVED.is_sorted() && COLUMN_NAME_KEYWORDS.is_sorted());
+    }
+
+    #[test]
+    fn only_plain_lowercase_names_stay_unquoted() {
+        for name in ["orders", "_a1", "local"] {
+            assert_eq!(quoted(name), name);
+        }
+        for name in ["Orders", "1a", "a b", "é", "", "user", "time"] {
+            assert_eq!(quoted(name), format!("\"{name}\""));
+        }
+        assert_eq!(quoted("a\"b"), r#""a""b""#);
+    }
+}

@@ -31,6 +31,8 @@ mod resolve;
 mod sequences;
 mod strings;
 mod system;
+#[cfg(test)]
+mod tests;
 mod time;
 
 use super::catalog::Catalog;

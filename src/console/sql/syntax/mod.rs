@@ -7,6 +7,8 @@ mod parser;
 mod primary;
 mod query;
 mod statement;
+#[cfg(test)]
+mod tests;
 
 use super::sequence::Numbering;
 pub use parser::{parse_expression, parse_name, parse_statement, parse_type};

@@ -8,6 +8,8 @@ pub mod json;
 pub mod modifier;
 pub mod numeric;
 pub mod order;
+#[cfg(test)]
+mod tests;
 pub mod text_form;
 mod value;
 pub mod zone;
