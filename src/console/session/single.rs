@@ -55,7 +55,7 @@ impl Session {
             )
             .with_hint(
                 "Writes support only snapshot isolation. Use BEGIN ISOLATION LEVEL REPEATABLE \
-                     READ.",
+                 READ.",
             ));
         }
         permitted
