@@ -110,7 +110,7 @@ pub struct Reported {
 pub enum LeaderError {
     /// The report does not follow the stored checkpoint, and had no effect. The puller must reopen
     /// the stream.
-    #[error("the log holds {held}, the report follows {follows}")]
+    #[error("the transaction log is at {held}, but the report follows {follows}")]
     OutOfOrder {
         held: OpId,
         /// The position that the report follows.
@@ -193,7 +193,8 @@ pub trait TransactionLeader: Send + Sync {
     async fn lacks_row(&self, _stream: SourceTabletId, table: TableId) -> Result<(), LeaderError> {
         Err(LeaderError::Stop(
             format!(
-                "a row of table {table} is missing, and this transaction leader has no copies made"
+                "a row of table {table} is missing, and this transaction leader does not support \
+                 copies"
             )
             .into(),
         ))
@@ -205,7 +206,9 @@ pub trait TransactionLeader: Send + Sync {
         _puller: PullerId,
         _notice: Notice,
     ) -> Result<NoticeResult, LeaderError> {
-        Err(LeaderError::Stop("this transaction leader takes only records of a CDC service".into()))
+        Err(LeaderError::Stop(
+            "this transaction leader accepts only a CDC service's records, not its notices".into(),
+        ))
     }
 
     /// Reports the stream's state, which `status` and `explain` display. Returns the leader's

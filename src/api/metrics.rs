@@ -182,7 +182,7 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
 
 /// Installs the process's recorder and describes every metric. The owner of the handle must call
 /// its `run_upkeep` periodically, or histogram samples accumulate;
-/// [`untorn_daemon::admin::server::metrics`] does so.
+/// the daemon's metrics server does so.
 ///
 /// # Errors
 /// A recorder is already installed.
@@ -232,7 +232,7 @@ fn init_counter(name: &'static str, labels: &[(&'static str, &str)]) {
 /// The metrics as a Markdown table, for the documentation.
 #[must_use]
 pub fn markdown() -> String {
-    let mut out = String::from("| metric | kind | labels | what it says |\n|---|---|---|---|\n");
+    let mut out = String::from("| metric | kind | labels | description |\n|---|---|---|---|\n");
     for metric in METRICS {
         let kind = match metric.kind {
             MetricKind::Counter => "counter",
@@ -303,7 +303,7 @@ mod tests {
         ] {
             assert!(rendered.contains(counter), "{counter} is not in {rendered}");
         }
-        assert!(!rendered.contains(WAITED), "its causes are known when somebody waits");
+        assert!(!rendered.contains(WAITED), "its labels are not known until a transaction waits");
     }
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
         let mut names: Vec<_> = METRICS.iter().map(|metric| metric.name).collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), METRICS.len(), "a name stands twice");
+        assert_eq!(names.len(), METRICS.len(), "duplicate metric name");
         for metric in METRICS {
             assert!(metric.name.starts_with("untorn_"), "{}", metric.name);
             assert_eq!(

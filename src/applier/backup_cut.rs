@@ -42,7 +42,7 @@ struct RetentionGuard<'a>(&'a LeaderHandle);
 impl Drop for RetentionGuard<'_> {
     fn drop(&mut self) {
         // If the leader's queue is full, the leader stops retaining when it reaches its limit.
-        self.0.0.try_send(LeaderCommand::RetainFinished(false)).ok();
+        self.0.try_send(LeaderCommand::RetainFinished(false));
     }
 }
 
@@ -53,7 +53,7 @@ impl Inspector {
     /// # Errors
     /// A message that says why there is no cut and what to do.
     pub async fn backup_cut(&self, archived: bool, deadline: Instant) -> Result<BackupCut, String> {
-        let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
+        let view = self.leader_view()?;
         let streams: Vec<_> = self.streams.iter().collect();
         let servers = self.servers_to_cut(&streams).await?;
         if archived {
@@ -65,7 +65,7 @@ impl Inspector {
         self.until_passed(&servers, &marks(&servers).await?, deadline).await?;
         let cut = {
             let lock = timeout_at(deadline, view.cut_lock.lock()).await;
-            let _lock = lock.map_err(|_| "another cut is still being taken; see untorn status")?;
+            let _lock = lock.map_err(|_| "another cut is in progress; see untorn status")?;
             let _retention = RetentionGuard(&view.leader);
             view.leader.send(LeaderCommand::RetainFinished(true)).await;
             self.cut_between_marks(&servers, deadline).await?
@@ -90,10 +90,7 @@ impl Inspector {
         if let Some((server, _)) =
             servers.iter().zip(from.iter().zip(&upto)).find(|(_, (a, b))| a.cluster != b.cluster)
         {
-            return Err(format!(
-                "{} restarted while the cut was taken; run the command again",
-                server.name
-            ));
+            return Err(format!("{} restarted during the cut; run the command again", server.name));
         }
         self.until_passed(servers, &upto, deadline).await?;
         let bounds = from.into_iter().zip(&upto).map(|(from, upto)| CutBounds {
@@ -105,8 +102,8 @@ impl Inspector {
         let cut = self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await;
         let (cut, partial) = cut.map_err(|error| error.to_string())?.ok_or_else(|| {
             format!(
-                "over {CUT_TRANSACTIONS_MAX} transactions over several servers ended while the \
-                 cut was taken; run the command again"
+                "more than {CUT_TRANSACTIONS_MAX} multi-server transactions ended during the cut; \
+                 run the command again"
             )
         })?;
         let servers = servers.iter().zip(cut.into_values()).zip(upto);
@@ -124,7 +121,7 @@ impl Inspector {
         streams: &'s [Arc<StreamContext>],
     ) -> Result<Vec<ServerToCut<'s>>, String> {
         const NO_WAL: &str =
-            "a cut needs PostgreSQL servers in [source] of the leader's configuration";
+            "a cut requires PostgreSQL servers in [source] of the leader's configuration";
         let mut servers = Vec::new();
         for context in streams {
             let (name, wal) = (context.name.clone(), context.source.wal().ok_or(NO_WAL)?);
@@ -170,7 +167,7 @@ impl Inspector {
             while !self.query(has_passed).await.map_err(|error| error.to_string())? {
                 if Instant::now() >= deadline {
                     return Err(format!(
-                        "{name} was not read up to the cut in time; see untorn status, or raise \
+                        "timed out reading {name} up to the cut; see untorn status, or raise \
                          --timeout"
                     ));
                 }

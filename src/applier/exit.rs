@@ -1,5 +1,6 @@
 //! Why a running applier, or one of its tasks, exited.
 
+use untorn_api::leader::LeaderError;
 use untorn_api::source::SourceError;
 use untorn_api::tablet::TabletError;
 use untorn_api::txn_log::LogError;
@@ -14,7 +15,7 @@ pub enum ExitReason {
     Drained,
     /// A drain was requested, and some work in flight did not complete in time. It is resumed at
     /// the next start.
-    #[error("stopped before everything on its way had arrived: {0}")]
+    #[error("stopped with work still in flight: {0}")]
     NotDrained(String),
     /// Another process owns the transaction log now, so any further write by this one would be
     /// rejected.
@@ -60,14 +61,18 @@ pub(crate) enum SessionError {
 }
 
 impl SessionError {
-    /// Returns the problem to report, or `None` if it is reported elsewhere.
-    pub(super) fn cause(&self) -> Option<Problem> {
+    /// Returns the problem to report.
+    ///
+    /// # Errors
+    /// The whole applier must exit.
+    pub(super) fn into_cause(self) -> Result<Problem, ExitReason> {
         match self {
-            Self::Retry(cause) | Self::Stop(cause) | Self::Blocked(cause) | Self::Fenced(cause) => {
-                Some(cause.clone())
-            }
-            Self::LacksRow(_, cause) => Some(cause.clone()),
-            Self::Exit(_) => None,
+            Self::Retry(cause)
+            | Self::Stop(cause)
+            | Self::Blocked(cause)
+            | Self::Fenced(cause)
+            | Self::LacksRow(_, cause) => Ok(cause),
+            Self::Exit(exit) => Err(exit),
         }
     }
 }
@@ -81,12 +86,12 @@ impl From<SourceError> for SessionError {
     }
 }
 
-impl From<untorn_api::leader::LeaderError> for SessionError {
-    fn from(error: untorn_api::leader::LeaderError) -> Self {
+impl From<LeaderError> for SessionError {
+    fn from(error: LeaderError) -> Self {
         match error {
-            untorn_api::leader::LeaderError::Stop(cause) => Self::Stop(cause),
-            untorn_api::leader::LeaderError::Refused(cause) => Self::Blocked(cause),
-            untorn_api::leader::LeaderError::Fenced(cause) => Self::Fenced(cause.into()),
+            LeaderError::Stop(cause) => Self::Stop(cause),
+            LeaderError::Refused(cause) => Self::Blocked(cause),
+            LeaderError::Fenced(cause) => Self::Fenced(cause.into()),
             other => Self::Retry(other.to_string().into()),
         }
     }

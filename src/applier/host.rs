@@ -2,10 +2,11 @@
 //! clock that it controls, a seed, and the transaction log as an ordinary task, so that a run is
 //! exactly reproducible.
 
-use crate::limits::SNAPSHOT_AFTER_BYTES;
+use crate::limits::{RETRY_LAST_MS, SNAPSHOT_AFTER_BYTES};
 use std::sync::Arc;
-use std::time::SystemTime;
-use untorn_api::limits::APPLY_BATCH_DECISIONS;
+use std::time::{Duration, SystemTime};
+use untorn_api::limits::{APPLY_BATCH_DECISIONS, RETRY_FIRST_MS};
+use untorn_core::flow::Backoff;
 use untorn_core::record::HybridTime;
 
 #[derive(Clone)]
@@ -61,4 +62,9 @@ impl Host {
     pub(super) fn seed(&self, index: usize) -> u64 {
         self.seed | index as u64
     }
+}
+
+/// Returns the retry delays of one task, with jitter from this seed.
+pub(crate) fn retry_backoff(seed: u64) -> Backoff {
+    Backoff::new(Duration::from_millis(RETRY_FIRST_MS), Duration::from_millis(RETRY_LAST_MS), seed)
 }

@@ -55,6 +55,17 @@ pub(super) struct LeaderView {
 }
 
 impl Inspector {
+    /// Returns the leader's state, or the message for a request that only the leader can serve.
+    pub(super) fn leader_view(&self) -> Result<&LeaderView, &'static str> {
+        self.local_leader.as_ref().ok_or("another process is the leader; send the request there")
+    }
+
+    fn leader_handle(&self) -> Result<&LeaderHandle, LeaderError> {
+        let remote = "it runs in another process; send the request there";
+        let view = self.leader_view().map_err(|_| LeaderError::Unavailable(remote.into()))?;
+        Ok(&view.leader)
+    }
+
     /// Returns a reader of the replica, or `None` if another process leads.
     #[must_use]
     pub fn reader(&self) -> Option<Reader> {
@@ -66,15 +77,12 @@ impl Inspector {
     /// # Errors
     /// Another process leads, or the replica is a PostgreSQL server.
     pub fn local_tables(&self) -> Result<LocalTables, LocalError> {
-        let view = self
-            .local_leader
-            .as_ref()
-            .ok_or_else(|| Reason::Unavailable.error("another process leads; ask that one"))?;
+        let view = self.leader_view().map_err(|message| Reason::Unavailable.error(message))?;
         match view.reader.tablets.named().iter().find(|tablet| !tablet.leader.keeps_versions()) {
             None => Ok(view.local.clone()),
             Some(server) => Err(Reason::PostgresReplica.error(format!(
-                "the replica is the PostgreSQL server {}, and has tables of its own already: \
-                 connect to it, and query or create them there",
+                "the replica is the PostgreSQL server {}, which has its own tables; connect to it \
+                 to query or create them",
                 server.name
             ))),
         }
@@ -113,12 +121,7 @@ impl Inspector {
         &self,
         query: impl FnOnce(&Coordinator, HybridTime) -> T + Send + 'static,
     ) -> Result<T, LeaderError> {
-        match &self.local_leader {
-            Some(local_leader) => local_leader.leader.query(query).await,
-            None => {
-                Err(LeaderError::Unavailable("it lives in another process; ask that one".into()))
-            }
-        }
+        self.leader_handle()?.query(query).await
     }
 
     /// Returns a warning if markers were received that had no effect.
@@ -221,17 +224,8 @@ impl Inspector {
             };
             tokio::time::timeout(untorn_core::limits::CONNECT_TIMEOUT, connected).await.ok();
         }
-        let result = match &self.local_leader {
-            Some(local_leader) => {
-                local_leader
-                    .leader
-                    .request(|reply| LeaderCommand::Recopy { stream, table, reply })
-                    .await
-            }
-            None => {
-                Err(LeaderError::Unavailable("it lives in another process; ask that one".into()))
-            }
-        };
+        let recopy = |reply| LeaderCommand::Recopy { stream, table, reply };
+        let result = self.leader_handle()?.request(recopy).await;
         if let Ok(Ok(copied)) = &result {
             // A stream that stopped on an error that the copy fixes resumes now.
             let is_copied =
@@ -293,7 +287,7 @@ impl Inspector {
             stats.is_none() && failures.iter().all(|failure| failure.tablet != *name)
         });
         let unresponsive = unresponsive.map(|(name, _)| {
-            format!("replica tablet {name} does not answer; start its tablet server")
+            format!("replica tablet {name} is not responding; start its tablet server")
         });
         failures.iter().map(|failure| failure.cause.to_string()).chain(unresponsive).collect()
     }

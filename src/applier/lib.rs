@@ -5,6 +5,11 @@
 //! transaction log, an executor for each replica tablet, and a puller for each stream. The
 //! [`Applier`] owns all of them, and they stop with it.
 //!
+//! A stream's tasks run in the tracing span `source{stream=…}`, and a replica tablet's in
+//! `replica{tablet=…}`, so that events from other crates identify them too. The spans have the
+//! level `ERROR`, so that they are enabled with any event. An event that has the same field itself
+//! is logged with `parent: None`, so that a text line does not repeat the name.
+//!
 //! **Owns** these tasks, and reads of the replica at a read point ([`Reader`], [`local`]).
 //!
 //! **Uses** `untorn-core`, and the traits of `untorn-api`. It does not know which source, replica
@@ -50,6 +55,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
+use tracing::Instrument;
 use untorn_api::leader::TransactionLeader;
 use untorn_api::source::Source;
 use untorn_api::txn_log::TransactionLog;
@@ -126,7 +132,7 @@ impl Applier {
         let (draining, drain) = watch::channel(false);
         let budget = Arc::new(SharedBudget::new(memory_budget, streams.len()));
         let backlog = ApplyBacklog::of(
-            local_leader.as_ref().map_or(&[], |local_leader| &local_leader.queues),
+            local_leader.as_ref().map_or(&[], |local_leader| &local_leader.view.queues),
         );
         let all_streams = Streams::new(&streams);
         let mut pullers = JoinSet::new();
@@ -146,9 +152,10 @@ impl Applier {
                 clock: host.clock.clone(),
                 has_shared_log,
             };
-            pullers.spawn(puller.clone().run(host.seed(index)));
-            pullers.spawn(Copier::for_puller(&puller, copy).run(host.seed(index)));
-            pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, host.seed(index)));
+            let seed = host.seed(index);
+            pullers.spawn(puller.clone().run(seed).instrument(context.span()));
+            pullers.spawn(Copier::for_puller(&puller, copy).run(seed).instrument(context.span()));
+            pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, seed));
         }
         let (checks, table_checks) = watch::channel(TableChecks::default());
         let inspector = Inspector {
@@ -204,7 +211,7 @@ impl Applier {
             biased;
             exit = local_leader.task.join_next() => match exit {
                 Some(exit) => exit.unwrap_or_else(panicked),
-                None => ExitReason::Failed("the transaction leader has ended".into()),
+                None => ExitReason::Failed("the transaction leader has exited".into()),
             },
             exit = first_failure(&mut local_leader.executors) => exit,
             exit = first_failure(&mut self.pullers) => exit,
@@ -228,9 +235,9 @@ impl Applier {
         // before those are closed. This needs a timeout, because pullers in other processes keep
         // running and the log may be unreachable.
         if tokio::time::timeout_at(deadline, local_leader.view.leader.flush()).await.is_err() {
-            return timed_out("the log's last entries");
+            return timed_out("the last transaction log entries");
         }
-        local_leader.queues.iter().for_each(|queue| queue.close());
+        local_leader.view.queues.iter().for_each(|queue| queue.close());
         match tokio::time::timeout_at(deadline, join_tasks(&mut local_leader.executors)).await {
             Ok(Ok(())) => {}
             Ok(Err(exit)) => return exit,
@@ -240,7 +247,7 @@ impl Applier {
         match tokio::time::timeout_at(deadline, local_leader.task.join_next()).await {
             Ok(Some(exit)) => exit.unwrap_or_else(panicked),
             Ok(None) => ExitReason::Drained,
-            Err(_) => timed_out("the log's last entry"),
+            Err(_) => timed_out("the last transaction log entry"),
         }
     }
 }
@@ -264,7 +271,8 @@ async fn pull_adopted(
             let puller = Puller { context: Arc::clone(&context), index, ..root.clone() };
             let (copier, seed) =
                 (Copier::for_puller(&puller, copy), seed.wrapping_add(index as u64));
-            tasks.spawn(async move {
+            let span = context.span();
+            let pull = async move {
                 let exit = tokio::select! {
                     exit = Box::pin(puller.run(seed)) => exit,
                     Err(exit) = Box::pin(copier.run(seed)) => Err(exit),
@@ -272,7 +280,8 @@ async fn pull_adopted(
                 };
                 streams.remove(index);
                 exit
-            });
+            };
+            tasks.spawn(pull.instrument(span));
         }
         tokio::select! {
             biased;

@@ -148,7 +148,7 @@ mod tests {
         };
         assert!(pullers.is_alive(stream, at(600)) && pullers.is_alive(stream, at(605)));
         assert!(!pullers.is_alive(stream, at(606)));
-        assert!(!pullers.is_alive(stream, at(10)), "heard at a time that has not come yet");
-        assert!(!pullers.is_alive(silent, at(600)), "never heard");
+        assert!(!pullers.is_alive(stream, at(10)), "the heartbeat is in the future");
+        assert!(!pullers.is_alive(silent, at(600)), "no heartbeat was received");
     }
 }

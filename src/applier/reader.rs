@@ -33,37 +33,39 @@ pub struct Reader {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     /// Nothing is visible until every initial copy has finished and the start fence is passed.
-    #[error("nothing may be shown before every initial copy is done and the start fence is passed")]
+    #[error(
+        "nothing is visible until every initial copy has finished and the start fence is passed"
+    )]
     Start,
     /// There is no safe read point yet, because some stream has not reported its progress.
-    #[error("there is no safe point yet: not every stream has said how far it is")]
+    #[error("there is no safe point yet: not every stream has reported its progress")]
     NoSafePoint,
     /// The first cut has not been written to the replica server yet.
-    #[error("{tablet} shows nothing yet: the first cut is being written to it")]
+    #[error("{tablet} has no visible data yet: the first cut is being written to it")]
     FirstCut {
         /// The replica tablet that has no visible data yet.
         tablet: String,
     },
     /// A crash of the replica server emptied UNLOGGED tables.
     #[error(
-        "{tablet} lost the rows of {tables} with a crash of its server, because they are \
-         UNLOGGED there: they are copied again"
+        "{tablet} lost the rows of {tables} in a crash of its server, because they are UNLOGGED \
+         there; they are being copied again"
     )]
     Emptied { tablet: String, tables: String },
     /// The replica stores no old versions, so it cannot be read at a past time.
     #[error(
-        "the replica keeps one moment of every row: it is read at safe or latest, and both are \
-         what it shows now"
+        "the replica stores no old row versions; read at safe or latest, which both return its \
+         current state"
     )]
     NoVersions,
     /// The requested time is after safe time.
-    #[error("{asked} lies above safe time, which is {safe}; ask later, or read at safe time")]
+    #[error("{asked} is after safe time, which is {safe}; try again later, or read at safe time")]
     AboveSafeTime {
         /// The requested time.
         asked: HybridTime,
         safe: HybridTime,
     },
-    #[error("table {table} is being copied from {stream}, and not shown yet")]
+    #[error("table {table} is being copied from {stream} and is not visible yet")]
     Copying { table: String, stream: String },
     /// The replica lacks rows at that time. The message says why.
     #[error("{0}")]
@@ -98,14 +100,14 @@ impl LeaderHandle {
             }
             if let Some((from, until)) = state.generation.gap_around(time) {
                 return Some(NotReady::Incomplete(format!(
-                    "the replica has no state of {time}: the source was copied at {until}, and \
-                     nothing was read between {from} and then; ask for a time outside of these"
+                    "the replica has no data as of {time}: the source was copied at {until}, and \
+                     nothing was read between {from} and then; specify a time outside this range"
                 )));
             }
             let (record, Absence { from, until, .. }) = state.absent(&table, time)?;
             Some(NotReady::Incomplete(format!(
-                "there is no complete {table} at {time}: {} was being copied again, and its rows \
-                 are missing from {from} until {until}; ask for an earlier or later time",
+                "{table} is incomplete at {time}: {} was being copied again, and its rows are \
+                 missing from {from} until {until}; specify an earlier or later time",
                 record.name
             )))
         });
@@ -250,9 +252,9 @@ impl Reader {
         loop {
             // Waiting does not bring back data that a tablet has lost.
             let mut failures = self.queues.iter().filter_map(|queue| queue.failure());
-            if let Some(failure) = failures
-                .find(|hold| hold.tablet == tablet.name && hold.cause.kind == Kind::ReplicaLost)
-            {
+            if let Some(failure) = failures.find(|failure| {
+                failure.tablet == tablet.name && failure.cause.kind == Kind::ReplicaLost
+            }) {
                 return Err(TabletError::Refused(failure.cause));
             }
             match tablet.leader.read(request.clone()).await {
@@ -272,7 +274,8 @@ impl Reader {
     fn mapped(&self, tablet: usize) -> Result<Tablet, TabletError> {
         let map = Arc::clone(&self.read_state.borrow().map);
         let tablets = self.tablets.resolve(&map).map_err(TabletError::Refused)?;
-        let not_found = || TabletError::Refused(format!("no replica tablet {tablet}").into());
+        let not_found =
+            || TabletError::Refused(format!("replica tablet {tablet} does not exist").into());
         tablets.into_iter().nth(tablet).ok_or_else(not_found)
     }
 
@@ -287,8 +290,7 @@ impl Reader {
         let map = Arc::clone(&self.read_state.borrow().map);
         let tablet_id = Router::new(TabletMap::clone(&map)).route(table, key);
         let index = map.tablets.iter().position(|tablet| Some(tablet.id) == tablet_id);
-        let index =
-            index.ok_or_else(|| TabletError::Refused("the map names no replica tablets".into()))?;
+        let index = index.ok_or_else(|| TabletError::Refused("the tablet map is empty".into()))?;
         let key = Some(key.clone());
         let request =
             ReadRequest { table, at, key, after: None, history: true, max_bytes: PAGE_BYTES };
@@ -392,7 +394,7 @@ impl TableScan {
             None => {
                 let schemas = self.reader.schemas();
                 let unknown =
-                    || TabletError::Refused(format!("table {} is not known", self.table).into());
+                    || TabletError::Refused(format!("unknown table {}", self.table).into());
                 let schema = schemas.of(self.table).last().ok_or_else(unknown)?.clone();
                 self.snapshot.insert(tablet.leader.snapshot(schema, self.at.position, None).await?)
             }

@@ -95,7 +95,7 @@ impl Inspector {
         &self,
         update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
     ) -> Result<T, String> {
-        let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
+        let view = self.leader_view()?;
         view.leader.update(update).await.map_err(|error| error.to_string())
     }
 
@@ -111,13 +111,13 @@ impl Inspector {
             .await?;
         if tables.is_empty() {
             return Err(format!(
-                "{table} has not left a publication, and lacks no skipped changes: see untorn \
+                "{table} has not left a publication and is not missing skipped changes; see untorn \
                  status"
             ));
         }
         warn!(
             tables = tables.join(", "),
-            "an operator has accepted that tables differ from their source"
+            "an operator accepted that tables differ from their source"
         );
         Ok(tables)
     }
@@ -133,7 +133,11 @@ impl Inspector {
         let (leader, transaction) = (&self.local_leader.as_ref()?.leader, transaction.to_owned());
         let SkipResult { id, source, omitted: left_out } =
             leader.request(|reply| LeaderCommand::Skip { transaction, reply }).await.ok()??;
-        warn!(source_id = %source, left_out = left_out.join("; "), "an operator gave up a transaction: the replica lacks it");
+        warn!(
+            source_id = %source,
+            left_out = left_out.join("; "),
+            "an operator skipped a transaction; it is missing from the replica"
+        );
         self.streams.iter().for_each(|context| _ = context.request_retry());
         let transaction =
             TransactionName { transaction: id.unwrap_or_default(), source_id: source.to_string() };
@@ -195,8 +199,11 @@ impl Inspector {
             };
             let skipped = self.query(names).await.map_err(|error| error.to_string())?;
             warn!(
-                tablet, transaction = %skipped.transaction.transaction, source_id = %skipped.transaction.source_id,
-                dependents = skipped.dependents.len(), "the refused transaction is skipped on request"
+                tablet,
+                transaction = %skipped.transaction.transaction,
+                source_id = %skipped.transaction.source_id,
+                dependents = skipped.dependents.len(),
+                "an operator skipped the refused transaction"
             );
             queue.request_retry();
             return Ok(skipped);
@@ -204,11 +211,11 @@ impl Inspector {
         let refused: Vec<_> =
             self.apply_failures().into_iter().filter_map(|failure| failure.refused).collect();
         let hint = match refused.first() {
-            Some(write) => format!("refused is {}", write.transaction),
+            Some(write) => format!("it refuses {}", write.transaction),
             None => "no transaction is refused".to_owned(),
         };
         Err(format!(
-            "the replica does not refuse {transaction}: {hint}; only what is refused can be \
+            "the replica does not refuse {transaction}: {hint}; only a refused transaction can be \
              skipped"
         ))
     }

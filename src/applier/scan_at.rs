@@ -28,7 +28,7 @@ impl FromStr for ScanAt {
                 let from_timestamp =
                     || Some(HybridTime::from_micros(timestamp::from_text(time)? + 1).previous());
                 hybrid.or_else(from_timestamp).map(Self::Time).ok_or_else(|| {
-                    "write safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid \
+                    "expected safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid \
                      time (a number)"
                         .to_owned()
                 })

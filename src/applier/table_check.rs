@@ -63,22 +63,33 @@ struct SourceDefinitions {
 /// The part of the transaction log's state that the results depend on.
 #[derive(Clone, PartialEq, Default)]
 struct LoggedTables {
-    /// The number of visible copies, and the position of the entry that made the last one visible.
-    visible: (usize, LogPosition),
-    incidents: Vec<(SourceTabletId, String, TableIncident)>,
+    visible_copies: usize,
+    /// The position of the entry that made the last copy visible.
+    last_visible_at: LogPosition,
+    incidents: Vec<OpenIncident>,
+}
+
+#[derive(Clone, PartialEq)]
+struct OpenIncident {
+    stream: SourceTabletId,
+    table: String,
+    incident: TableIncident,
 }
 
 impl LoggedTables {
     fn of(coordinator: &Coordinator, _: HybridTime) -> Self {
         let state = coordinator.state();
-        let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
+        let visible = || copies(coordinator).filter(|(_, copy)| copy.is_complete());
         let open = state.incidents.tables.iter().filter(|(_, incident)| incident.is_open);
         Self {
-            visible: visible.fold(Default::default(), |(count, last), (_, copy)| {
-                (count + 1, copy.visible_at.max(last))
-            }),
+            visible_copies: visible().count(),
+            last_visible_at: visible().map(|(_, copy)| copy.visible_at).max().unwrap_or_default(),
             incidents: open
-                .map(|((stream, table), incident)| (*stream, table.clone(), incident.clone()))
+                .map(|((stream, table), incident)| OpenIncident {
+                    stream: *stream,
+                    table: table.clone(),
+                    incident: incident.clone(),
+                })
                 .collect(),
         }
     }
@@ -92,7 +103,8 @@ fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &T
 /// A stopped stream does not read its publication, from which the replica learns how to create a
 /// missing type.
 fn awaits_type_definition(state: &StreamState) -> bool {
-    matches!(state, StreamState::Stopped { cause } if cause.kind == Kind::TypeMissing && cause.sql.is_none())
+    let StreamState::Stopped { cause } = state else { return false };
+    cause.kind == Kind::TypeMissing && cause.sql.is_none()
 }
 
 pub(super) struct TableChecker {
@@ -165,7 +177,7 @@ impl TableChecker {
         let logged = self.query(LoggedTables::of).await?;
         let log_changed = logged != self.logged;
         // A copy that is not visible on the replica yet is checked again as soon as it is.
-        if !(is_due || log_changed && self.view.reader.is_visible(logged.visible.1)) {
+        if !(is_due || log_changed && self.view.reader.is_visible(logged.last_visible_at)) {
             return Ok(());
         }
         let is_altered = match self.replica() {
@@ -178,7 +190,7 @@ impl TableChecker {
             || !self.is_complete
             || !logged.incidents.is_empty()
         {
-            let is_visible = self.view.reader.is_visible(logged.visible.1);
+            let is_visible = self.view.reader.is_visible(logged.last_visible_at);
             let mut results = self.compare().await?;
             self.is_complete = self
                 .definitions
@@ -217,7 +229,7 @@ impl TableChecker {
         };
         let streams: Vec<_> = published
             .iter()
-            .filter(|heard| is_newer(*heard))
+            .filter(|entry| is_newer(*entry))
             .map(|(stream, at)| (*stream, *at))
             .collect();
         for (stream, received_at) in streams {
@@ -254,7 +266,8 @@ impl TableChecker {
                 received_at,
                 tables,
             });
-            self.definitions.extend(definitions.map(|defined| (context.name.clone(), defined)));
+            self.definitions
+                .extend(definitions.map(|definitions| (context.name.clone(), definitions)));
         }
         Ok(())
     }
@@ -319,7 +332,7 @@ impl TableChecker {
             results.entry(stream.clone()).or_default().insert(name, check);
         }
         for (table, cause) in &to_copy {
-            warn!(table, "{cause}: the table is copied again");
+            warn!(table, "{cause}; copying the table again");
             let request = self.view.leader.request(|reply| LeaderCommand::Recopy {
                 stream: None,
                 table: Some(table.clone()),
@@ -373,15 +386,15 @@ impl TableChecker {
     ) -> Result<(), Problem> {
         for (name, SourceDefinitions { context, stream, .. }) in &self.definitions {
             let Some(source) = context.source.tables() else { continue };
-            let open = || logged.incidents.iter().filter(|(of, ..)| of == stream);
+            let open = || logged.incidents.iter().filter(|open| open.stream == *stream);
             let left: Vec<_> = open()
-                .filter(|(.., incident)| incident.event.is_left())
-                .map(|(_, table, _)| table.clone())
+                .filter(|open| open.incident.event.is_left())
+                .map(|open| open.table.clone())
                 .collect();
             let absences =
                 if left.is_empty() { Ok(BTreeMap::new()) } else { source.absences(&left).await };
             let mut absences = absences.map_err(SourceError::into_problem)?;
-            for (_, table, incident) in open() {
+            for OpenIncident { table, incident, .. } in open() {
                 let problem = match (&incident.event, absences.remove(table)) {
                     (TableEvent::Restricted, _) => Some(source.restricted_problem()),
                     (TableEvent::Skipped(transaction), _) => {
@@ -460,7 +473,13 @@ impl TableChecker {
                     != Some(check)
                 && logged.insert(problem)
             {
-                warn!(stream, table, kind = problem.kind.name(), cause = %problem, "a table differs from its source");
+                warn!(
+                    stream,
+                    table,
+                    kind = problem.kind.name(),
+                    cause = %problem,
+                    "a table differs from its source"
+                );
             }
         }
     }
@@ -488,7 +507,7 @@ fn unlogged(stream: &str, table: &TableDefinition) -> Option<Problem> {
 fn lacks_skipped(table: &str, transaction: &str) -> Problem {
     Problem::new(
         Kind::TransactionSkipped,
-        format!("table {table} lacks the writes of the skipped transaction {transaction}"),
+        format!("table {table} is missing the writes of the skipped transaction {transaction}"),
     )
     .with_remedy(format!(
         "accept that with `{}`, or copy the table again",

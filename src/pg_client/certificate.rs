@@ -49,9 +49,7 @@ impl CertificateVerifier {
         let mut store = RootCertStore::empty();
         let (_, unparsable) = store.add_parsable_certificates(roots.iter().cloned());
         if store.is_empty() {
-            return Err(format!(
-                "no certificate that can be trusted ({unparsable} cannot be read)"
-            ));
+            return Err(format!("no usable CA certificate ({unparsable} could not be parsed)"));
         }
         let webpki =
             WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone()).build();

@@ -37,7 +37,7 @@ impl Target {
             .map_err(|what| format!("the URL {what}"))?;
         let hosts = parameters.host_addresses().map_err(|what| format!("the URL {what}"))?;
         if parameters.text("user").is_none() {
-            return Err("the URL names no user".into());
+            return Err("the URL does not specify a user".into());
         }
         let tls = Tls::new(&parameters)?;
         // Several hosts are a primary and its standbys: the one that accepts writes is used.

@@ -55,7 +55,7 @@ fn unescape(text: &[u8]) -> Result<Bytes, String> {
             Some(b't') => b'\t',
             Some(b'v') => 11,
             Some(&other) => other,
-            None => return Err("a line ends within an escape".into()),
+            None => return Err("a line ends within an escape sequence".into()),
         });
     }
     Ok(out.into())

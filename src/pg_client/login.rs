@@ -5,10 +5,11 @@ use super::error::Failure;
 use super::parameters::{HostAddress, Parameters};
 use super::password::{self, PasswordLookup};
 use super::require_auth::RequireAuth;
-use super::socket::{Socket, Wire};
-use super::tls::Transport;
+use super::socket::{AttemptError, Socket, Wire};
+use super::tls::{Tls, Transport};
 use std::future::Future;
 use tokio::net::TcpStream;
+use tokio_postgres::error::SqlState;
 
 /// The credentials and options for logging in.
 pub struct Login {
@@ -46,10 +47,9 @@ impl Login {
     /// # Errors
     /// No password is configured.
     pub fn password(&self) -> Result<&[u8], Failure> {
-        let missing = |why: &String| Failure {
-            origin: Box::default(),
-            code: "28P01".into(),
-            message: format!("the server asks for a password, and none is given{why}"),
+        let missing = |why: &String| {
+            let message = format!("the server requires a password, but none is configured{why}");
+            Failure::new(SqlState::INVALID_PASSWORD.code(), message)
         };
         self.password.as_deref().map_err(missing)
     }
@@ -87,42 +87,12 @@ impl Target {
         for host in &self.hosts {
             let login = self.login(host).await;
             for (attempt, transport) in tls.transports.iter().enumerate() {
-                let connecting = async {
-                    let mut wire = Wire::connect(host, *transport, &tls, S::wrap_tcp).await?;
-                    wire.require_auth = self
-                        .parameters
-                        .text("require_auth")
-                        .and_then(|text| RequireAuth::parse(text).ok());
-                    let encrypted = wire.encrypted;
-                    // `pg_hba.conf` may allow the login only with the other transport (with or
-                    // without TLS).
-                    let with_retry_hint = |failure: Failure| {
-                        let should_retry = failure.code == "28000"
-                            && encrypted == (*transport != Transport::Plain);
-                        (failure, should_retry)
-                    };
-                    let mut session = S::log_in(wire, &login).await.map_err(with_retry_hint)?;
-                    let backend = session
-                        .query_value(IDENTIFY_BACKEND)
-                        .await
-                        .map_err(|failure| (failure, false))?
-                        .unwrap_or_default();
-                    Ok((session, backend))
-                };
+                let connecting = self.attempt(host, *transport, &tls, &login);
                 let result = tokio::time::timeout(self.connect_timeout, connecting).await;
-                let (failure, should_retry) = match result {
-                    Ok(Ok((_, backend)))
-                        if self.require_primary && backend.ends_with("standby") =>
-                    {
-                        (Failure::connection("a standby, which takes no writes"), false)
-                    }
-                    Ok(Ok((session, backend))) => {
-                        let pid =
-                            backend.split(' ').next().and_then(|process| process.parse().ok());
-                        return Ok((session, pid.unwrap_or_default()));
-                    }
-                    Ok(Err(failure)) => failure,
-                    Err(_) => (Failure::connection("the server does not answer"), false),
+                let AttemptError { failure, try_next_transport } = match result {
+                    Ok(Ok(opened)) => return Ok(opened),
+                    Ok(Err(error)) => error,
+                    Err(_) => Failure::connection("the server is not responding").into(),
                 };
                 match failures.last_mut().filter(|(at, _)| attempt > 0 && *at == host) {
                     Some((_, previous)) => {
@@ -133,7 +103,7 @@ impl Target {
                     }
                     None => failures.push((host, failure)),
                 }
-                if !should_retry {
+                if !try_next_transport {
                     break;
                 }
             }
@@ -141,10 +111,36 @@ impl Target {
         Err(self.combine_failures(failures))
     }
 
+    /// Connects to one host over one transport, and logs in. Returns the session and its backend
+    /// process ID.
+    async fn attempt<S: Session>(
+        &self,
+        host: &HostAddress,
+        transport: Transport,
+        tls: &Tls,
+        login: &Login,
+    ) -> Result<(S, i32), AttemptError> {
+        let mut wire = Wire::connect(host, transport, tls, S::wrap_tcp).await?;
+        wire.require_auth =
+            self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
+        let is_requested_transport = wire.encrypted == (transport != Transport::Plain);
+        let mut session = S::log_in(wire, login).await.map_err(|failure| {
+            // `pg_hba.conf` may allow the login only with the other transport.
+            let is_rejected = failure.code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code();
+            AttemptError { failure, try_next_transport: is_rejected && is_requested_transport }
+        })?;
+        let backend = session.query_value(IDENTIFY_BACKEND).await?.unwrap_or_default();
+        if self.require_primary && backend.ends_with("standby") {
+            return Err(Failure::connection("the server is a standby").into());
+        }
+        let pid = backend.split(' ').next().and_then(|pid| pid.parse().ok());
+        Ok((session, pid.unwrap_or_default()))
+    }
+
     fn combine_failures(&self, mut failures: Vec<(&HostAddress, Failure)>) -> Failure {
         if failures.len() < 2 {
             return failures.pop().map_or_else(
-                || Failure::connection("the URL names no host"),
+                || Failure::connection("the URL does not specify a host"),
                 |(_, failure)| failure,
             );
         }
@@ -158,7 +154,7 @@ impl Target {
         let each: Vec<String> = each.collect();
         Failure::new(
             &code.unwrap_or_default(),
-            format!("no host takes writes ({})", each.join("; ")),
+            format!("no host accepts writes ({})", each.join("; ")),
         )
     }
 

@@ -68,8 +68,8 @@ pub const SOCKET_DIRS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 const BAD_PORT: &str = "has a port that is not a number up to 65535";
 /// The error for a misplaced `@`. It quotes nothing from the URL, because any part of it may belong
 /// to the password.
-const MISPLACED_AT: &str = "has an @ where none can be: write the characters @ / ? : # % of a \
-     password as %40 %2F %3F %3A %23 %25, or put it into password_file";
+const MISPLACED_AT: &str = "has a misplaced @; write the characters @ / ? : # % of a password as \
+    %40 %2F %3F %3A %23 %25, or use password_file";
 
 /// The resolved parameters of a connection.
 #[derive(Clone, Default)]
@@ -114,7 +114,9 @@ impl Parameters {
         if let Some(service) = service {
             for (name, value) in service::read(&service, env)? {
                 let known = known(&name).ok_or_else(|| {
-                    format!("names service {service:?}, which has {name}: {UNKNOWN}")
+                    format!(
+                        "specifies service {service:?}, which has the unsupported parameter {name}"
+                    )
                 })?;
                 parameters.values.entry(known).or_insert(value.into_bytes());
             }
@@ -175,7 +177,7 @@ impl Parameters {
                 // The JDBC spelling.
                 None if (name, value) == ("ssl", "true") => self.put("sslmode", "require")?,
                 None if query.contains('@') => return Err(MISPLACED_AT.into()),
-                None => return Err(format!("has the parameter {name}: {UNKNOWN}")),
+                None => return Err(format!("has the unsupported parameter {name}")),
             }
         }
         Ok(())
@@ -186,7 +188,7 @@ impl Parameters {
         for entry in text.split(',') {
             let (host, port) = match entry.strip_prefix('[') {
                 Some(address) => {
-                    let (address, port) = address.split_once(']').ok_or("has a [ without its ]")?;
+                    let (address, port) = address.split_once(']').ok_or("has an unmatched [")?;
                     (
                         address,
                         port.strip_prefix(':').or(port.is_empty().then_some("")).ok_or(BAD_PORT)?,
@@ -229,7 +231,7 @@ impl Parameters {
                     .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
                 let value = if is_word { value } else { "…" };
                 Err(format!(
-                    "has {name}={value}, which is not possible; use {}",
+                    "has {name}={value}, which is not supported; use one of {}",
                     allowed.join(", ")
                 ))
             }
@@ -247,14 +249,16 @@ impl Parameters {
         let mode = self.text("sslmode").unwrap_or("verify-full");
         if self.text("sslrootcert") == Some("system") && mode != "verify-full" {
             return Err(format!(
-                "has sslmode={mode} with sslrootcert=system: anybody can get a certificate from \
-                 those authorities; use verify-full"
+                "has sslmode={mode} with sslrootcert=system: anyone can get a certificate from \
+                 those CAs; use verify-full"
             ));
         }
         if self.text("sslnegotiation") == Some("direct")
             && ["disable", "allow", "prefer"].contains(&self.ssl_mode())
         {
-            return Err("has sslnegotiation=direct, which needs sslmode=require or more".into());
+            return Err(
+                "has sslnegotiation=direct, which requires sslmode=require or stricter".into()
+            );
         }
         Ok(())
     }
@@ -339,9 +343,6 @@ impl Parameters {
         (0..count).map(host_at).collect()
     }
 }
-
-/// The error for a parameter that is neither supported nor ignored.
-const UNKNOWN: &str = "untorn does not know it";
 
 fn known(name: &str) -> Option<&'static str> {
     SUPPORTED.iter().map(|(known, _)| *known).chain(IGNORED).find(|known| *known == name)

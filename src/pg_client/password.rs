@@ -29,7 +29,8 @@ pub async fn find(
     };
     if mode & 0o077 != 0 {
         return PasswordLookup::None(format!(
-            "{display_path} is not used, because others may read it; run: chmod 600 {display_path}"
+            "{display_path} is ignored because other users can access it; run: chmod 600 \
+             {display_path}"
         ));
     }
     let host = match &address.host {

@@ -8,16 +8,17 @@ use super::connect::Target;
 use super::error::Failure;
 use super::login::Session;
 use super::sql::Sql;
+use tokio_postgres::error::SqlState;
 
 /// How many times the backend process IDs of two sessions are probed. A pool hands out the most or
 /// the least recently returned connection, so two probes suffice on an idle pool. On a busy one,
 /// any probe that another client interleaves with does.
 const PROBES: usize = 6;
 
-const REJECTION_MESSAGE: &str = "the URL leads to a connection pooler (PgBouncer, Supavisor, \
-     pgcat, RDS Proxy or the like) that gives the session to other clients between transactions. \
-     They would write without foreign keys and triggers, as untorn does; write the server's own \
-     address, or that of a pool with pool_mode = session";
+const REJECTION_MESSAGE: &str = "the URL points to a connection pooler (PgBouncer, Supavisor, \
+    pgcat, RDS Proxy or the like) that shares the session with other clients between transactions. \
+    They would write with foreign keys and triggers disabled, as untorn does; specify the server's \
+    own address, or that of a pool with pool_mode = session";
 
 /// Rejects a pooler that shares this session with other clients. `pid` is the backend that serves
 /// the session now; on a direct connection it equals the one reported at login.
@@ -34,7 +35,7 @@ pub async fn reject_transaction_pooler(
     }
     let (mut other, _) = target.open::<Sql>().await.map_err(|failure| Failure {
         message: format!(
-            "{} (of a connection pooler, which must have room for several sessions)",
+            "{} (from a connection pooler, which must allow several sessions)",
             failure.message
         ),
         ..failure
@@ -65,5 +66,5 @@ pub fn is_pooler_rejection(failure: &Failure) -> bool {
 }
 
 fn rejection() -> Failure {
-    Failure::new("08P01", REJECTION_MESSAGE)
+    Failure::new(SqlState::PROTOCOL_VIOLATION.code(), REJECTION_MESSAGE)
 }

@@ -61,8 +61,10 @@ impl RequireAuth {
             .iter()
             .find(|(_, code)| *code == method)
             .map_or("another method", |(known, _)| known);
-        let why =
-            format!("the server asks for the login {method:?}, which require_auth does not allow");
+        let why = format!(
+            "the server requested authentication method {method:?}, which require_auth does \
+                 not allow"
+        );
         Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 }
@@ -97,7 +99,7 @@ mod tests {
         }
         assert!(
             RequireAuth::parse("md5").unwrap().inspect(b"E123456789").is_ok(),
-            "what goes wrong is told"
+            "an error message is passed through"
         );
         assert!(
             RequireAuth::parse("md5,!none").is_err()

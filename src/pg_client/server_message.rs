@@ -5,7 +5,7 @@
 //! routine in the server's source code.
 
 use super::error::{Failure, Origin};
-use tokio_postgres::error::DbError;
+use tokio_postgres::error::{DbError, SqlState};
 
 /// An error or a notice.
 #[derive(Clone, Default, Debug)]
@@ -70,12 +70,12 @@ impl ServerMessage {
         // A disk that rejects writes is reported with the SQLSTATE of a missing privilege.
         let is_file_error =
             ["fd.c", "md.c", "slru.c", "xlog.c", "copydir.c"].contains(&&self.file[..]);
-        if is_file_error && self.code == "42501" {
-            self.code = "58030".into();
+        if is_file_error && self.code == SqlState::INSUFFICIENT_PRIVILEGE.code() {
+            self.code = SqlState::IO_ERROR.code().into();
         }
         // Citus drops the SQLSTATE with which a worker rejects copied rows.
-        if self.routine == "ReportCopyError" && self.code == "XX000" {
-            self.code = "23000".into();
+        if self.routine == "ReportCopyError" && self.code == SqlState::INTERNAL_ERROR.code() {
+            self.code = SqlState::INTEGRITY_CONSTRAINT_VIOLATION.code().into();
         }
         let message = self.redacted();
         let [schema, table, column, constraint] =
@@ -93,7 +93,7 @@ impl ServerMessage {
         let may_quote_rows =
             ["22", "23", "P0", "38", "39", "XX"].iter().any(|class| self.code.starts_with(class));
         let mut text = if self.code.starts_with("22") {
-            redact_data_error(&self.code, &self.message)
+            redact_data_error(&SqlState::from_code(&self.code), &self.message)
         } else {
             self.message.clone()
         };
@@ -123,10 +123,10 @@ impl ServerMessage {
             .iter()
             .flat_map(|context| context.lines())
             .find(|line| line.starts_with("PL/"));
-        let location = location.map(|place| format!(" ({place})")).unwrap_or_default();
+        let location = location.map(|line| format!(" ({line})")).unwrap_or_default();
         Some(format!(
-            "a function there raised an error{location}; its message may contain row values, so \
-             see the server's log"
+            "a function on the server raised an error{location}; its message may contain row \
+             values, so see the server's log"
         ))
     }
 }
@@ -171,8 +171,9 @@ const ENGLISH_PREFIXES: [&str; 34] = [
 
 /// Returns the message for invalid data, without the data. Not every language puts the value in
 /// quotes, so the server's text is used only if it is certainly English.
-fn redact_data_error(code: &str, message: &str) -> String {
-    let is_encoding_error = ["22021", "22P05"].contains(&code);
+fn redact_data_error(code: &SqlState, message: &str) -> String {
+    let is_encoding_error =
+        matches!(*code, SqlState::CHARACTER_NOT_IN_REPERTOIRE | SqlState::UNTRANSLATABLE_CHARACTER);
     let (before, after) = match (message.find('"'), message.rfind('"')) {
         (Some(from), Some(to)) if from < to && !is_encoding_error => {
             (&message[..=from], &message[to..])
@@ -191,14 +192,22 @@ fn redact_data_error(code: &str, message: &str) -> String {
         }
         return if after.is_empty() { before.to_owned() } else { format!("{before}…{after}") };
     }
-    let generic = match code {
-        "22001" => "a text is too long for its column",
-        "22003" => "a number is out of its type's range",
-        "22007" | "22008" => "a date or time cannot be read, or is out of range",
-        "22021" => "a text has bytes that are invalid in the encoding",
-        "22P02" | "22P03" => "a value cannot be read as its column's type",
-        "22P05" => "a text has a character that the server's encoding lacks",
-        _ => "data that the server cannot take",
+    let generic = match *code {
+        SqlState::STRING_DATA_RIGHT_TRUNCATION => "a string is too long for its column",
+        SqlState::NUMERIC_VALUE_OUT_OF_RANGE => "a number is out of range for its type",
+        SqlState::INVALID_DATETIME_FORMAT | SqlState::DATETIME_FIELD_OVERFLOW => {
+            "a date or time is invalid or out of range"
+        }
+        SqlState::CHARACTER_NOT_IN_REPERTOIRE => {
+            "a string contains bytes that are invalid in the encoding"
+        }
+        SqlState::INVALID_TEXT_REPRESENTATION | SqlState::INVALID_BINARY_REPRESENTATION => {
+            "a value is invalid for its column's type"
+        }
+        SqlState::UNTRANSLATABLE_CHARACTER => {
+            "a string contains a character that the server's encoding cannot represent"
+        }
+        _ => "the server rejected a value as invalid",
     };
     generic.to_owned()
 }
@@ -253,23 +262,23 @@ mod tests {
             (
                 "22P02",
                 "ungültige Eingabesyntax für Typ integer: »secret«",
-                "a value cannot be read as its column's type",
+                "a value is invalid for its column's type",
             ),
             (
                 "22P02",
                 "ungültige Eingabesyntax für Typ integer: »\"secret\"«",
-                "a value cannot be read as its column's type",
+                "a value is invalid for its column's type",
             ),
             // Georgian has no quotes here.
             (
                 "22P02",
                 "დიაპაზონის არასწორი სტრიქონი: secret",
-                "a value cannot be read as its column's type",
+                "a value is invalid for its column's type",
             ),
             (
                 "22003",
                 "secret დიაპაზონს გარეთაა ტიპისთვის: real",
-                "a number is out of its type's range",
+                "a number is out of range for its type",
             ),
             (
                 "22021",
@@ -288,8 +297,8 @@ mod tests {
 
     #[test]
     fn function_errors_report_only_their_location() {
-        let context = "PL/pgSQL function guard() line 3 at RAISE\nSQL statement \"INSERT INTO t VALUES \
-             ('secret')\"";
+        let context = "PL/pgSQL function guard() line 3 at RAISE\n\
+                       SQL statement \"INSERT INTO t VALUES ('secret')\"";
         for code in ["P0001", "23514", "45000"] {
             let raised = redacted(&[
                 (b'C', code),

@@ -12,7 +12,7 @@ const SYSTEM_FILE: &str = "/etc/postgresql-common/pg_service.conf";
 /// Reads the parameters of a service. The user's file takes precedence over the system-wide one.
 ///
 /// # Errors
-/// The message is the end of a sentence about the URL: "names …".
+/// The message is the end of a sentence about the URL: "specifies …".
 pub fn read(service: &str, env: EnvLookup<'_>) -> Result<Vec<(String, String)>, String> {
     let user_file = env("PGSERVICEFILE").map(PathBuf::from);
     let user_file =
@@ -25,7 +25,7 @@ pub fn read(service: &str, env: EnvLookup<'_>) -> Result<Vec<(String, String)>, 
         if let Some(found) = parse_service(&text, service) {
             return found.map_err(|line| {
                 format!(
-                    "names service {service:?}, and line {line} of it in {} cannot be read",
+                    "specifies service {service:?}, which has a syntax error at line {line} of {}",
                     file.display()
                 )
             });
@@ -33,7 +33,7 @@ pub fn read(service: &str, env: EnvLookup<'_>) -> Result<Vec<(String, String)>, 
     }
     let files: Vec<String> =
         files.iter().flatten().map(|file| file.display().to_string()).collect();
-    Err(format!("names service {service:?}, which is in none of {}", files.join(", ")))
+    Err(format!("specifies service {service:?}, which was not found in {}", files.join(", ")))
 }
 
 /// Parses a service's section of a file. `Err` contains the number of a line that is not
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn a_service_ends_where_the_next_begins() {
-        let text = "# ours\n[a]\nhost=h1\n\n# its port\nport = 5433\n[b]\nhost=h2\npassword=a=b #c\n\
-             [c]\nldap://x\n";
+        let text = "# ours\n[a]\nhost=h1\n\n# its port\nport = 5433\n\
+                    [b]\nhost=h2\npassword=a=b #c\n[c]\nldap://x\n";
         let pairs = |list: &[(&str, &str)]| {
             Some(Ok(list
                 .iter()

@@ -21,6 +21,19 @@ use tokio_rustls::TlsConnector;
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
 
+/// A failed connection attempt.
+pub(crate) struct AttemptError {
+    pub(crate) failure: Failure,
+    /// Whether another transport to the same server may succeed.
+    pub(crate) try_next_transport: bool,
+}
+
+impl From<Failure> for AttemptError {
+    fn from(failure: Failure) -> Self {
+        Self { failure, try_next_transport: false }
+    }
+}
+
 /// A connection before login.
 pub struct Wire {
     socket: Box<dyn Socket>,
@@ -33,31 +46,28 @@ pub struct Wire {
 
 impl Wire {
     /// Connects. `wrap_tcp` turns a TCP connection into a socket.
-    ///
-    /// # Errors
-    /// The failure, and whether another transport to the same server may succeed.
-    pub async fn connect(
+    pub(crate) async fn connect(
         host: &HostAddress,
         transport: Transport,
         tls: &Tls,
         wrap_tcp: fn(TcpStream) -> Box<dyn Socket>,
-    ) -> Result<Self, (Failure, bool)> {
+    ) -> Result<Self, AttemptError> {
         let tcp = match (&host.host, host.address) {
             (Host::Unix(dir), _) => {
                 let socket = UnixStream::connect(dir.join(format!(".s.PGSQL.{}", host.port))).await;
-                return Ok(Self::from_socket(socket.map_err(|e| (e.into(), false))?));
+                return Ok(Self::from_socket(socket.map_err(Failure::from)?));
             }
             (_, Some(address)) => TcpStream::connect((address, host.port)).await,
             (Host::Tcp(name), None) => TcpStream::connect((&name[..], host.port)).await,
         };
-        let tcp = tcp.and_then(with_keepalive).map_err(|e| (e.into(), false))?;
+        let tcp = tcp.and_then(with_keepalive).map_err(Failure::from)?;
         let Host::Tcp(name) = &host.host else { return Ok(Self::plain(wrap_tcp(tcp))) };
         match &tls.client {
             Some(client) if transport != Transport::Plain => {
                 let connector = TlsConnector::from(client.clone());
                 Self::encrypt(wrap_tcp(tcp), name, connector, transport, tls.direct)
                     .await
-                    .map_err(|failure| (failure, true))
+                    .map_err(|failure| AttemptError { failure, try_next_transport: true })
             }
             _ => Ok(Self::plain(wrap_tcp(tcp))),
         }
@@ -86,7 +96,7 @@ impl Wire {
             if socket.read_u8().await? != b'S' {
                 return match transport {
                     Transport::Encrypted => Err(Failure::connection(
-                        "the server does not offer TLS, which sslmode asks for",
+                        "the server does not offer TLS, which sslmode requires",
                     )),
                     _ => Ok(Self::plain(socket)),
                 };
@@ -114,14 +124,14 @@ fn tls_hint(error: &io::Error) -> &'static str {
     let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
     match tls_error {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
-            " (the server's certificate leads to no authority that is trusted: name its \
-             authority, or the certificate, in sslrootcert)"
+            " (the server's certificate is not issued by a trusted CA; specify its CA, or the \
+             certificate itself, in sslrootcert)"
         }
         Some(rustls::Error::AlertReceived(
             rustls::AlertDescription::HandshakeFailure | rustls::AlertDescription::ProtocolVersion,
         )) => {
-            " (untorn speaks TLS 1.3, and 1.2 with ECDHE, to servers whose key is RSA from 2048 \
-             bits on, ECDSA P-256 or P-384, or Ed25519)"
+            " (untorn supports TLS 1.3, and 1.2 with ECDHE; the server's key must be RSA of at \
+             least 2048 bits, ECDSA P-256 or P-384, or Ed25519)"
         }
         _ => "",
     }

@@ -88,7 +88,8 @@ async fn run_connection(
     warnings: Arc<AtomicU64>,
 ) -> Result<(), tokio_postgres::Error> {
     while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
-        if matches!(message?, AsyncMessage::Notice(notice) if notice.parsed_severity() == Some(Severity::Warning))
+        if let AsyncMessage::Notice(notice) = message?
+            && notice.parsed_severity() == Some(Severity::Warning)
         {
             warnings.fetch_add(1, Ordering::Relaxed);
         }
@@ -264,7 +265,10 @@ async fn drive<T>(
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
-        answer = response => answer.map_err(Failure::from),
-        ended = connection => Err(ended.err().map_or_else(|| Failure::connection("the server closed the connection"), Failure::from)),
+        result = response => result.map_err(Failure::from),
+        closed = connection => Err(match closed {
+            Ok(()) => Failure::connection("the server closed the connection"),
+            Err(error) => error.into(),
+        }),
     }
 }

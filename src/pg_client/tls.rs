@@ -105,12 +105,11 @@ fn client_certificate(parameters: &Parameters) -> Result<Option<(&Path, &Path)>,
     match (parameters.file("sslcert"), parameters.file("sslkey")) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
         (None, _) if parameters.text("sslcertmode") == Some("require") => {
-            Err("sslcertmode=require needs sslcert".into())
+            Err("sslcertmode=require requires sslcert".into())
         }
         (None, None) => Ok(None),
         _ => {
-            Err("only one of sslcert and sslkey is named; a certificate is shown with its key"
-                .into())
+            Err("only one of sslcert and sslkey is set; a client certificate requires both".into())
         }
     }
 }
@@ -138,12 +137,12 @@ fn verifier(
         if found.certs.is_empty() {
             let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
             return Err(format!(
-                "the system trusts no authorities; name a file in sslrootcert {}",
+                "the system has no trusted CAs; specify a file in sslrootcert {}",
                 errors.join("; ")
             ));
         }
         return CertificateVerifier::new(found.certs, check_hostname, provider)
-            .map_err(|e| format!("the system's authorities: {e}"));
+            .map_err(|e| format!("the system's CAs: {e}"));
     };
     let file_error = |e: &dyn std::fmt::Display| format!("sslrootcert {}: {e}", root.display());
     let roots =

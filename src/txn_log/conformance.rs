@@ -5,7 +5,7 @@
 //! It uses the log as the applier must: it retries when the log is unavailable, and reads back when
 //! an outcome is indeterminate. A violation of the contract panics with a message from the case.
 
-#![expect(clippy::unwrap_used, reason = "a suite of tests: a call that fails is a failed case")]
+#![expect(clippy::unwrap_used, reason = "in a test suite, a failed call fails the case")]
 
 use super::{FaultRates, Unreliable};
 use bytes::Bytes;
@@ -33,22 +33,18 @@ pub type Case = (&'static str, fn(Suite<'_>) -> BoxFuture<'_, ()>);
 
 pub const CASES: &[Case] = &[
     ("positions_are_dense", |s| Box::pin(positions_are_dense(s))),
-    ("a_conflict_tells_the_next_position", |s| Box::pin(a_conflict_tells_the_next_position(s))),
+    ("a_conflict_reports_the_next_position", |s| Box::pin(a_conflict_reports_the_next_position(s))),
     ("a_higher_epoch_fences_every_call", |s| Box::pin(a_higher_epoch_fences_every_call(s))),
-    ("a_page_holds_at_least_one_entry", |s| Box::pin(a_page_holds_at_least_one_entry(s))),
+    ("a_page_has_at_least_one_entry", |s| Box::pin(a_page_has_at_least_one_entry(s))),
     ("entries_of_any_size_come_back", |s| Box::pin(entries_of_any_size_come_back(s))),
     ("a_snapshot_replaces_the_one_before", |s| Box::pin(a_snapshot_replaces_the_one_before(s))),
-    ("only_what_a_snapshot_includes_is_trimmed", |s| {
-        Box::pin(only_what_a_snapshot_includes_is_trimmed(s))
-    }),
-    ("everything_outlives_a_reopen", |s| Box::pin(everything_outlives_a_reopen(s))),
-    ("of_two_writers_exactly_one_wins", |s| Box::pin(of_two_writers_exactly_one_wins(s))),
-    ("what_is_late_lands_once_or_never", |s| Box::pin(what_is_late_lands_once_or_never(s))),
-    ("what_is_late_never_lands_after_a_takeover", |s| {
-        Box::pin(what_is_late_never_lands_after_a_takeover(s))
-    }),
-    ("a_restored_log_goes_on_above_its_epoch", |s| {
-        Box::pin(a_restored_log_goes_on_above_its_epoch(s))
+    ("trimming_requires_a_snapshot", |s| Box::pin(trimming_requires_a_snapshot(s))),
+    ("everything_survives_a_reopen", |s| Box::pin(everything_survives_a_reopen(s))),
+    ("exactly_one_of_two_writers_wins", |s| Box::pin(exactly_one_of_two_writers_wins(s))),
+    ("a_late_append_is_stored_at_most_once", |s| Box::pin(a_late_append_is_stored_at_most_once(s))),
+    ("a_late_append_fails_after_a_takeover", |s| Box::pin(a_late_append_fails_after_a_takeover(s))),
+    ("a_restored_log_continues_above_its_epoch", |s| {
+        Box::pin(a_restored_log_continues_above_its_epoch(s))
     }),
 ];
 
@@ -132,7 +128,7 @@ impl Client {
                 return Ok(position);
             }
         }
-        panic!("the append never came to an end");
+        panic!("the append never completed");
     }
 
     async fn outcome(
@@ -174,7 +170,7 @@ impl Client {
                 result => return result,
             }
         }
-        panic!("the snapshot never came to an end");
+        panic!("the snapshot never completed");
     }
 
     async fn newest(&mut self) -> Option<(u64, Bytes)> {
@@ -196,7 +192,7 @@ impl Client {
                 result => return result,
             }
         }
-        panic!("the trim never came to an end");
+        panic!("the trim never completed");
     }
 }
 
@@ -208,7 +204,7 @@ fn text(number: u64) -> Vec<u8> {
 fn assert_next<T: std::fmt::Debug>(result: Result<T, LogError>, next: u64) {
     assert!(
         matches!(result, Err(LogError::Conflict { next: reported, .. }) if reported.0 == next),
-        "{result:?}, not {next}"
+        "expected a conflict at {next}, found {result:?}"
     );
 }
 
@@ -216,7 +212,7 @@ fn assert_next<T: std::fmt::Debug>(result: Result<T, LogError>, next: u64) {
 fn assert_fenced<T: std::fmt::Debug>(result: Result<T, LogError>, by: Epoch) {
     assert!(
         matches!(result, Err(LogError::Fenced { current }) if current == by),
-        "{result:?}, not fenced by {by}"
+        "expected to be fenced by {by}, found {result:?}"
     );
 }
 
@@ -239,7 +235,7 @@ async fn positions_are_dense(suite: Suite<'_>) {
     }
 }
 
-async fn a_conflict_tells_the_next_position(suite: Suite<'_>) {
+async fn a_conflict_reports_the_next_position(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     assert_next(log.put(0, epoch, b"before the first").await, 1);
@@ -264,14 +260,14 @@ async fn a_higher_epoch_fences_every_call(suite: Suite<'_>) {
     drop(log);
     let mut log = suite.client();
     let third = log.open("third").await.epoch;
-    assert!(third > second, "epochs outlive a reopen");
+    assert!(third > second, "epochs survive a reopen");
     assert_fenced(log.put(2, second, b"two").await, third);
     log.put(2, third, b"two").await.unwrap();
     let epochs: Vec<Epoch> = log.all(1).await.iter().map(|record| record.epoch).collect();
     assert_eq!(epochs, [first, third], "an entry keeps its owner's epoch");
 }
 
-async fn a_page_holds_at_least_one_entry(suite: Suite<'_>) {
+async fn a_page_has_at_least_one_entry(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 1..=10 {
@@ -281,7 +277,7 @@ async fn a_page_holds_at_least_one_entry(suite: Suite<'_>) {
     let mut from = 1;
     while from <= 10 {
         let page = log.page(from, 250).await.unwrap();
-        assert!((1..=3).contains(&page.len()), "not many more than asked for: {}", page.len());
+        assert!((1..=3).contains(&page.len()), "not many more than requested: {}", page.len());
         assert_eq!(page[0].position.0, from, "in order, without a gap");
         from += page.len() as u64;
     }
@@ -306,12 +302,7 @@ async fn entries_of_any_size_come_back(suite: Suite<'_>) {
             assert_eq!(log.open("second").await.last.0, sizes.len() as u64);
         }
         for (at, record) in log.all(1).await.iter().enumerate() {
-            assert!(
-                record.entry == bytes(at),
-                "entry {} of {} bytes is another",
-                at + 1,
-                sizes[at]
-            );
+            assert!(record.entry == bytes(at), "entry {} of {} bytes differs", at + 1, sizes[at]);
         }
     }
 }
@@ -337,10 +328,10 @@ async fn a_snapshot_replaces_the_one_before(suite: Suite<'_>) {
     );
     log.snapshot(epoch, 3, b"three").await.unwrap();
     assert_eq!(log.newest().await, Some((3, Bytes::from_static(b"three"))));
-    assert_eq!(log.all(1).await.len(), 3, "a snapshot alone forgets nothing");
+    assert_eq!(log.all(1).await.len(), 3, "a snapshot alone trims nothing");
 }
 
-async fn only_what_a_snapshot_includes_is_trimmed(suite: Suite<'_>) {
+async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 1..=5 {
@@ -369,7 +360,7 @@ async fn only_what_a_snapshot_includes_is_trimmed(suite: Suite<'_>) {
     assert_eq!(log.all(6).await.len(), 1);
 }
 
-async fn everything_outlives_a_reopen(suite: Suite<'_>) {
+async fn everything_survives_a_reopen(suite: Suite<'_>) {
     let (mut id, mut before) = (None, Epoch(0));
     for round in 0..6_u64 {
         let mut log = suite.client();
@@ -378,7 +369,7 @@ async fn everything_outlives_a_reopen(suite: Suite<'_>) {
         assert_eq!(
             id.get_or_insert(opened.log_id.clone()),
             &opened.log_id,
-            "the id is the log's for ever"
+            "the log's ID never changes"
         );
         assert_eq!(opened.last.0, round * 10);
         assert_eq!(log.newest().await.map(|(at, _)| at), (round > 0).then(|| round * 10 - 5));
@@ -397,7 +388,7 @@ async fn everything_outlives_a_reopen(suite: Suite<'_>) {
 
 /// Two handles use the same epoch, as when a paused writer's request arrives concurrently with its
 /// successor's.
-async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
+async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
     if !suite.storage.shared() {
         return; // With such storage, a second handle cannot be opened at all.
     }
@@ -440,7 +431,7 @@ async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
     for (i, record) in records.iter().enumerate() {
         assert_ne!(
             outcomes[0][i], outcomes[1][i],
-            "{} was won by both or by none",
+            "{} was won by both writers or by neither",
             record.position
         );
         let winner = usize::from(outcomes[1][i]);
@@ -448,7 +439,7 @@ async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
     }
 }
 
-async fn what_is_late_lands_once_or_never(suite: Suite<'_>) {
+async fn a_late_append_is_stored_at_most_once(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 1..=10 {
@@ -460,12 +451,12 @@ async fn what_is_late_lands_once_or_never(suite: Suite<'_>) {
             assert!(log.log.deliver_late().await.unwrap() <= 1);
         }
         log.resolve(at, epoch, &text(at), true).await.unwrap();
-        assert_eq!(log.log.deliver_late().await.unwrap(), 0, "the entry stands there already");
+        assert_eq!(log.log.deliver_late().await.unwrap(), 0, "the entry is already stored");
     }
     assert_eq!(log.all(1).await.len(), 10);
 }
 
-async fn what_is_late_never_lands_after_a_takeover(suite: Suite<'_>) {
+async fn a_late_append_fails_after_a_takeover(suite: Suite<'_>) {
     let mut log = suite.client();
     let first = log.open("first").await.epoch;
     log.log.set_faults(FaultRates::ALL_LATE);
@@ -474,11 +465,11 @@ async fn what_is_late_never_lands_after_a_takeover(suite: Suite<'_>) {
     log.log.set_faults(FaultRates::NONE);
     let second = suite.take_over(&mut log).await;
     assert_eq!(log.log.deliver_late().await.unwrap(), 0);
-    assert!(log.all(1).await.is_empty(), "nothing of a fenced owner lands");
+    assert!(log.all(1).await.is_empty(), "a fenced owner stores nothing");
     log.put(1, second, b"the successor's").await.unwrap();
 }
 
-async fn a_restored_log_goes_on_above_its_epoch(suite: Suite<'_>) {
+async fn a_restored_log_continues_above_its_epoch(suite: Suite<'_>) {
     let mut log = suite.client();
     let snapshot = Snapshot { position: LogPosition(40), state: "forty".into() };
     assert_eq!(log.log.inspect().await.unwrap(), None);
@@ -492,7 +483,11 @@ async fn a_restored_log_goes_on_above_its_epoch(suite: Suite<'_>) {
     drop(log);
     let mut log = suite.client();
     let restored = Opened { epoch: Epoch(7), log_id: "moved".into(), last: LogPosition(40) };
-    assert_eq!(log.log.inspect().await.unwrap(), Some(restored), "looking takes nothing over");
+    assert_eq!(
+        log.log.inspect().await.unwrap(),
+        Some(restored),
+        "inspecting does not take over the log"
+    );
     assert_eq!(log.newest().await, Some((40, "forty".into())));
     let epoch = log.open("first").await.epoch;
     assert!(epoch > Epoch(7));

@@ -32,7 +32,9 @@ pub fn engine(config: EngineConfig) -> Result<Box<dyn TransactionLog>, LogError>
         EngineConfig::Shared(config) => Box::new(shared::log(&config)?),
         #[cfg(not(all(feature = "sqlite", feature = "shared-log")))]
         other => {
-            return Err(LogError::Unusable(format!("{other}: the engine is not in this build")));
+            return Err(LogError::Unusable(format!(
+                "{other}: this build does not include the engine"
+            )));
         }
     })
 }

@@ -71,9 +71,10 @@ mod tests {
         handle.open_with(|| Ok(()), |()| Ok(()), |()| Ok(())).unwrap();
         let failed = handle.call::<()>(|()| Err(LogError::Poisoned("fdatasync".into())));
         assert!(matches!(failed, Err(LogError::Poisoned(_))));
-        assert!(
-            matches!(handle.call(|()| Ok(())), Err(LogError::Poisoned(reason)) if reason == "fdatasync")
-        );
+        assert!(matches!(
+            handle.call(|()| Ok(())),
+            Err(LogError::Poisoned(reason)) if reason == "fdatasync"
+        ));
         assert!(matches!(
             handle.open_with(|| Ok(()), |()| Ok(()), |()| Ok(())),
             Err(LogError::Poisoned(_))

@@ -54,7 +54,7 @@ impl Head {
     ) -> Result<Self, LogError> {
         if self.inspected().is_some() && (self.log_id != log_id || self.last != position) {
             return Err(LogError::Unusable(format!(
-                "log {} is there already, and ends at {}; name an empty place",
+                "log {} already exists there and ends at {}; specify an empty location",
                 self.log_id, self.last
             )));
         }

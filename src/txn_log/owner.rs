@@ -59,7 +59,7 @@ impl DirLock {
             let mut current_owner = String::new();
             file.read_to_string(&mut current_owner).map_err(io)?;
             return Err(LogError::Unavailable(format!(
-                "{} is in use by {}; stop it, or use another folder",
+                "{} is in use by {}; stop it, or use another directory",
                 dir.display(),
                 current_owner.trim()
             )));

@@ -167,11 +167,14 @@ impl SledStore {
         self.snapshot = self.get(SNAPSHOT)?;
         self.head.snapshot = self.snapshot.as_ref().map(|stored| stored.position);
         let torn = self.check_entries()?;
-        if let Some(reached) =
-            self.head.snapshot.max(Some(self.head.trimmed)).filter(|held| *held > self.head.last)
+        if let Some(reached) = self
+            .head
+            .snapshot
+            .max(Some(self.head.trimmed))
+            .filter(|reached| *reached > self.head.last)
         {
             return Err(self.damaged(&format!(
-                "its last entry is {}, but it has been at {reached}",
+                "its last entry is {}, but it had reached {reached}",
                 self.head.last
             )));
         }
@@ -196,7 +199,7 @@ impl SledStore {
         else {
             return Ok(None);
         };
-        let last = entry_position(&last).ok_or_else(|| self.damaged("a key is not an entry's"))?;
+        let last = entry_position(&last).ok_or_else(|| self.damaged("invalid entry key"))?;
         while self.head.last < last {
             let position = self.head.last.next();
             if self.get_entry(position)?.is_some() {
@@ -207,7 +210,7 @@ impl SledStore {
                 return Ok(Some(position));
             } else {
                 return Err(self.damaged(&format!(
-                    "entry {position} is missing, and there are entries up to {last}"
+                    "entry {position} is missing, but there are entries up to {last}"
                 )));
             }
         }
@@ -352,9 +355,7 @@ impl SledStore {
                 return Ok(None);
             };
             if (next.epoch, next.parts) != (first.epoch, first.parts) {
-                return Err(
-                    self.damaged(&format!("the parts of entry {position} do not belong together"))
-                );
+                return Err(self.damaged(&format!("the parts of entry {position} do not match")));
             }
             entry.extend_from_slice(&next.bytes);
         }
@@ -380,8 +381,8 @@ impl SledStore {
     fn remove_states(&mut self, is_obsolete: impl Fn(u64) -> bool) -> Result<(), LogError> {
         for stored_key in self.db.scan_prefix([STATES]).keys() {
             let stored_key = stored_key.map_err(|e| self.failed(&e))?;
-            let state = entry_position(&stored_key)
-                .ok_or_else(|| self.damaged("a key is not a snapshot's"))?;
+            let state =
+                entry_position(&stored_key).ok_or_else(|| self.damaged("invalid snapshot key"))?;
             if is_obsolete(state.0) {
                 self.remove(&stored_key)?;
             }

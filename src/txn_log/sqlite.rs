@@ -78,6 +78,31 @@ impl SqliteLog {
     }
 }
 
+/// What a SQLite file contains.
+#[derive(PartialEq)]
+enum FileKind {
+    Empty,
+    Log {
+        version: i32,
+    },
+    /// Another application's database.
+    Foreign,
+}
+
+impl FileKind {
+    fn of(c: &Connection) -> rusqlite::Result<Self> {
+        let pragma = |name| c.pragma_query_value(None, name, |row| row.get::<_, i32>(0));
+        let (application, version) = (pragma("application_id")?, pragma("user_version")?);
+        let objects: i64 =
+            c.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
+        Ok(match application {
+            APPLICATION_ID => Self::Log { version },
+            0 if version == 0 && objects == 0 => Self::Empty,
+            _ => Self::Foreign,
+        })
+    }
+}
+
 struct SqliteStore {
     file: PathBuf,
     witness: WitnessFile,
@@ -114,36 +139,29 @@ impl SqliteStore {
         let file = self.file.clone();
         let failed = |e: rusqlite::Error| sqlite_error(&file, &e);
         let c = &mut self.connection;
-        let identify = |c: &Connection| -> rusqlite::Result<(i32, i32, i64)> {
-            Ok((
-                c.pragma_query_value(None, "application_id", |row| row.get(0))?,
-                c.pragma_query_value(None, "user_version", |row| row.get(0))?,
-                c.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?,
-            ))
-        };
-        if identify(c).map_err(failed)? == (0, 0, 0) {
+        if FileKind::of(c).map_err(failed)? == FileKind::Empty {
             // This setting takes effect only before any table exists.
             c.pragma_update(None, "auto_vacuum", "FULL").map_err(failed)?;
         }
         let t = c.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
-        match identify(&t).map_err(failed)? {
-            (0, 0, 0) => {
+        match FileKind::of(&t).map_err(failed)? {
+            FileKind::Empty => {
                 t.execute_batch(SCHEMA).map_err(failed)?;
                 t.pragma_update(None, "application_id", APPLICATION_ID).map_err(failed)?;
                 t.pragma_update(None, "user_version", FORMAT_VERSION).map_err(failed)?;
                 put_head(&t, &Head::create()).map_err(|e| e.at(&file))?;
             }
-            (APPLICATION_ID, version, _) if version == i32::from(FORMAT_VERSION) => {}
-            (APPLICATION_ID, version, _) => {
+            FileKind::Log { version } if version == i32::from(FORMAT_VERSION) => {}
+            FileKind::Log { version } => {
                 return Err(LogError::Damaged(format!(
-                    "{}: format version {version} is not {FORMAT_VERSION}, which this untorn \
-                     reads; run the other one",
+                    "{}: expected format version {FORMAT_VERSION}, found format version {version}; \
+                     run the version of untorn that created the file",
                     file.display()
                 )));
             }
-            _ => {
+            FileKind::Foreign => {
                 return Err(LogError::Damaged(format!(
-                    "{} is a SQLite database, but not a transaction log; name another file",
+                    "{} is a SQLite database, but not a transaction log; specify another file",
                     file.display()
                 )));
             }
@@ -198,7 +216,7 @@ impl SqliteStore {
                 let position = position_of(row.get(0)?)?;
                 if position != next {
                     return Err(Failure::Damaged(format!(
-                        "entry {next} is missing, and there is entry {position}"
+                        "entry {next} is missing, but entry {position} exists"
                     )));
                 }
                 decode::<EntryRecord>(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
@@ -206,7 +224,7 @@ impl SqliteStore {
             }
             if head.snapshot.is_some_and(|snapshot_at| snapshot_at > head.last) {
                 return Err(Failure::Damaged(format!(
-                    "its last entry {} is below its snapshot",
+                    "its last entry {} is before its snapshot",
                     head.last
                 )));
             }
@@ -414,14 +432,14 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], describe: &dyn Fn() -> String) -> R
 /// Converts a position to a row ID. Row IDs end at 2^63, which a log never reaches.
 fn row_id(position: LogPosition) -> Result<i64, Failure> {
     i64::try_from(position.0).map_err(|_| {
-        Failure::Refused(LogError::Damaged(format!("no entry can stand at {position}")))
+        Failure::Refused(LogError::Damaged(format!("entry position {position} is out of range")))
     })
 }
 
 fn position_of(row_id: i64) -> Result<LogPosition, Failure> {
     u64::try_from(row_id)
         .map(LogPosition)
-        .map_err(|_| Failure::Damaged(format!("an entry stands at {row_id}")))
+        .map_err(|_| Failure::Damaged(format!("invalid entry position {row_id}")))
 }
 
 #[async_trait]

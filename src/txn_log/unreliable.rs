@@ -46,7 +46,7 @@ pub struct Unreliable<L> {
     engine: L,
     rng: SmallRng,
     faults: FaultRates,
-    late: VecDeque<(LogPosition, Epoch, Bytes)>,
+    late: VecDeque<LogRecord>,
 }
 
 impl<L: TransactionLog> Unreliable<L> {
@@ -66,7 +66,7 @@ impl<L: TransactionLog> Unreliable<L> {
     /// would not hide.
     pub async fn deliver_late(&mut self) -> Result<usize, LogError> {
         let mut stored = 0;
-        while let Some((position, epoch, entry)) = self.late.pop_front() {
+        while let Some(LogRecord { position, epoch, entry }) = self.late.pop_front() {
             match self.engine.append(position, epoch, entry).await {
                 Ok(_) => stored += 1,
                 Err(error @ (LogError::Poisoned(_) | LogError::Damaged(_))) => return Err(error),
@@ -104,7 +104,7 @@ fn not_sent(known: bool) -> LogError {
 }
 
 fn unknown() -> LogError {
-    LogError::Indeterminate("injected: no answer".into())
+    LogError::Indeterminate("injected: no response".into())
 }
 
 /// Simulates a lost response. Storage failures and corruption are passed on, since the next call
@@ -163,7 +163,7 @@ impl<L: TransactionLog> TransactionLog for Unreliable<L> {
             Fault::LostResponse => {
                 (lose_response(self.engine.append(expected, epoch, entry).await), None)
             }
-            Fault::Late => (Err(unknown()), Some((expected, epoch, entry))),
+            Fault::Late => (Err(unknown()), Some(LogRecord { position: expected, epoch, entry })),
         };
         self.sometimes_deliver().await?;
         self.late.extend(late);

@@ -61,7 +61,7 @@ impl WitnessFile {
             .collect();
         if !marks.is_empty() && marks.iter().all(Result::is_err) {
             return Err(LogError::Damaged(format!(
-                "{}: neither of its notes can be read: {marks:?}",
+                "{}: could not read either of its records: {marks:?}",
                 path.display()
             )));
         }
@@ -86,9 +86,9 @@ impl WitnessFile {
             return Ok(());
         }
         Err(LogError::Damaged(format!(
-            "what was acknowledged is missing: log {} ends at {} with {} and snapshot {:?}, and \
-             was at least at {mark:?}; bring back the lost data, or, if an older copy was put \
-             here on purpose, remove {}",
+            "acknowledged entries are missing: log {} ends at {} with {} and snapshot {:?}, but \
+             had reached {mark:?}; restore the lost data, or, if an older copy was put here on \
+             purpose, remove {}",
             head.log_id,
             head.last,
             head.epoch,

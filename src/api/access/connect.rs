@@ -27,8 +27,8 @@ pub struct Address {
 /// An invalid server address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{url:?} is not a gRPC address ({reason}); write it as http://HOST:PORT, or \
-     https://HOST:PORT with TLS files"
+    "{url:?} is not a gRPC address ({reason}); use http://HOST:PORT, or https://HOST:PORT with TLS \
+     files"
 )]
 pub struct BadAddress {
     url: String,
@@ -114,10 +114,10 @@ impl Address {
         match uri.scheme_str() {
             Some(found) if found == scheme => {}
             Some("https") => {
-                return Err(self.invalid("https needs certificates, and none are given"));
+                return Err(self.invalid("https requires certificates, but none are configured"));
             }
             Some(found) if found == other => {
-                return Err(self.invalid("certificates are given, and http does not use them"));
+                return Err(self.invalid("certificates are configured, but http does not use them"));
             }
             _ => return Err(self.invalid("its scheme is not http or https")),
         }
@@ -138,7 +138,7 @@ impl Address {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
         let name = self.keys.as_ref().and_then(|keys| keys.server_name()).unwrap_or(host);
         ServerName::try_from(name.to_owned())
-            .map_err(|error| self.invalid(&format!("the server's name {name:?}: {error}")))
+            .map_err(|error| self.invalid(&format!("invalid server name {name:?}: {error}")))
     }
 
     fn invalid(&self, reason: &str) -> BadAddress {
@@ -174,7 +174,7 @@ async fn connect(
         let error = match TlsConnector::from(Arc::clone(&config)).connect(name.clone(), tcp).await {
             Ok(tls) => {
                 let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-                let chain: Vec<_> = chain.iter().map(|shown| shown.clone().into_owned()).collect();
+                let chain: Vec<_> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
                 let distrusted = async move {
                     format!(
                         "the certificate of {uri}: {}",

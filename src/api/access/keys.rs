@@ -75,8 +75,13 @@ impl KeyError {
     }
 }
 
-/// The contents of the certificate, key and CA files, in that order.
-type Pem = [Vec<u8>; 3];
+/// The contents of the TLS files.
+#[derive(Clone, PartialEq)]
+struct Pem {
+    cert: Vec<u8>,
+    key: Vec<u8>,
+    ca: Vec<u8>,
+}
 
 /// The TLS files of one end of a connection, and how to build a configuration from them.
 trait Files: Send + Sync + 'static {
@@ -91,7 +96,11 @@ trait Files: Send + Sync + 'static {
     fn read(&self) -> Result<Pem, KeyError> {
         let [cert, key, ca] = self.paths();
         let read = |path: &Path| std::fs::read(path).map_err(|error| KeyError::of(path)(&error));
-        Ok([read(cert)?, read(key)?, if self.has_ca() { read(ca)? } else { Vec::new() }])
+        Ok(Pem {
+            cert: read(cert)?,
+            key: read(key)?,
+            ca: if self.has_ca() { read(ca)? } else { Vec::new() },
+        })
     }
 
     fn has_ca(&self) -> bool {
@@ -131,13 +140,14 @@ impl Files for ServerFiles {
 
     fn build(&self, pem: &Pem) -> Result<ServerTlsConfig, KeyError> {
         let provider = Arc::new(default_provider());
-        let verifier = self.client_verifier(&pem[2], &provider)?;
+        let verifier = self.client_verifier(&pem.ca, &provider)?;
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13]);
         let builder = builder
             .map_err(|error| KeyError::of(&self.cert)(&error))?
             .with_client_cert_verifier(Arc::clone(&verifier));
-        let (chain, key) = (certificates(&self.cert, &pem[0])?, private_key(&self.key, &pem[1])?);
+        let (chain, key) =
+            (certificates(&self.cert, &pem.cert)?, private_key(&self.key, &pem.key)?);
         let built = builder.with_single_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
@@ -163,7 +173,7 @@ impl Files for ClientFiles {
 
     fn build(&self, pem: &Pem) -> Result<ClientTlsConfig, KeyError> {
         let provider: Arc<CryptoProvider> = Arc::new(default_provider());
-        let roots = Arc::new(roots(&self.ca, &pem[2])?);
+        let roots = Arc::new(roots(&self.ca, &pem.ca)?);
         let server_verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build();
@@ -171,7 +181,8 @@ impl Files for ClientFiles {
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13]);
         let builder = builder.map_err(|error| KeyError::of(&self.cert)(&error))?;
-        let (chain, key) = (certificates(&self.cert, &pem[0])?, private_key(&self.key, &pem[1])?);
+        let (chain, key) =
+            (certificates(&self.cert, &pem.cert)?, private_key(&self.key, &pem.key)?);
         let built = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = vec![PROTOCOLS[0].to_vec()];
@@ -221,14 +232,14 @@ pub(super) fn certificates(
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let found = found.map_err(|error| KeyError::of(file)(&error))?;
     if found.is_empty() {
-        return Err(KeyError::of(file)(&"holds no certificate in PEM"));
+        return Err(KeyError::of(file)(&"contains no PEM certificate"));
     }
     Ok(found)
 }
 
 pub(super) fn private_key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, KeyError> {
     PrivateKeyDer::from_pem_slice(pem)
-        .map_err(|_| KeyError::of(file)(&"holds no private key in PEM"))
+        .map_err(|_| KeyError::of(file)(&"contains no PEM private key"))
 }
 
 pub(super) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, KeyError> {
@@ -304,15 +315,19 @@ impl<F: Files> Reloadable<F> {
             match built {
                 Ok((config, pem)) => {
                     (state.config, state.pem, state.rejected) = (Arc::new(config), pem, None);
-                    tracing::info!(section = self.files.section(), "certificates were read again");
+                    tracing::info!(section = self.files.section(), "reloaded the certificates");
                 }
                 Err(error) => {
                     let section = self.files.section();
-                    tracing::warn!(section, %error, "the new certificates cannot be used; the old ones stay");
+                    tracing::warn!(
+                        section,
+                        %error,
+                        "could not load the new certificates; keeping the old ones"
+                    );
                     // A certificate whose key has not been written yet must not delay trusting the
                     // peers' new CA.
-                    if let Ok([.., ca_pem]) = &read {
-                        let old = [state.pem[0].clone(), state.pem[1].clone(), ca_pem.clone()];
+                    if let Ok(Pem { ca, .. }) = &read {
+                        let old = Pem { ca: ca.clone(), ..state.pem.clone() };
                         if let Ok(config) = self.files.build(&old) {
                             (state.config, state.pem) = (Arc::new(config), old);
                         }
@@ -327,7 +342,7 @@ impl<F: Files> Reloadable<F> {
     fn set_gauges(&self) {
         self.current();
         let state = self.state();
-        for (config_key, pem) in F::EXPIRING_FILES.iter().zip([&state.pem[0], &state.pem[2]]) {
+        for (config_key, pem) in F::EXPIRING_FILES.iter().zip([&state.pem.cert, &state.pem.ca]) {
             let found: Vec<_> =
                 CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
             if let Some(at) = expiry(found.iter()) {
@@ -390,7 +405,7 @@ impl ServerKeys {
 
     /// Waits until a client's certificate chain is no longer trusted, and returns the reason.
     pub async fn until_distrusted(&self, chain: &[CertificateDer<'_>]) -> String {
-        let [leaf, intermediates @ ..] = chain else { return "none was shown".into() };
+        let [leaf, intermediates @ ..] = chain else { return "none was presented".into() };
         let verify = |tls: &ServerTlsConfig| match tls.client_verifier.verify_client_cert(
             leaf,
             intermediates,
@@ -425,7 +440,7 @@ impl ClientKeys {
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
     ) -> String {
-        let [leaf, intermediates @ ..] = chain else { return "none was shown".into() };
+        let [leaf, intermediates @ ..] = chain else { return "none was presented".into() };
         let verify = |tls: &ClientTlsConfig| match tls.server_verifier.verify_server_cert(
             leaf,
             intermediates,

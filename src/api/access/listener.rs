@@ -68,20 +68,22 @@ impl Listener {
             |(listener, permits, mut handshakes)| async move {
                 let connection = loop {
                     let has_capacity = handshakes.len() < HANDSHAKES_MAX;
+                    let next = accept(&listener.tcp, &permits);
                     tokio::select! {
                         Some(connection) = handshakes.next(), if !handshakes.is_empty() => {
                             if let Some(connection) = connection {
                                 break connection;
                             }
                         }
-                        accepted = accept(&listener.tcp, &permits), if has_capacity => match accepted {
+                        accepted = next, if has_capacity => match accepted {
                             Ok((permit, tcp, address)) => {
-                                handshakes.push(handshake(tcp, address, listener.auth.clone(), permit));
+                                let auth = listener.auth.clone();
+                                handshakes.push(handshake(tcp, address, auth, permit));
                             }
                             Err(error) => {
                                 // Most likely too many open files. Accepting resumes once some are
                                 // closed.
-                                tracing::warn!(%error, "a connection could not be accepted");
+                                tracing::warn!(%error, "could not accept a connection");
                                 sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                             }
                         },
@@ -145,16 +147,16 @@ pub async fn accept_tls(
     let tls = match timeout(Duration::from_millis(HANDSHAKE_MS), accepting).await {
         Ok(Ok(tls)) => tls,
         Ok(Err(error)) => {
-            tracing::info!(%address, %error, "a caller was rejected: its handshake failed");
+            tracing::info!(%address, %error, "rejected a client: the TLS handshake failed");
             return None;
         }
         Err(_) => {
-            tracing::info!(%address, "a caller was rejected: its handshake took too long");
+            tracing::info!(%address, "rejected a client: the TLS handshake timed out");
             return None;
         }
     };
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-    let chain: Vec<_> = chain.iter().map(|shown| shown.clone().into_owned()).collect();
+    let chain: Vec<_> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
     let Some(leaf) = chain.first() else {
         return Some((Trusted::new(tls, std::future::pending()), Peer::unauthenticated(address)));
     };

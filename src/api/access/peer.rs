@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(peer(vec![dns("applier.example")], "x").role, Some(Role::Operator));
         assert_eq!(peer(vec![dns("applier.example"), uri], "x").role, Some(Role::Admin));
         let other = peer(vec![dns("other.example")], "grafana");
-        assert_eq!(other.role, None, "a common name beside alternative names is no name");
+        assert_eq!(other.role, None, "the common name is ignored if there are alternative names");
         assert_eq!(other.to_string(), "other.example at 10.0.0.1:7");
         assert_eq!(peer(vec![], "GRAFANA").role, None);
         assert!(

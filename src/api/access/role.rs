@@ -168,7 +168,7 @@ mod tests {
                     assert_eq!(
                         listed.count(),
                         1,
-                        "{service}/{method} stands once in the list of what calls need"
+                        "{service}/{method} must be listed exactly once in REQUIRED_ROLES"
                     );
                 }
             }

@@ -59,11 +59,11 @@ fn denial_message(peer: Option<&Peer>, needed: Role) -> String {
         Some(Peer { names: Some(names), role, .. }) => {
             let has = role.map_or("no role", Role::as_str);
             format!(
-                "{} has {has} here, and this call needs {needed}; grant it in [[….access]]",
+                "{} has {has} here, but this call requires {needed}; grant it in [[….access]]",
                 names.join(", ")
             )
         }
-        _ => format!("this call needs {needed}"),
+        _ => format!("this call requires {needed}"),
     }
 }
 

@@ -24,7 +24,7 @@ impl<S> Trusted<S> {
     /// Returns `Ready` with an error once the connection must close.
     fn poll_distrusted(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let why = ready!(self.distrusted.as_mut().poll(cx));
-        tracing::info!(why, "a connection ends: its peer is not trusted any more");
+        tracing::info!(why, "closing a connection: its peer is no longer trusted");
         let error = io::Error::other(why.clone());
         // Every later poll returns the same error.
         self.distrusted = Box::pin(std::future::ready(why));

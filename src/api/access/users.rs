@@ -35,9 +35,12 @@ impl Verifier {
 /// Describes the problem without quoting the file, because a line may contain a password.
 pub fn read_users(file: &Path) -> Result<BTreeMap<String, Verifier>, String> {
     let text = std::fs::read_to_string(file)
-        .map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
+        .map_err(|error| format!("could not read {}: {error}", file.display()))?;
     parse_users(&text).map_err(|line| {
-        format!("line {line} of {} is not a new user and a SCRAM verifier", file.display())
+        format!(
+            "line {line} of {} is invalid: expected a unique user name and a SCRAM verifier",
+            file.display()
+        )
     })
 }
 
@@ -45,7 +48,7 @@ pub fn read_users(file: &Path) -> Result<BTreeMap<String, Verifier>, String> {
 fn parse_users(text: &str) -> Result<BTreeMap<String, Verifier>, usize> {
     let unquoted = |text: &str| {
         let inner = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
-        inner.map_or_else(|| text.to_owned(), |within| within.replace("\"\"", "\""))
+        inner.map_or_else(|| text.to_owned(), |inner| inner.replace("\"\"", "\""))
     };
     let mut users = BTreeMap::new();
     for (line, number) in text.lines().map(str::trim).zip(1_usize..) {

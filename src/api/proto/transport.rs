@@ -28,7 +28,9 @@ pub async fn complete_response<T>(
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let result = tokio::time::timeout(Duration::from_millis(GRPC_CALL_MS_MAX), call).await;
-    result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the answer began, and does not end")))
+    result.unwrap_or_else(|_| {
+        Err(Status::deadline_exceeded("timed out waiting for the end of the response"))
+    })
 }
 
 /// Describes a status including its underlying causes, since "tcp connect error" alone is not

@@ -68,12 +68,10 @@ pub struct NotRunning {
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum ChangeLogError {
     /// There is no tablet of this name here.
-    #[error("no tablet is named {0:?} here")]
+    #[error("tablet {0:?} does not exist on this server")]
     NotFound(String),
     /// The records after the requested position have been trimmed, so the reader needs a new copy.
-    #[error(
-        "records after {after} are gone, the oldest that can be asked for are those after {oldest}"
-    )]
+    #[error("records after {after} no longer exist; the oldest available are those after {oldest}")]
     Trimmed {
         /// The requested position.
         after: OpId,
@@ -82,14 +80,14 @@ pub enum ChangeLogError {
     },
     /// The tablet has rows that its change records do not contain.
     #[error(
-        "tablet {0:?} has rows that were copied from its source's tables, and its WAL carries \
-         only what changed since: its reader must begin with a copy; run a newer untorn there"
+        "tablet {0:?} has rows that were copied from its source's tables, and its WAL contains \
+         only later changes, so its reader must start with a copy; upgrade untorn on the reader"
     )]
     NeedsCopy(String),
     /// The rows as of the requested time have been garbage-collected.
     #[error("{0}")]
     TooOld(String),
-    #[error("this source serves no copies")]
+    #[error("this source does not support copies")]
     CopiesUnsupported,
     /// A retry may succeed later: the tablet is starting, or its storage has failed and its process
     /// is exiting.

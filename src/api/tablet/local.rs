@@ -69,7 +69,7 @@ impl Trimmed {
 }
 
 pub(super) fn no_local_tables() -> TabletError {
-    TabletError::Refused("it holds no tables of one's own".into())
+    TabletError::Refused("it does not support local tables".into())
 }
 
 impl From<ReadPage> for PackedRows {

@@ -75,8 +75,8 @@ pub struct Stored {
 }
 
 /// A batch of copied rows for one tablet. The rows become versions immediately, at the copy's base
-/// time, and stay hidden until the tablet receives [`TableSwitch::Visible`]. Each attempt has its own
-/// base, so a copier that has been replaced does no harm.
+/// time, and stay hidden until the tablet receives [`TableSwitch::Visible`]. Each attempt has its
+/// own base, so a copier that has been replaced does no harm.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CopyBatch {
     /// The stream whose source server the rows were read from.
@@ -179,7 +179,7 @@ pub struct TabletStats {
 pub enum TabletError {
     /// Determinate: the batch does not follow the stored position, and nothing was stored. Resend
     /// from the stored position.
-    #[error("the tablet holds {stored}, the batch follows {follows}")]
+    #[error("the tablet is at {stored}, but the batch follows {follows}")]
     OutOfOrder {
         stored: OpId,
         /// The position that the batch follows.
@@ -187,7 +187,10 @@ pub enum TabletError {
     },
     /// Determinate: the apply batch does not follow the received log position, and nothing was
     /// applied. Resend from that position.
-    #[error("the tablet has heard the log up to {received}, the batch follows {follows}")]
+    #[error(
+        "the tablet has received the transaction log up to {received}, but the batch follows \
+         {follows}"
+    )]
     ApplyOutOfOrder {
         /// How far the tablet has received the transaction log.
         received: LogPosition,
@@ -196,7 +199,7 @@ pub enum TabletError {
     },
     /// Determinate: the tablet has seen a higher epoch (of an owner, or of this stream's puller).
     /// Nothing was done.
-    #[error("fenced: epoch {epoch} was seen")]
+    #[error("fenced: the tablet has seen epoch {epoch}")]
     Fenced { epoch: Epoch },
     /// Determinate: the chunk or the adoption does not match the staged chunks. The connection must
     /// be restarted.
@@ -204,7 +207,7 @@ pub enum TabletError {
     ChunksLost(String),
     /// Determinate: the request can never succeed (wrong transaction log, malformed batch, unknown
     /// table, …).
-    #[error("the tablet refuses: {0}")]
+    #[error("the tablet refused the request: {0}")]
     Refused(Problem),
     /// Determinate: the replica rejected a write of a decided transaction. The same batch is
     /// retried, and succeeds once the cause is fixed or an operator skips the transaction.
@@ -212,14 +215,14 @@ pub enum TabletError {
     RefusedWrite(Box<RefusedWrite>),
     /// Determinate: the replica rejected the initial copies, regardless of which decisions
     /// accompany them.
-    #[error("the tablet refuses: {0}")]
+    #[error("the tablet refused the request: {0}")]
     RefusedCopies(Problem),
     /// Determinate: a write needs a row that the tablet does not have, such as one that was added
     /// with a partition or by a wider row filter, which no source sends. A copy of the table
     /// supplies the row, and the write may then wait for it ([`ApplyBatch::awaited`]).
     #[error(
-        "the row {key} of table {table} is not here, from which cells of stream {stream} are to \
-         be taken that did not change"
+        "row {key} of table {table} is missing, but stream {stream} needs it to fill in unchanged \
+         columns"
     )]
     MissingRow {
         stream: SourceTabletId,
@@ -229,7 +232,7 @@ pub enum TabletError {
     },
     /// Determinate: this stream put a row under a key where another stream had one, and their order
     /// is unknown. Nothing more is accepted from this stream while the other row exists.
-    #[error("key {key} of {table} was written by stream {first} as well")]
+    #[error("key {key} of {table} was also written by stream {first}")]
     WrittenTwice {
         table: String,
         /// The key, in human-readable form.
@@ -238,7 +241,7 @@ pub enum TabletError {
         first: SourceTabletId,
     },
     /// Determinate: the read point is older than the oldest one that the tablet retains.
-    #[error("the read point {requested} lies below {oldest}, the oldest that is kept")]
+    #[error("the read point {requested} is before {oldest}, the oldest that is retained")]
     TooOld {
         /// The requested read point.
         requested: String,
@@ -246,7 +249,7 @@ pub enum TabletError {
         oldest: String,
     },
     /// The outcome is unknown. Retry with the same batch: the watermarks make that harmless.
-    #[error("the tablet did not answer: {0}")]
+    #[error("the tablet did not respond: {0}")]
     Indeterminate(Problem),
     /// An I/O error or a failed sync. Fatal for the process that hosts the tablet
     /// (rule "failed barrier").
@@ -418,7 +421,7 @@ pub trait TabletLeader: Send + Sync {
     /// Returns the transaction log that the tablet belongs to, or `None` if no owner has announced
     /// itself yet. Read-only.
     async fn binding(&self) -> Result<Option<LogBinding>, TabletError> {
-        Err(TabletError::Refused("it does not say which log it belongs to".into()))
+        Err(TabletError::Refused("it does not report which transaction log it belongs to".into()))
     }
 
     /// Skips the transaction that [`TabletError::RefusedWrite`] named, in the next [`Self::apply`].
@@ -426,7 +429,8 @@ pub trait TabletLeader: Send + Sync {
     /// been given so far.
     async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
         Err(TabletError::Refused(
-            format!("it refuses no transaction, and {transaction} is not to be skipped").into(),
+            format!("it has not refused any transaction, so {transaction} cannot be skipped")
+                .into(),
         ))
     }
 
@@ -488,8 +492,11 @@ pub trait TabletLeader: Send + Sync {
         _keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
         Err(TabletError::Refused(
-            format!("table {} at {at}: it keeps versions, which are read page by page", table.name)
-                .into(),
+            format!(
+                "table {} at {at}: the tablet stores row versions, and must be read page by page",
+                table.name
+            )
+            .into(),
         ))
     }
 

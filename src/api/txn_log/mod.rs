@@ -2,8 +2,8 @@
 //!
 //! The log treats an entry as opaque bytes. An append commits everything in the entry, so an engine
 //! must report every append's outcome accurately: done, not done, or unknown. The state is derived
-//! by replaying the entries ([`untorn_core::coordinator`]), so an engine needs to implement only this
-//! trait.
+//! by replaying the entries ([`untorn_core::coordinator`]), so an engine needs to implement only
+//! this trait.
 //!
 //! Once `append` returns a position, the entry survives a power failure, and no reader sees it
 //! before it is durable. A failed sync is fatal (rule "failed barrier"): from then on the engine
@@ -52,7 +52,7 @@ pub struct Snapshot {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// Determinate: the position is already occupied, or is not the next one. Nothing was stored.
-    #[error("the log's next position is {next}, not {expected}")]
+    #[error("the transaction log's next position is {next}, not {expected}")]
     Conflict {
         /// The requested position.
         expected: LogPosition,
@@ -61,7 +61,7 @@ pub enum LogError {
     },
     /// Determinate: the log was opened with a higher epoch. Nothing was stored, and nothing from
     /// this owner ever will be.
-    #[error("fenced: epoch {current} has taken the log over")]
+    #[error("fenced: epoch {current} has taken over the transaction log")]
     Fenced { current: Epoch },
     /// The call may or may not have taken effect. Resolve it by reading back: it took effect if the
     /// position contains this exact entry, and did not only if the position contains another entry

@@ -29,7 +29,7 @@ pub(crate) type Query = Box<dyn FnOnce(&Coordinator, HybridTime) + Send>;
 /// A handle to this process's transaction leader. It implements
 /// [`untorn_api::leader::TransactionLeader`].
 #[derive(Clone)]
-pub struct LeaderHandle(pub(crate) mpsc::Sender<LeaderCommand>);
+pub struct LeaderHandle(mpsc::Sender<LeaderCommand>);
 
 /// An input of the leader's task.
 pub(crate) enum LeaderCommand {
@@ -157,14 +157,19 @@ impl LeaderHandle {
         self.0.send(input).await.ok();
     }
 
+    /// Sends a command without waiting. It is dropped if the leader's queue is full.
+    pub(crate) fn try_send(&self, input: LeaderCommand) {
+        self.0.try_send(input).ok();
+    }
+
     /// Reports a replica tablet's progress.
-    pub(crate) async fn applied(&self, tablet: ReplicaTabletId, applied: Applied) {
+    pub(crate) async fn report_applied(&self, tablet: ReplicaTabletId, applied: Applied) {
         self.send(LeaderCommand::Applied { tablet, applied }).await;
     }
 
     /// Reports that a replica tablet refuses the decisions of an entry, or one specific transaction
     /// if that is known.
-    pub(crate) async fn refused(
+    pub(crate) async fn report_refused(
         &self,
         tablet: ReplicaTabletId,
         position: LogPosition,
@@ -224,5 +229,5 @@ impl LeaderHandle {
 }
 
 fn leader_exited() -> LeaderError {
-    LeaderError::Unavailable("it has ended".into())
+    LeaderError::Unavailable("it has exited".into())
 }

@@ -38,7 +38,7 @@ impl TransactionLeader for LeaderHandle {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
-        let (name, relation_info) = (name.to_owned(), relation_info.map(|spoken| (stream, spoken)));
+        let (name, relation_info) = (name.to_owned(), relation_info.map(|info| (stream, info)));
         self.request(|reply| LeaderCommand::Table { name, columns, relation_info, reply }).await
     }
 

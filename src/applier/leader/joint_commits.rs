@@ -29,5 +29,5 @@ impl JointCommitLog for LeaderHandle {
 
 /// Whether the joint commit was decided is known only after the transaction log is read again.
 fn indeterminate(error: LeaderError) -> TabletError {
-    TabletError::Indeterminate(format!("the decision on a release: {error}").into())
+    TabletError::Indeterminate(format!("could not record a joint commit: {error}").into())
 }

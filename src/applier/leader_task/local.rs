@@ -64,7 +64,7 @@ impl LeaderTask {
         lock_table.check_open(ticket, now)?;
         if tables.iter().any(|table| !self.coordinator.state().local.tables.contains_key(table)) {
             return Err(Reason::Aborted
-                .error("a table that the transaction wrote to was dropped meanwhile"));
+                .error("a table that the transaction wrote to was dropped concurrently"));
         }
         let at = self.coordinator.handle_local_commit(now.wall, lock_table.time(now), id, records);
         lock_table.committed(ticket, at, &tables, writes);
@@ -75,8 +75,10 @@ impl LeaderTask {
     /// in every new snapshot.
     fn publish_when_durable(&mut self, at: ReadPoint, respond: impl FnOnce() + Send + 'static) {
         let shared = Arc::clone(&self.local);
-        let after =
-            if planted(Bug::LocalShownBeforeDurable) { LogPosition(0) } else { at.position };
+        let mut after = at.position;
+        if planted(Bug::LocalShownBeforeDurable) {
+            after = LogPosition(0);
+        }
         self.when_durable(after, move || {
             shared.lock_table().make_visible(at);
             respond();
@@ -94,12 +96,13 @@ impl LeaderTask {
         let after = self.coordinator.state().position;
         let created = created.map_err(|refused| match refused {
             CreateTableError::Exists => {
-                Reason::TableExists.error(format!("table {name} exists already"))
+                Reason::TableExists.error(format!("table {name} already exists"))
             }
-            CreateTableError::TooMany => Reason::Exhausted
-                .error(format!("there are {LOCAL_TABLES_MAX} tables of one's own; drop some")),
+            CreateTableError::TooMany => Reason::Exhausted.error(format!(
+                "the limit of {LOCAL_TABLES_MAX} local tables is reached; drop some"
+            )),
             CreateTableError::SchemaIsReplicated(table) => Reason::Replicated.error(format!(
-                "a source brings {table}, so tables of one's own need another schema: set \
+                "{table} is replicated from a source, so local tables need a different schema; set \
                  local.schema"
             )),
         });
@@ -108,7 +111,7 @@ impl LeaderTask {
             created.and_then(|Promise { value, .. }| LocalLayout::of(value)).map(Arc::new),
         );
         self.when_durable(after, move || {
-            drop(reply.send(layout.inspect(|shape| shared.add_table(shape))))
+            drop(reply.send(layout.inspect(|layout| shared.add_table(layout))))
         });
     }
 
@@ -123,7 +126,7 @@ impl LeaderTask {
         let Some(at) = at else {
             return drop(
                 reply.send(Err(Reason::UnknownTable
-                    .error(format!("table {} was dropped just now", layout.table.name)))),
+                    .error(format!("table {} was dropped concurrently", layout.table.name)))),
             );
         };
         // Remove the table from the catalog first, so that no later snapshot has it.
@@ -136,11 +139,11 @@ impl LeaderTask {
             (self.coordinator.state(), self.local.lock_table().is_open(id, self.local.now()));
         match (state.local.outcome(id), is_open) {
             (LocalOutcome::Committed(time), _) => Ok(TransactionOutcome::Committed(time)),
-            _ if id.node > state.epoch => {
-                Err(Reason::Unavailable
-                    .error("a later leader gave this id, if any did; ask that one"))
-            }
-            (_, None) => Err(Reason::UnknownTransaction.error("no transaction was given this id")),
+            _ if id.node > state.epoch => Err(Reason::Unavailable.error(
+                "only a later leader can have assigned this transaction ID; send the \
+                         request there",
+            )),
+            (_, None) => Err(Reason::UnknownTransaction.error("no transaction has this ID")),
             (_, Some(true)) => Ok(TransactionOutcome::Open),
             (LocalOutcome::NotCommitted, Some(false)) => Ok(TransactionOutcome::Aborted),
             (LocalOutcome::Expired, Some(false)) => Ok(TransactionOutcome::TooLongAgo),

@@ -20,7 +20,7 @@ impl LogStall {
         *self.0.lock() = Some(PendingWrite { since: Instant::now(), last_error: None });
     }
 
-    pub(super) fn failed(&self, error: &LogError) {
+    pub(super) fn record_error(&self, error: &LogError) {
         if let Some(write) = &mut *self.0.lock() {
             write.last_error = Some(error.to_string());
         }
@@ -34,10 +34,11 @@ impl LogStall {
     pub(crate) fn current(&self) -> Option<(Duration, String)> {
         let write = self.0.lock();
         let write = write.as_ref().filter(|write| write.since.elapsed() >= LOG_STALLED_AFTER)?;
-        let cause = write
-            .last_error
-            .as_deref()
-            .unwrap_or("it does not answer; check its disk or its server");
-        Some((write.since.elapsed(), format!("the transaction log takes no writes: {cause}")))
+        let cause =
+            write.last_error.as_deref().unwrap_or("it is not responding; check its disk or server");
+        Some((
+            write.since.elapsed(),
+            format!("the transaction log is not accepting writes: {cause}"),
+        ))
     }
 }

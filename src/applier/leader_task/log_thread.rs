@@ -3,18 +3,16 @@
 
 use super::log_stall::LogStall;
 use crate::exit::ExitReason;
-use crate::limits::RETRY_LAST_MS;
+use crate::host::retry_backoff;
 use ::metrics::{counter, histogram};
 use bytes::Bytes;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::mpsc;
 use tracing::warn;
-use untorn_api::limits::RETRY_FIRST_MS;
 use untorn_api::metrics::{
     LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE,
 };
 use untorn_api::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
-use untorn_core::flow::Backoff;
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{Epoch, LogPosition};
 
@@ -78,22 +76,21 @@ async fn append(
     entry: Bytes,
     stall: &LogStall,
 ) -> Result<(), ExitReason> {
-    let mut backoff = new_backoff(epoch);
+    let mut backoff = retry_backoff(epoch.0);
     let started_at = Instant::now();
     let record_append = || {
         counter!(LOG_APPENDS).increment(1);
         histogram!(LOG_APPEND_SECONDS).record(started_at.elapsed().as_secs_f64());
     };
     loop {
-        let error = match log.append(position, epoch, entry.clone()).await {
-            Err(LogError::Indeterminate(_)) if planted(Bug::UnknownAppendCounts) => return Ok(()),
-            Ok(_) => {
-                record_append();
-                return Ok(());
-            }
-            Err(error) => error,
+        let Err(mut error) = log.append(position, epoch, entry.clone()).await else {
+            record_append();
+            return Ok(());
         };
-        stall.failed(&error);
+        if planted(Bug::UnknownAppendCounts) && matches!(error, LogError::Indeterminate(_)) {
+            return Ok(());
+        }
+        stall.record_error(&error);
         match &error {
             LogError::Conflict { .. } => counter!(LOG_CONFLICTS).increment(1),
             LogError::Fenced { .. } => counter!(LOG_FENCED).increment(1),
@@ -103,37 +100,26 @@ async fn append(
             | LogError::Poisoned(_)
             | LogError::Unusable(_) => {}
         }
-        let happened = match &error {
-            // The position may contain this same entry, from an earlier attempt that got no
-            // response.
-            LogError::Conflict { .. } | LogError::Indeterminate(_) => {
-                match read_back(log, position, epoch, &entry).await {
-                    Ok(AppendOutcome::Stored) => {
-                        record_append();
-                        return Ok(());
-                    }
-                    Ok(AppendOutcome::NotStored) => Some(false),
-                    Ok(AppendOutcome::Pending) => None,
-                    Err(error) => match ExitReason::from_log_error(&error) {
-                        Some(exit) => return Err(exit),
-                        // The conflict may be with this same entry, so it is not fatal until the
-                        // position has been read back.
-                        None => {
-                            warn!(%position, %error, "the append is tried again");
-                            tokio::time::sleep(backoff.next_wait()).await;
-                            continue;
-                        }
-                    },
+        // The position may contain this same entry, from an earlier attempt that got no response.
+        if matches!(error, LogError::Conflict { .. } | LogError::Indeterminate(_)) {
+            match read_back(log, position, epoch, &entry).await {
+                Ok(AppendOutcome::Stored) => {
+                    record_append();
+                    return Ok(());
                 }
+                Ok(AppendOutcome::NotStored) => {
+                    let cause = format!("the transaction log has a different entry at {position}");
+                    return Err(ExitReason::Fenced(cause));
+                }
+                Ok(AppendOutcome::Pending) => {}
+                // The conflict may be with this same entry, so it is not fatal until the position
+                // has been read back.
+                Err(read_error) => error = read_error,
             }
-            _ => None,
-        };
-        if happened == Some(false) {
-            return Err(ExitReason::Fenced(format!("the log holds another entry at {position}")));
         }
         match ExitReason::from_log_error(&error) {
             Some(exit) => return Err(exit),
-            None => warn!(%position, %error, "the append is tried again"),
+            None => warn!(%position, %error, "could not append to the transaction log; retrying"),
         }
         tokio::time::sleep(backoff.next_wait()).await;
     }
@@ -146,26 +132,24 @@ async fn store_snapshot(
     stall: &LogStall,
 ) -> Result<(), ExitReason> {
     let position = snapshot.position;
-    let mut backoff = new_backoff(epoch);
+    let mut backoff = retry_backoff(epoch.0);
     loop {
         let stored = match log.write_snapshot(epoch, snapshot.clone()).await {
             Ok(()) => log.trim(epoch, position).await,
             Err(error) => Err(error),
         };
         let Err(error) = stored else { return Ok(()) };
-        stall.failed(&error);
+        stall.record_error(&error);
         match ExitReason::from_log_error(&error) {
             Some(exit) => return Err(exit),
-            None => warn!(%position, %error, "the snapshot is tried again"),
+            None => {
+                warn!(
+                    %position,
+                    %error,
+                    "could not store a snapshot in the transaction log; retrying"
+                )
+            }
         }
         tokio::time::sleep(backoff.next_wait()).await;
     }
-}
-
-fn new_backoff(epoch: Epoch) -> Backoff {
-    Backoff::new(
-        Duration::from_millis(RETRY_FIRST_MS),
-        Duration::from_millis(RETRY_LAST_MS),
-        epoch.0,
-    )
 }

@@ -12,14 +12,14 @@ use untorn_core::coordinator::MarkerError;
 pub(super) struct MarkerErrorLog(BTreeMap<MarkerError, (Instant, u32)>);
 
 impl MarkerErrorLog {
-    pub(super) fn record(&mut self, fault: MarkerError, message: &str) {
-        ::metrics::counter!(MARKER_FAULTS, CAUSE => fault.to_string()).increment(1);
+    pub(super) fn record(&mut self, error: MarkerError, message: &str) {
+        ::metrics::counter!(MARKER_FAULTS, CAUSE => error.to_string()).increment(1);
         self.0.retain(|_, (started_at, _)| started_at.elapsed() < Duration::from_secs(60));
-        let (_, count) = self.0.entry(fault).or_insert_with(|| (Instant::now(), 0));
+        let (_, count) = self.0.entry(error).or_insert_with(|| (Instant::now(), 0));
         *count += 1;
         // All ignored markers produce the same message.
-        if *count <= if fault == MarkerError::Ignored { 1 } else { MARKER_ERRORS_LOGGED } {
-            tracing::warn!(cause = %fault, "{message}");
+        if *count <= if error == MarkerError::Ignored { 1 } else { MARKER_ERRORS_LOGGED } {
+            tracing::warn!(cause = %error, "{message}");
         }
     }
 }

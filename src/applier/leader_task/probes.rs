@@ -60,7 +60,7 @@ type Streams = BTreeMap<SourceTabletId, Arc<StreamContext>>;
 /// Reads every server's flush position concurrently. Sources with a common clock have none.
 async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
     let requests = streams.iter().map(|(&stream, context)| async move {
-        let position = probe_source(context, "its position", context.source.flushed()).await?;
+        let position = probe_source(context, "flush position", context.source.flushed()).await?;
         Some(position.map(|position| (stream, position)))
     });
     let results: Option<Vec<_>> = join_all(requests).await.into_iter().collect();
@@ -82,7 +82,8 @@ async fn take_fence(streams: Streams, inputs: LeaderHandle) {
 async fn fence(streams: &Streams) -> Option<Fence> {
     let before = flushed(streams).await?;
     let requests = streams.iter().map(|(&stream, context)| async move {
-        let prepared = probe_source(context, "what is prepared", context.source.prepared()).await?;
+        let prepared =
+            probe_source(context, "prepared transactions", context.source.prepared()).await?;
         Some(prepared.into_iter().map(move |prepared| (stream, prepared.transaction)))
     });
     let prepared: Option<Vec<_>> = join_all(requests).await.into_iter().collect();
@@ -98,7 +99,8 @@ async fn check_prepared(
 ) {
     let Some(context) = streams.get(&stream) else { return };
     let request = async {
-        let prepared = probe_source(context, "what is prepared", context.source.prepared()).await?;
+        let prepared =
+            probe_source(context, "prepared transactions", context.source.prepared()).await?;
         let is_resolved =
             |t: &SourceTransactionId| !prepared.iter().any(|prepared| prepared.transaction == *t);
         let resolved: Vec<_> = transactions.into_iter().filter(is_resolved).collect();
@@ -106,7 +108,7 @@ async fn check_prepared(
         // before it.
         Some((
             resolved,
-            probe_source(context, "its position", context.source.flushed())
+            probe_source(context, "flush position", context.source.flushed())
                 .await?
                 .unwrap_or(OpId::ZERO),
         ))
@@ -119,6 +121,6 @@ async fn check_prepared(
 async fn nudge(streams: Streams, stream: SourceTabletId) {
     let Some(context) = streams.get(&stream) else { return };
     if let Err(cause) = with_probe_timeout(context.source.nudge()).await {
-        debug!(stream = %context.name, %cause, "the stream could not be nudged");
+        debug!(stream = %context.name, %cause, "could not nudge the stream");
     }
 }

@@ -13,10 +13,10 @@ pub enum RecoveryError {
     #[error("{0}")]
     Log(#[from] LogError),
     /// An entry or snapshot cannot be decoded.
-    #[error("the log cannot be read at {at}: {error}")]
+    #[error("could not decode {at}: {error}")]
     Codec { at: LogPosition, error: CodecError },
     /// An entry is missing.
-    #[error("the log is damaged: it ends at {last}, but nothing can be read at {at}")]
+    #[error("the log is damaged: it ends at {last}, but entry {at} is missing")]
     Missing {
         /// The requested position.
         at: LogPosition,
@@ -25,8 +25,8 @@ pub enum RecoveryError {
     },
     /// The log has moved to another location.
     #[error(
-        "it has moved to {0}: name that place in [log]. If `untorn log copy` was interrupted, \
-         run it again first"
+        "it has moved to {0}: specify that location in [log]. If `untorn log copy` was \
+         interrupted, run it again first"
     )]
     Moved(String),
 }

@@ -19,12 +19,12 @@ use crate::positions;
 use crate::pull::StreamContext;
 use crate::read_state::{FinishedCounts, PullerStates, ReadState};
 use crate::reader::Reader;
-use crate::tablets::{ApplyQueue, Executor, Tablets};
+use crate::tablets::{ApplyQueue, Executor, Tablet, Tablets};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tracing::warn;
+use tracing::{Instrument, warn};
 use untorn_api::tablet::TabletLeader;
 use untorn_api::txn_log::{Opened, TransactionLog};
 use untorn_core::coordinator::{CommitOrder, Coordinator, Settings};
@@ -45,7 +45,7 @@ pub enum StartError {
     #[error("{what}; {remedy}")]
     OtherLog { what: String, remedy: &'static str },
     /// Heartbeats cannot be written to a shared log.
-    #[error("heartbeats beside the transaction log: {0}")]
+    #[error("could not write heartbeats to the transaction log: {0}")]
     Heartbeat(String),
     /// This daemon must not take over the shared log yet. The message says why.
     #[error("{0}")]
@@ -54,17 +54,16 @@ pub enum StartError {
     #[error("{0}")]
     Sources(String),
     /// The log thread could not be started.
-    #[error("the log's thread: {0}")]
+    #[error("could not start the transaction log thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 
 pub(crate) struct LocalLeader {
     pub(crate) view: LeaderView,
-    pub(crate) queues: Vec<Arc<ApplyQueue>>,
     pub(crate) executors: JoinSet<Result<(), ExitReason>>,
     pub(crate) task: JoinSet<ExitReason>,
     /// The tablets' background work, and the log if it runs as a task. They stop with the applier.
-    #[expect(dead_code, reason = "held, so that dropping the applier ends them")]
+    #[expect(dead_code, reason = "dropping the applier aborts these tasks")]
     background: JoinSet<()>,
 }
 
@@ -102,29 +101,33 @@ impl LocalLeader {
         let local_shared =
             LocalShared::open(local_settings, coordinator.state(), &log_id, &host.clock);
         let local_shared = Arc::new(local_shared.map_err(|error| {
-            StartError::Configuration(format!("{error}; run the newer untorn that made it"))
+            StartError::Configuration(format!(
+                "{error}; run the newer version of untorn that created it"
+            ))
         })?);
         let router = Router::new(coordinator.map().clone());
         for (index, tablet) in mapped.iter().cloned().enumerate() {
-            prepare_tablet(&tablet.leader, &coordinator, &leader, &mut background);
+            let span = tablet.span();
+            prepare_tablet(&tablet, &coordinator, &leader, &mut background);
             if coordinator.is_read_directly() {
-                background.spawn(positions::publish(
+                let publish = positions::publish(
                     Arc::clone(&tablet.leader),
                     leader.clone(),
                     streams.to_vec(),
-                ));
+                );
+                background.spawn(publish.instrument(span.clone()));
             }
             let queue = Arc::new(ApplyQueue::default());
             queues.insert(tablet.id, (Arc::clone(&queue), Vec::new()));
             let executor =
-                Executor::new(tablet, queue, leader.clone(), &coordinator, (&log_id, epoch), host);
-            executors.spawn(executor.run(host.seed(index)));
+                Executor::new(tablet, queue, leader.clone(), &coordinator, &log_id, epoch, host);
+            executors.spawn(executor.run(host.seed(index)).instrument(span));
         }
         let all_queues: Vec<_> = queues.values().map(|(queue, _)| Arc::clone(queue)).collect();
         let (read_state_sender, read_state) = watch::channel(ReadState::default());
         let (pullers, pullers_view) = watch::channel(pullers_at_start(&coordinator, now));
         let finished = Arc::new(FinishedCounts::default());
-        let driver = LeaderTask {
+        let leader_task = LeaderTask {
             inputs,
             log: commands,
             log_events: events,
@@ -151,7 +154,7 @@ impl LocalLeader {
             finished: Arc::clone(&finished),
         };
         let mut task = JoinSet::new();
-        task.spawn(driver.run());
+        task.spawn(leader_task.run());
         let reader = Reader { read_state, tablets: tablets.clone(), queues: all_queues[..].into() };
         let view = LeaderView {
             local: LocalTables::new(local_shared, leader.clone(), reader.clone(), router, mapped),
@@ -159,12 +162,12 @@ impl LocalLeader {
             reader,
             pullers: pullers_view,
             epoch,
-            queues: all_queues.clone(),
+            queues: all_queues,
             finished,
             log_stall: stall,
             cut_lock: Arc::default(),
         };
-        Ok(Self { view, queues: all_queues, executors, task, background })
+        Ok(Self { view, executors, task, background })
     }
 }
 
@@ -217,9 +220,8 @@ async fn take_over(
     } else {
         background.spawn(work);
     }
-    let recovered = recovered
-        .await
-        .map_err(|_| std::io::Error::other("it ended before it had opened the log"))?;
+    let recovered =
+        recovered.await.map_err(|_| std::io::Error::other("it exited before opening the log"))?;
     Ok(OwnedLog { recovered: recovered?, commands, events, stall })
 }
 
@@ -236,37 +238,38 @@ fn remove_unconfigured_streams(
         return;
     }
     let rows = if coordinator.is_read_directly() {
-        "stay as they are until their tables are copied again"
+        "remain unchanged until their tables are copied again"
     } else {
-        "are not seen from here on"
+        "are no longer visible"
     };
     for removed in coordinator.handle_configured(now, &names) {
         warn!(
             stream = removed,
-            "the configuration does not name this source tablet any more: its rows {rows}, and \
-             what it had prepared is discarded. Its slot stays on its server and keeps WAL there \
-             until somebody drops it (pg_drop_replication_slot)"
+            "this source tablet is no longer in the configuration: its rows {rows}, and its \
+             prepared transactions are discarded. Its slot retains WAL on its server until you \
+             drop it (pg_drop_replication_slot)"
         );
     }
 }
 
 /// Connects a replica tablet to the transaction log and starts its background tasks.
 fn prepare_tablet(
-    tablet: &Arc<dyn TabletLeader>,
+    tablet: &Tablet,
     coordinator: &Coordinator,
     leader: &LeaderHandle,
     background: &mut JoinSet<()>,
 ) {
-    tablet.set_joint_commit_log(Arc::new(leader.clone()));
+    tablet.leader.set_joint_commit_log(Arc::new(leader.clone()));
     let state = coordinator.state();
     if state.commit_order == CommitOrder::Ordered {
         let active = state.streams.iter().filter(|stream| !stream.left);
         let names: Vec<_> = active.map(|record| (record.stream, record.name.clone())).collect();
-        tablet.set_stream_names(&names);
+        tablet.leader.set_stream_names(&names);
     }
-    let ahead = Arc::clone(tablet);
-    background.spawn(async move { ahead.run_background_work().await });
-    background.spawn(copy_emptied(Arc::clone(tablet), leader.clone()));
+    let worker = Arc::clone(&tablet.leader);
+    background.spawn(async move { worker.run_background_work().await }.instrument(tablet.span()));
+    let recopy = copy_emptied(Arc::clone(&tablet.leader), leader.clone());
+    background.spawn(recopy.instrument(tablet.span()));
 }
 
 /// Returns the initial puller states, as if every stream had just responded. A puller in another
@@ -296,13 +299,12 @@ async fn copy_emptied(leader: Arc<dyn TabletLeader>, leader_handle: LeaderHandle
             match result {
                 Ok(Ok(_)) => warn!(
                     table,
-                    "a crash of the replica's server emptied this table, which is UNLOGGED \
-                     there: it is copied again"
+                    "a crash of the replica server emptied this UNLOGGED table; copying it again"
                 ),
                 Ok(Err(why)) => warn!(
                     table,
                     why,
-                    "a crash of the replica's server emptied this table, and it cannot be copied \
+                    "a crash of the replica server emptied this table, and it cannot be copied \
                      again"
                 ),
                 Err(_) => return,

@@ -98,7 +98,7 @@ impl LeaderTask {
                     Some(LogEvent::Durable(position)) => self.on_durable(position),
                     Some(LogEvent::SnapshotStored) => self.snapshots.in_flight = false,
                     Some(LogEvent::Exited(exit)) => return exit,
-                    None => return ExitReason::Failed("the log's thread has ended".into()),
+                    None => return log_thread_exited(),
                 },
                 _ = tick.tick() => {
                     self.coordinator.handle_tick(self.clock.now());
@@ -126,9 +126,9 @@ impl LeaderTask {
             self.snapshot_if_due().await?;
             if let Some(entry) = self.coordinator.poll_entry() {
                 let position = entry.position;
-                let bytes = entry
-                    .encode()
-                    .map_err(|error| ExitReason::Failed(format!("entry {position}: {error}")))?;
+                let bytes = entry.encode().map_err(|error| {
+                    ExitReason::Failed(format!("could not encode entry {position}: {error}"))
+                })?;
                 self.in_flight = Some((position, bytes.len()));
                 self.command(LogCommand::Append { position, entry: Bytes::from(bytes) }).await?;
             }
@@ -168,17 +168,16 @@ impl LeaderTask {
                 return Err(exit);
             }
         }
-        Err(ExitReason::Failed("the log's thread has ended".into()))
+        Err(log_thread_exited())
     }
 
     /// Takes a snapshot if one is due. The snapshot includes entries that are not durable yet, so
     /// it is stored only once they are.
     async fn snapshot_if_due(&mut self) -> Result<(), ExitReason> {
         if self.snapshots.is_due() {
-            let (position, state) = self
-                .coordinator
-                .snapshot()
-                .map_err(|error| ExitReason::Failed(format!("the snapshot: {error}")))?;
+            let (position, state) = self.coordinator.snapshot().map_err(|error| {
+                ExitReason::Failed(format!("could not encode the snapshot: {error}"))
+            })?;
             self.snapshots.begin(Snapshot { position, state: state.into() });
         }
         match self
@@ -321,7 +320,12 @@ impl LeaderTask {
             let stream = promise.value.stream;
             // The current owner reopens the stream at every retry, so log only the first time.
             if previous_epoch.is_none() {
-                info!(stream = %name, %puller, epoch = %promise.value.puller, "a puller takes the stream");
+                info!(
+                    stream = %name,
+                    %puller,
+                    epoch = %promise.value.puller,
+                    "a puller acquired the stream"
+                );
             }
             self.pullers.send_modify(|pullers| {
                 pullers.heartbeat_at.insert(stream, now);
@@ -377,7 +381,7 @@ impl LeaderTask {
             *requests_copy,
         );
         if promised.is_ok() && *requests_copy {
-            warn!(cause = %left_out.cause, "changes of a table are left out until its copy");
+            warn!(cause = %left_out.cause, "omitting changes to a table until it is copied");
         }
         match promised {
             Err(Refused::Inconsistent(_)) => {
@@ -429,7 +433,7 @@ impl LeaderTask {
         if let Some(cause) = self.coordinator.must_stop(record.stream) {
             return Err(LeaderError::Refused(cause));
         }
-        if previous_epoch.is_some_and(|held| held < record.puller)
+        if previous_epoch.is_some_and(|previous| previous < record.puller)
             && self.pullers.borrow().is_alive(record.stream, now)
         {
             return Err(LeaderError::Fenced(self.fenced_by(record.stream)));
@@ -440,7 +444,7 @@ impl LeaderTask {
     fn fenced_by(&self, stream: SourceTabletId) -> String {
         let pullers = self.pullers.borrow();
         let puller = pullers.names.get(&stream).map_or("another process", String::as_str);
-        format!("{puller} pulls stream {} now", self.coordinator.state().stream_name(stream))
+        format!("{puller} is now pulling stream {}", self.coordinator.state().stream_name(stream))
     }
 
     /// Publishes the current read points, schemas and map to readers.
@@ -454,7 +458,7 @@ impl LeaderTask {
             && self.read_state.borrow().safe.is_none()
             && !self.coordinator.is_read_directly()
         {
-            info!("ready: readers are served");
+            info!("ready: serving reads");
         }
         self.read_state.send_modify(|state| {
             (state.latest, state.safe) = (latest, safe);
@@ -489,7 +493,10 @@ impl LeaderTask {
         after: LogPosition,
         respond: impl FnOnce() + Send + 'static,
     ) {
-        if after <= self.coordinator.durable() || planted(Bug::AnswerBeforeDurable) {
+        if planted(Bug::AnswerBeforeDurable) {
+            return respond();
+        }
+        if after <= self.coordinator.durable() {
             respond();
         } else {
             self.waiting.entry(after).or_default().push(Box::new(respond));
@@ -503,16 +510,20 @@ impl LeaderTask {
             LeaderCommand::Notify { puller, notice, reply } => {
                 let promised =
                     self.coordinator.handle_notice(now, (puller.stream, puller.epoch), notice);
-                self.reply_when_durable(promised, reply, |noted| noted);
+                self.reply_when_durable(promised, reply, |result| result);
             }
             LeaderCommand::Skip { transaction, reply } => {
                 let promise = self.coordinator.handle_skip(now, &transaction);
-                self.reply_when_durable(Ok(promise), reply, |given_up| given_up);
+                self.reply_when_durable(Ok(promise), reply, |skipped| skipped);
             }
             LeaderCommand::Refused { tablet, position, transaction, cause } => {
                 // This happens at every attempt. The executor has already logged it once, as a
                 // warning.
-                debug!(tablet = self.coordinator.map().name(tablet), %cause, "the replica tablet refuses a decision");
+                debug!(
+                    tablet = self.coordinator.map().name(tablet),
+                    %cause,
+                    "the replica tablet refuses a decision"
+                );
                 self.coordinator.handle_refused(tablet, position, transaction, cause);
             }
             LeaderCommand::Applied { tablet, applied } => {
@@ -616,4 +627,8 @@ impl LeaderTask {
             LeaderCommand::Stop => {}
         }
     }
+}
+
+fn log_thread_exited() -> ExitReason {
+    ExitReason::Failed("the transaction log thread has exited".into())
 }

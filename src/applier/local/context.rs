@@ -36,7 +36,7 @@ impl LocalContext {
         let (reply, response) = oneshot::channel();
         self.leader.send(LeaderCommand::Local(command(reply))).await;
         let message =
-            "the leader ended before it answered, so this may have happened; ask the next one";
+            "the leader exited before responding, so the outcome is unknown; query the next leader";
         response.await.unwrap_or_else(|_| Err(Reason::OutcomeUnknown.error(message)))
     }
 
@@ -44,7 +44,7 @@ impl LocalContext {
     /// repeat.
     pub(super) fn into_retryable(error: LocalError) -> LocalError {
         if error.reason == Reason::OutcomeUnknown {
-            Reason::Unavailable.error("the leader has ended; try again")
+            Reason::Unavailable.error("the leader has exited; try again")
         } else {
             error
         }
@@ -65,7 +65,7 @@ impl LocalContext {
         replicated.ok_or_else(|| {
             let name: String = name.chars().take(200).collect();
             Reason::UnknownTable
-                .error(format!("there is no table {name:?}; create it, or see ListTables"))
+                .error(format!("table {name:?} does not exist; create it, or see ListTables"))
         })
     }
 
@@ -97,7 +97,8 @@ impl LocalContext {
             read.map_err(|error| {
                 let cause = tablet_error(tablet, &error);
                 Reason::Unavailable.error(format!(
-                    "{cause}; every tablet server must run, and be as new as the daemon"
+                    "{cause}; every tablet server must be running, and at least as new as the \
+                     daemon"
                 ))
             })?;
         }
@@ -136,18 +137,18 @@ pub(super) async fn retry_tablet_call<T, F: Future<Output = Result<T, TabletErro
 }
 
 pub(super) fn tablet_error(tablet: &Tablet, error: &TabletError) -> LocalError {
-    let TabletError::TooOld { requested: asked, oldest: kept } = error else {
+    let TabletError::TooOld { requested, oldest } = error else {
         return Reason::Unavailable.error(format!("replica tablet {}: {error}", tablet.name));
     };
     // For a replicated table, the text has the position before the time.
-    let [requested, oldest] = [asked, kept].map(|point| {
+    let [requested, oldest] = [requested, oldest].map(|point| {
         match point.rsplit(' ').next().and_then(|time| time.parse::<HybridTime>().ok()) {
             Some(time) => format!("{} ({time})", timestamp::utc(time.micros())),
             None => point.clone(),
         }
     });
     Reason::TimeNotKept.error(format!(
-        "versions of {requested} were collected; the oldest time that is left is {oldest}"
+        "versions as of {requested} were garbage-collected; the oldest available time is {oldest}"
     ))
 }
 

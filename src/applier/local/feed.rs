@@ -293,15 +293,15 @@ impl Feed {
             }
             Record::Recopy(_) if !self.table.id().is_local() => {
                 return Err(Reason::Aborted.error(
-                    "the subscription ends, because tables were copied again; subscribe anew",
+                    "the subscription ended because tables were copied again; subscribe again",
                 ));
             }
             _ => {}
         }
         if self.waiting_bytes > FEED_BYTES_MAX {
             return Err(Reason::Exhausted.error(format!(
-                "the subscription ends: more than {FEED_BYTES_MAX} bytes of changes wait to be \
-                 told together; subscribe anew"
+                "the subscription ended: changes that must be sent together exceed the limit of \
+                 {FEED_BYTES_MAX} bytes; subscribe again"
             )));
         }
         Ok(())
@@ -346,8 +346,8 @@ impl Feed {
             bytes += rows.iter().map(Message::encoded_len).sum::<usize>();
             if bytes > FEED_BYTES_MAX {
                 return Err(Reason::Exhausted.error(
-                    "the subscription ends: the table was truncated, and had too many rows to \
-                     tell; subscribe anew",
+                    "the subscription ended: the table was truncated, and had too many rows to \
+                     send as deletes; subscribe again",
                 ));
             }
             changes.extend(
@@ -422,9 +422,9 @@ async fn with_retries<T, F: Future<Output = Result<T, ChangeLogError>>>(
 fn subscription_error(error: ChangeLogError) -> LocalError {
     match error {
         ChangeLogError::Trimmed { .. } | ChangeLogError::TooOld(_) => Reason::TimeNotKept.error(
-            "the subscription has fallen too far behind, and the changes that it needs next are \
-             gone; subscribe anew",
+            "the subscription has fallen too far behind, and the changes that it needs no longer \
+             exist; subscribe again",
         ),
-        error => Reason::Unavailable.error(format!("the subscription ends: {error}")),
+        error => Reason::Unavailable.error(format!("the subscription ended: {error}")),
     }
 }

@@ -6,7 +6,9 @@
 //! | state shared with the leader's task | `shared` |
 //! | access to the leader and the tablets | `context` |
 //! | a local or replicated table, and its rows | `table` |
-//! | a transaction: its snapshot and end; its reads; its writes and commit | `transaction`; `reading`, `scan`; `writing` |
+//! | a transaction's snapshot and end | `transaction` |
+//! | its reads | `reading`, `scan` |
+//! | its writes and commit | `writing` |
 //! | a subscription to a table's committed changes | `feed` |
 
 mod context;
@@ -104,8 +106,7 @@ impl LocalTables {
         let (schema, table) = split_table_name(name).unwrap_or((local_schema.into(), name));
         if schema != local_schema.as_str() {
             return Err(Reason::BadRequest.error(format!(
-                "tables of one's own stand in the schema {local_schema} (local.schema), not \
-                     in {schema}"
+                "local tables must be in the schema {local_schema} (local.schema), not in {schema}"
             )));
         }
         let (columns, name) =
@@ -165,7 +166,7 @@ impl LocalTables {
         }
         if let Some((id, open_for)) = oldest.filter(|_| total.pinned > 0) {
             let description = id.map_or_else(
-                || "a transaction that only reads".into(),
+                || "a read-only transaction".into(),
                 |id| format!("transaction {}", context.shared.id_text(id)),
             );
             total

@@ -18,6 +18,22 @@ use untorn_core::local::{LocalError, Lookup, Reason};
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{Key, LogPosition, PackedRow, PackedRows, TableId};
 
+/// Whether a read by key returns the rows' cells, or only which rows exist.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Cells {
+    Include,
+    Omit,
+}
+
+/// A key to read. Sorts by tablet, then by key.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RoutedKey<'a> {
+    tablet: usize,
+    key: &'a [u8],
+    /// The key's index in the request.
+    index: usize,
+}
+
 impl LocalTransaction {
     /// Returns the packed row of a key; see [`AnyTable::values`].
     ///
@@ -25,7 +41,7 @@ impl LocalTransaction {
     /// The transaction has ended, or the row's tablet cannot serve its snapshot.
     pub async fn get(&self, table: &AnyTable, key: &Key) -> Result<Option<ByteView>, LocalError> {
         if let AnyTable::Local(_) = table {
-            return Ok(self.rows_of(table.id(), &[&key.0], true).await?.pop().flatten());
+            return Ok(self.rows_of(table.id(), &[&key.0], Cells::Include).await?.pop().flatten());
         }
         let index = self.context.tablet_index(table.id(), &key.0)?;
         let read = |at| {
@@ -59,7 +75,7 @@ impl LocalTransaction {
                 self.rows_of(
                     table.id(),
                     &keys.iter().map(|key| &key.0[..]).collect::<Vec<_>>(),
-                    true,
+                    Cells::Include,
                 )
                 .await
             }
@@ -69,25 +85,26 @@ impl LocalTransaction {
         }
     }
 
-    /// Returns the rows of a local table with these keys. Their cells are included only if
-    /// `with_cells` is set.
+    /// Returns the rows of a local table with these keys.
     pub(super) async fn rows_of(
         &self,
         table: TableId,
         keys: &[&[u8]],
-        with_cells: bool,
+        cells: Cells,
     ) -> Result<Vec<Option<ByteView>>, LocalError> {
         self.check_open()?;
         let (mut rows, mut stored, mut min_position) =
             (vec![None; keys.len()], Vec::new(), LogPosition(0));
         for (index, key) in keys.iter().enumerate() {
-            let own = self
+            let mut own = self
                 .progress
                 .lock()
                 .writes
                 .get(table, key)
                 .map(|own| Lookup::Known(own.visible_row().cloned()));
-            let own = own.filter(|_| !planted(Bug::OwnWritesUnseen));
+            if planted(Bug::OwnWritesUnseen) {
+                own = None;
+            }
             match own.unwrap_or_else(|| {
                 self.context.shared.lock_table().look_up(self.snapshot, table, key)
             }) {
@@ -105,7 +122,7 @@ impl LocalTransaction {
             table,
             stored,
             ReadPoint { position: min_position, ..self.snapshot },
-            with_cells,
+            cells,
             found,
         )
         .await?;
@@ -119,31 +136,35 @@ impl LocalTransaction {
         table: TableId,
         keys: Vec<(usize, &[u8])>,
         at: ReadPoint,
-        with_cells: bool,
+        cells: Cells,
         mut found: impl FnMut(usize, PackedRow<'_>),
     ) -> Result<(), LocalError> {
-        let routed = keys
-            .into_iter()
-            .map(|(key_index, key)| Ok((self.context.tablet_index(table, key)?, key, key_index)));
+        let routed = keys.into_iter().map(|(index, key)| {
+            Ok(RoutedKey { tablet: self.context.tablet_index(table, key)?, key, index })
+        });
         let mut routed = routed.collect::<Result<Vec<_>, LocalError>>()?;
         routed.sort_unstable();
         let runs: Vec<_> = routed
-            .chunk_by(|one, other| one.0 == other.0)
+            .chunk_by(|one, other| one.tablet == other.tablet)
             .flat_map(|run| run.chunks(LOCAL_KEYS_AT_ONCE))
             .collect();
-        let read = |run: &&[(usize, &[u8], usize)]| {
-            let keys = run.iter().map(|(_, key, _)| Key(Bytes::copy_from_slice(key))).collect();
+        let read = |run: &&[RoutedKey<'_>]| {
+            let keys = run.iter().map(|routed| Key(Bytes::copy_from_slice(routed.key))).collect();
             self.read_local(
-                run[0].0,
-                LocalRead { table, at, rows: LocalRows::Keys { keys, with_rows: with_cells } },
+                run[0].tablet,
+                LocalRead {
+                    table,
+                    at,
+                    rows: LocalRows::Keys { keys, with_rows: cells == Cells::Include },
+                },
             )
         };
         let reads: Vec<_> = runs.iter().map(read).collect();
         for (run, page) in runs.into_iter().zip(try_join_all(reads).await?) {
             let mut versions = page.iter().peekable();
-            for (_, key, key_index) in run {
+            for RoutedKey { key, index, .. } in run {
                 if let Some(version) = versions.next_if(|version| version.key == *key) {
-                    found(*key_index, version);
+                    found(*index, version);
                 }
             }
         }
@@ -165,7 +186,7 @@ impl LocalTransaction {
         if let AnyTable::Replicated(_) = table {
             if range != KeyRange::default() {
                 return Err(Reason::BadRequest.error(format!(
-                    "{} is replicated, and not kept in its key's order: scan it without bounds",
+                    "{} is replicated and not stored in key order; scan it without bounds",
                     table.name()
                 )));
             }

@@ -120,11 +120,12 @@ impl LocalShared {
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
         let (Some(time), Some(node), Some(log_hash)) = (number(10), number(10), number(16)) else {
             return Err(Reason::UnknownTransaction
-                .error("this is no transaction's id; pass the one that Begin answered"));
+                .error("invalid transaction ID; pass the one that Begin returned"));
         };
         if log_hash != u64::from(self.log_hash) {
-            return Err(Reason::UnknownTransaction
-                .error("another replica gave this transaction's id; ask that one"));
+            return Err(Reason::UnknownTransaction.error(
+                "this transaction ID was assigned by another replica; send the request there",
+            ));
         }
         Ok(LocalTransactionId { time: HybridTime::from_u64(time), node: Epoch(node) })
     }
@@ -132,12 +133,12 @@ impl LocalShared {
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, LocalError> {
         let limit = self.settings.memory;
         let result = self.reserved.fetch_update(Relaxed, Relaxed, |reserved| {
-            Some(reserved + bytes).filter(|held| *held <= limit)
+            Some(reserved + bytes).filter(|total| *total <= limit)
         });
         result.map(|_| Reservation { shared: self, bytes }).map_err(|reserved| {
             Reason::Exhausted.error(format!(
-                "these writes take {bytes} bytes beside the {reserved} of open transactions, and \
-                 local.memory is {limit}: commit in smaller parts, or raise that key"
+                "these writes need {bytes} bytes, open transactions use {reserved}, and \
+                 local.memory is {limit}; commit in smaller batches, or raise that setting"
             ))
         })
     }

@@ -52,9 +52,8 @@ impl AnyTable {
         match self {
             Self::Local(layout) => Ok(layout),
             Self::Replicated(_) => Err(Reason::Replicated.error(format!(
-                "{} is replicated, and only its source changes it: a change here would make the \
-                 replica differ, and be overwritten; write at the source, or to a table of one's \
-                 own",
+                "{} is replicated and read-only: a change here would diverge from the source and \
+                 be overwritten; write to the source, or to a local table",
                 self.name()
             ))),
         }
@@ -75,7 +74,7 @@ impl AnyTable {
         if columns == 0 || columns != texts.len() {
             let name = self.name();
             return Err(Reason::BadRequest.error(format!(
-                "the key of {name} has {columns} columns, and {} values were given",
+                "the key of {name} has {columns} columns, but {} values were given",
                 texts.len()
             )));
         }
@@ -104,7 +103,8 @@ impl AnyTable {
         mut with: impl FnMut(usize, Option<&'a [u8]>),
     ) {
         let mut cells = PackedCells::of(row);
-        if matches!(self, Self::Replicated(versions) if versions.last().is_some_and(|now| now.version != cells.schema_version))
+        if let Self::Replicated(versions) = self
+            && versions.last().is_some_and(|now| now.version != cells.schema_version)
         {
             let cells = self.cells(row);
             return indexes.iter().enumerate().for_each(|(position, index)| {
@@ -133,7 +133,7 @@ pub(super) fn convert_cells<'a>(
     target: Option<&TableSchema>,
 ) -> SmallVec<[Option<&'a [u8]>; 16]> {
     let (version, cells) = (cells.schema_version, cells.collect::<SmallVec<[_; 16]>>());
-    let Some(target) = target.filter(|wanted| wanted.version != version) else { return cells };
+    let Some(target) = target.filter(|target| target.version != version) else { return cells };
     let written = versions.iter().find(|schema| schema.version == version).unwrap_or(target);
     let index =
         |column: &Column| written.columns.iter().position(|written| written.name == column.name);

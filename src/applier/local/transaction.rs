@@ -125,8 +125,8 @@ impl LocalTransaction {
         if let Some(id) = self.progress.lock().id {
             return Ok(id);
         }
-        let book = &self.context.shared;
-        let (id, is_allowed) = book.lock_table().assign_id(self.ticket, book.now())?;
+        let shared = &self.context.shared;
+        let (id, is_allowed) = shared.lock_table().assign_id(self.ticket, shared.now())?;
         if !is_allowed {
             self.context
                 .request(LocalCommand::Horizon)

@@ -1,6 +1,7 @@
 //! The writes and the commit of a local transaction.
 
 use super::context::{retry_tablet_call, tablet_error};
+use super::reading::Cells;
 use super::shared::{Commit, LocalCommand};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
@@ -53,7 +54,7 @@ impl LocalTransaction {
         let layout = table.writable()?;
         if self.is_past {
             return Err(
-                Reason::BadRequest.error("a transaction that reads a past time writes nothing")
+                Reason::BadRequest.error("a transaction that reads at a past time is read-only")
             );
         }
         let _guard = self.write_lock.lock().await;
@@ -126,7 +127,7 @@ impl LocalTransaction {
             }
         }
         let keys: Vec<&[u8]> = unknown.iter().map(|write| &write.key[..]).collect();
-        let rows = self.rows_of(layout.id(), &keys, false).await?;
+        let rows = self.rows_of(layout.id(), &keys, Cells::Omit).await?;
         rows.iter().position(Option::is_some).map_or(Ok(()), |index| duplicate(unknown[index]))
     }
 
@@ -155,7 +156,7 @@ impl LocalTransaction {
         let (key, winner) =
             (display_key(layout, &writes[index]), winner.map(|id| self.context.shared.id_text(id)));
         let message = format!(
-            "key ({}) of {} was written first by {}, which {}; begin again",
+            "key ({}) of {} was written first by {}, which {}; retry the transaction",
             key.join(", "),
             layout.table.name,
             winner
@@ -188,7 +189,7 @@ impl LocalTransaction {
             layout.id(),
             keys,
             ReadPoint { position: min_position, time: HybridTime::MAX },
-            false,
+            Cells::Omit,
             found,
         )
         .await?;
@@ -302,7 +303,8 @@ impl<'a> CommitGuard<'a> {
         let mut progress = transaction.progress.lock();
         progress.end.clone().map_or(Ok(()), Err)?;
         progress.end = Some(
-            Reason::OutcomeUnknown.error("the transaction's commit has begun; ask for its outcome"),
+            Reason::OutcomeUnknown
+                .error("the transaction is already committing; query its outcome"),
         );
         Ok((Self { transaction, outcome: None }, std::mem::take(&mut progress.writes)))
     }
@@ -326,7 +328,7 @@ impl Drop for CommitGuard<'_> {
 /// The error for a call on a transaction that has committed.
 #[must_use]
 pub fn already_committed(time: HybridTime) -> LocalError {
-    Reason::AlreadyCommitted.error(format!("the transaction has committed, at {time}"))
+    Reason::AlreadyCommitted.error(format!("the transaction has already committed at {time}"))
 }
 
 fn display_key(layout: &LocalLayout, write: &LocalWrite) -> Vec<String> {

@@ -33,7 +33,7 @@ pub(crate) async fn publish(
             let Err(cause) = async { keep_current(&mut *opened?, &leader, &awaited).await }.await;
             awaited.send_replace(false);
             if cause != last_logged {
-                warn!(cause, "untorn.wait_for gets no new positions; trying again");
+                warn!(cause, "could not update the positions for untorn.wait_for; retrying");
                 last_logged = cause;
             }
             sleep(POSITIONS_WRITE_EVERY).await;
@@ -71,10 +71,10 @@ async fn keep_current(
             (due, pause) = (now + POSITIONS_WRITE_EVERY, pause.max(min_pause));
             // If no reader is waiting, write only after a decision. Each write advances the WAL of
             // a source that shares the replica's server.
-            let has_changed = |polled: &(ReadPoint, SourcePositions)| {
-                newest
-                    .as_ref()
-                    .is_none_or(|newest| newest.0 != polled.0 || is_awaited && newest.1 != polled.1)
+            let has_changed = |(point, positions): &(ReadPoint, SourcePositions)| {
+                newest.as_ref().is_none_or(|(newest_point, newest_positions)| {
+                    newest_point != point || is_awaited && newest_positions != positions
+                })
             };
             if let Some(polled) = polled.filter(has_changed) {
                 queue.truncate(POSITIONS_QUEUED_MAX - 1);

@@ -22,23 +22,24 @@ impl Inspector {
         position: u64,
         deadline: Instant,
     ) -> Result<(), String> {
-        let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
+        let view = self.leader_view()?;
         let StreamContext { name, source, .. } = &*self.named(server)?;
-        let wal = source
-            .wal()
-            .ok_or_else(|| format!("{name} is no PostgreSQL server, and has no WAL positions"))?;
+        let wal = source.wal().ok_or_else(|| {
+            format!("{name} is not a PostgreSQL server, and has no WAL positions")
+        })?;
         let requested = lsn(position);
         tokio::select! {
             biased;
             result = until_visible(view, name, position) => result,
-            end = wal_ends_before(wal, position) => {
-                Err(format!("the WAL of {name} ends at {}, before {requested}; name the server that the \
-                     position is from", lsn(end)))
-            }
-            () = sleep_until(deadline) => {
-                Err(format!("the replica did not reach {requested} of {name} in time; see untorn status, \
-                     or raise --timeout"))
-            }
+            end = wal_ends_before(wal, position) => Err(format!(
+                "the WAL of {name} ends at {}, before {requested}; specify the server that the \
+                 position is from",
+                lsn(end)
+            )),
+            () = sleep_until(deadline) => Err(format!(
+                "the replica did not reach {requested} of {name} in time; see untorn status, or \
+                 raise --timeout"
+            )),
         }
     }
 
@@ -47,11 +48,11 @@ impl Inspector {
         self.streams.iter().find(|context| is_only || context.name == server).ok_or_else(|| {
             let names: Vec<_> = self.streams.iter().map(|context| context.name.clone()).collect();
             let what = if server.is_empty() {
-                "the position names no server".into()
+                "the position does not specify a server".into()
             } else {
-                format!("there is no source server {server:?}")
+                format!("source server {server:?} does not exist")
             };
-            format!("{what}; write SERVER=LSN with one of {names:?}")
+            format!("{what}; specify SERVER=LSN with one of {names:?}")
         })
     }
 }

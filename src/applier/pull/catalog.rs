@@ -22,12 +22,10 @@ impl Catalog for LeaderCatalog {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
-        self.leader.table(self.puller.stream, name, columns, relation_info).await.map_err(|error| {
-            match error {
-                LeaderError::Stop(cause) => SourceError::Stop(cause),
-                other => SourceError::Retry(other.to_string().into()),
-            }
-        })
+        self.leader
+            .table(self.puller.stream, name, columns, relation_info)
+            .await
+            .map_err(to_source_error)
     }
 
     async fn leave_out(
@@ -38,9 +36,13 @@ impl Catalog for LeaderCatalog {
     ) -> Result<(), SourceError> {
         let left_out =
             LeftOut { table: table.to_owned(), end, cause: cause.clone(), requests_copy };
-        self.leader.leave_out(self.puller, left_out).await.map_err(|error| match error {
-            LeaderError::Stop(cause) => SourceError::Stop(cause),
-            other => SourceError::Retry(other.to_string().into()),
-        })
+        self.leader.leave_out(self.puller, left_out).await.map_err(to_source_error)
+    }
+}
+
+fn to_source_error(error: LeaderError) -> SourceError {
+    match error {
+        LeaderError::Stop(cause) => SourceError::Stop(cause),
+        other => SourceError::Retry(other.to_string().into()),
     }
 }

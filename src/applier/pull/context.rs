@@ -1,15 +1,17 @@
 //! The per-stream state that the applier's tasks share.
 
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
+use super::puller::puller_id;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, watch};
-use untorn_api::leader::{Directives, LeaderError, StreamOpened, StreamState};
+use tracing::{Span, error_span};
+use untorn_api::leader::{Directives, LeaderError, PullerId, StreamOpened, StreamState};
 use untorn_api::source::{Source, SourceSnapshot};
 use untorn_core::coordinator::{StreamPhase, StreamTerms};
-use untorn_core::record::{Epoch, HybridTime, OpId, SourceTabletId, SourceTransactionId};
+use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 
 /// The shared state of one stream, configured or adopted.
 pub(crate) struct StreamContext {
@@ -64,6 +66,11 @@ impl StreamContext {
         }
     }
 
+    /// Creates the tracing span for one of this stream's tasks.
+    pub(crate) fn span(&self) -> Span {
+        error_span!(parent: None, "source", stream = %self.name)
+    }
+
     pub(crate) fn progress(&self) -> StreamProgress {
         let progress = self.progress.lock().clone();
         StreamProgress { state: self.unless_silent(progress.state), ..progress }
@@ -73,7 +80,7 @@ impl StreamContext {
         update(&mut self.progress.lock());
     }
 
-    pub(crate) fn note_publication_read(&self, at: HybridTime) {
+    pub(crate) fn record_publication_read(&self, at: HybridTime) {
         self.update_progress(|progress| {
             (progress.publication_read_at, progress.publication_error) = (Some(at), None)
         });
@@ -115,7 +122,7 @@ impl StreamContext {
     }
 
     /// Records the state of this process's puller.
-    pub(crate) fn report_state(&self, state: StreamState) {
+    pub(crate) fn set_state(&self, state: StreamState) {
         self.update_progress(|progress| progress.state = state);
     }
 
@@ -148,13 +155,8 @@ impl StreamContext {
     }
 
     /// Handles the leader's reply to a heartbeat.
-    pub(crate) fn on_reply(
-        &self,
-        puller: (SourceTabletId, Epoch),
-        result: Result<Directives, LeaderError>,
-    ) {
-        let is_current =
-            self.last_state().is_some_and(|(stream, epoch, _)| (stream, epoch) == puller);
+    pub(crate) fn on_reply(&self, puller: PullerId, result: Result<Directives, LeaderError>) {
+        let is_current = self.last_state().is_some_and(|(current, _)| current == puller);
         let mut reply = self.reply();
         match result {
             Ok(Directives { pause_for, check_running, terms }) => {
@@ -228,9 +230,9 @@ impl StreamContext {
         }
     }
 
-    /// Returns the stream's ID, the puller's epoch, and the state last passed to
-    /// [`StreamContext::report_state`]. While tables are being copied, the state is their progress.
-    pub(crate) fn last_state(&self) -> Option<(SourceTabletId, Epoch, StreamState)> {
+    /// Returns the puller, and the state last passed to [`StreamContext::set_state`]. While tables
+    /// are being copied, the state is their progress.
+    pub(crate) fn last_state(&self) -> Option<(PullerId, StreamState)> {
         let opened = self.opened()?;
         let StreamProgress { state, copy, .. } = self.progress();
         let state = match state {
@@ -240,7 +242,7 @@ impl StreamContext {
             }
             state => state,
         };
-        Some((opened.stream, opened.puller, state))
+        Some((puller_id(&opened), state))
     }
 
     /// Records that a query to the source succeeded, or failed with this cause. Returns whether to
@@ -258,7 +260,11 @@ impl StreamContext {
 
     /// Records that the source does not know these transactions. They are reported once the stream
     /// has passed the position.
-    pub(crate) fn not_running(&self, passed_at: OpId, transactions: Vec<SourceTransactionId>) {
+    pub(crate) fn record_not_running(
+        &self,
+        passed_at: OpId,
+        transactions: Vec<SourceTransactionId>,
+    ) {
         let mut waiting = self.not_running.lock();
         // A repeated check returns the same transactions with a later position. The earlier
         // position is enough.
@@ -302,12 +308,12 @@ impl StreamContext {
 
     /// Restarts interrupted copies immediately, and returns the names of their tables.
     pub(crate) fn request_copies(&self) -> Vec<String> {
-        let CopyProgress { cause, interrupted: cut_off, .. } = self.progress().copy;
+        let CopyProgress { cause, interrupted, .. } = self.progress().copy;
         if cause.is_none() {
             return Vec::new();
         }
         self.to_copy.notify_one();
-        if cut_off.is_empty() { vec!["its tables".to_owned()] } else { cut_off }
+        if interrupted.is_empty() { vec!["its tables".to_owned()] } else { interrupted }
     }
 
     /// Waits for [`Self::request_retry`].

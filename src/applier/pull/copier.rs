@@ -4,10 +4,10 @@
 
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
-use super::puller::{Puller, drain_requested};
+use super::puller::{Puller, drain_requested, puller_id};
 use crate::exit::{ExitReason, SessionError};
-use crate::host::Clock;
-use crate::limits::{COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, RETRY_LAST_MS, STOPPED_RETRY_MS};
+use crate::host::{Clock, retry_backoff};
+use crate::limits::{COPY_PAGES_AHEAD, PUBLICATION_POLL_MS, STOPPED_RETRY_MS};
 use crate::tablets::{Tablet, Tablets};
 use ::metrics::counter;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
@@ -25,7 +25,7 @@ use untorn_api::metrics::{STREAM, STREAM_COPIED_ROWS};
 use untorn_api::source::{CopyReader, SourceError, SourceSnapshot};
 use untorn_api::tablet::{CopyBatch, TabletError};
 use untorn_core::coordinator::{CommitOrder, Notice, StreamPhase, StreamTerms};
-use untorn_core::flow::{Backoff, RateLimiter};
+use untorn_core::flow::RateLimiter;
 use untorn_core::planted::{Bug, planted};
 use untorn_core::problem::Problem;
 use untorn_core::record::{HybridTime, Key, OpId, Row, SourceTabletId, TableSchema};
@@ -89,11 +89,7 @@ impl Copier {
     }
 
     async fn run_rounds(&self, seed: u64) -> Result<(), ExitReason> {
-        let mut backoff = Backoff::new(
-            Duration::from_millis(RETRY_FIRST_MS),
-            Duration::from_millis(RETRY_LAST_MS),
-            seed,
-        );
+        let mut backoff = retry_backoff(seed);
         loop {
             let round = self.round().await;
             self.context.copy_progress().end();
@@ -125,7 +121,12 @@ impl Copier {
     fn log_cause(&self, cause: Option<Problem>) {
         let mut progress = self.context.copy_progress();
         if let Some(cause) = cause.as_ref().filter(|_| progress.cause != cause) {
-            warn!(stream = %self.context.name, %cause, "a copy was interrupted, and starts again");
+            warn!(
+                parent: None,
+                stream = %self.context.name,
+                %cause,
+                "a copy was interrupted; restarting it"
+            );
         }
         if cause.is_none() {
             progress.interrupted.clear();
@@ -154,7 +155,12 @@ impl Copier {
             Err(error @ SourceError::Stop(_)) => return Err(error.into()),
             Err(error) => {
                 // The stream's own connection reports the same error as a warning.
-                debug!(stream = %self.context.name, %error, "the publication could not be looked at");
+                debug!(
+                    parent: None,
+                    stream = %self.context.name,
+                    %error,
+                    "could not read the publication"
+                );
                 self.context.update_progress(|progress| {
                     progress.publication_error = Some(error.into_problem())
                 });
@@ -167,7 +173,7 @@ impl Copier {
             async move { leader.published(puller, flushed, tables).await }.boxed()
         });
         let requested = requested.await?;
-        self.context.note_publication_read(read_at);
+        self.context.record_publication_read(read_at);
         if requested.is_empty() {
             return Ok(NextRound::Later);
         }
@@ -195,11 +201,11 @@ impl Copier {
             let snapshot = self.context.source.snapshot_at(time).await?;
             let tables: Vec<_> =
                 snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
-            let noted = self.call_leader(stream, |leader, puller| {
+            let response = self.call_leader(stream, |leader, puller| {
                 let notice = Notice::Tables(time, tables.clone());
                 async move { leader.notify(puller, notice).await }.boxed()
             });
-            let requested = noted.await?.tables;
+            let requested = response.await?.tables;
             self.copy(opened, time, snapshot, requested).await
         };
         tokio::select! {
@@ -220,7 +226,7 @@ impl Copier {
             let Some(opened) = self.context.opened() else {
                 if self.context.is_elsewhere() {
                     return Err(SessionError::Fenced(
-                        "another process pulls the stream now".to_owned().into(),
+                        "another process is now pulling the stream".to_owned().into(),
                     ));
                 }
                 // The stream is being reopened.
@@ -228,11 +234,9 @@ impl Copier {
                 continue;
             };
             if opened.stream != stream {
-                return Err(SessionError::Retry(
-                    "the stream has joined again since".to_owned().into(),
-                ));
+                return Err(SessionError::Retry("the stream has since rejoined".to_owned().into()));
             }
-            let puller = PullerId { stream: opened.stream, epoch: opened.puller };
+            let puller = puller_id(&opened);
             match call(Arc::clone(&self.leader), puller).await {
                 Err(LeaderError::Fenced(_))
                     if self.context.opened().is_none_or(|now| now.puller != opened.puller) => {}
@@ -271,7 +275,7 @@ impl Copier {
                 self.context.copy_progress().interrupted.push(table.clone());
                 // Log it now, because the other copies may take hours.
                 if !is_logged.swap(true, Ordering::Relaxed) {
-                    self.log_cause(error.cause());
+                    self.log_cause(error.clone().into_cause().ok());
                 }
             })
         };
@@ -288,21 +292,21 @@ impl Copier {
 /// Reads the next rows of a table.
 async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceError> {
     let page = reader.next().await;
-    if planted(Bug::CutOffCopyCounts) { Ok(page.unwrap_or_default()) } else { page }
+    if planted(Bug::CutOffCopyCounts) {
+        return Ok(page.unwrap_or_default());
+    }
+    page
 }
 
 impl SnapshotCopy<'_> {
     async fn table(&self, table: &str) -> Result<(), SessionError> {
         let Copier { context, leader, .. } = self.copier;
-        let catalog = LeaderCatalog {
-            leader: Arc::clone(leader),
-            puller: PullerId { stream: self.opened.stream, epoch: self.opened.puller },
-        };
+        let catalog = LeaderCatalog { leader: Arc::clone(leader), puller: puller_id(&self.opened) };
         let mut reader = self.snapshot.read(table, Arc::new(catalog)).await?;
         let schema = reader.schema().clone();
         for other in reader.other_schemas().to_vec() {
             try_join_all(
-                self.tablets.iter().map(|tablet| self.send(tablet, &other, Vec::new(), (0, false))),
+                self.tablets.iter().map(|tablet| self.send(tablet, self.empty_batch(&other, 0))),
             )
             .await?;
         }
@@ -332,13 +336,12 @@ impl SnapshotCopy<'_> {
                 counter!(STREAM_COPIED_ROWS, STREAM => context.name.clone())
                     .increment(rows.len() as u64);
                 self.add_rows(table, rows.len() as u64);
-                self.send_rows(&schema, rows, false, &mut sent).await?;
+                self.send_rows(&schema, rows, &mut sent).await?;
             }
             Ok(sent)
         };
-        let ((), mut sent) = tokio::try_join!(read, store)?;
-        // Every tablet is notified of the end of the copy, even if it received no rows.
-        self.send_rows(&schema, Vec::new(), !planted(Bug::CopyEndUnheard), &mut sent).await?;
+        let ((), sent) = tokio::try_join!(read, store)?;
+        self.send_end(&schema, &sent).await?;
         let copied = sent.iter().sum();
         let snapshot: OpId = self.snapshot.position();
         let done =
@@ -348,7 +351,13 @@ impl SnapshotCopy<'_> {
             async move { leader.copied(puller, done).await }.boxed()
         });
         reported.await?;
-        info!(stream = %context.name, table, rows = copied, "a table is copied");
+        info!(
+            parent: None,
+            stream = %context.name,
+            table,
+            rows = copied,
+            "finished copying a table"
+        );
         Ok(())
     }
 
@@ -357,10 +366,18 @@ impl SnapshotCopy<'_> {
         let name = &self.copier.context.name;
         let mut progress = self.copier.context.copy_progress();
         progress.add_rows(table, rows, self.started_at.elapsed());
-        if progress.is_log_due(self.started_at.elapsed()) {
+        if progress.take_log_due(self.started_at.elapsed()) {
             let (rows, total) = progress.rows();
             let (rate, left) = (progress.rate, progress.seconds_left());
-            info!(stream = %name, rows, about = total, rows_per_second = rate, seconds_left = left, "tables are being copied");
+            info!(
+                parent: None,
+                stream = %name,
+                rows,
+                about = total,
+                rows_per_second = rate,
+                seconds_left = left,
+                "copying tables"
+            );
         }
     }
 
@@ -369,7 +386,6 @@ impl SnapshotCopy<'_> {
         &self,
         schema: &TableSchema,
         rows: Vec<(Key, Row)>,
-        last: bool,
         sent: &mut [u64],
     ) -> Result<(), SessionError> {
         // Hashed keys are spread roughly evenly.
@@ -380,41 +396,50 @@ impl SnapshotCopy<'_> {
             let id = self.router.route(schema.table, &key);
             let index = self.tablets.iter().position(|tablet| Some(tablet.id) == id);
             let Some(index) = index else {
-                return Err(SessionError::Stop("the map names no replica tablets".into()));
+                return Err(SessionError::Stop("the tablet map is empty".into()));
             };
             routed[index].push((key, row));
         }
         let parts =
             self.tablets.iter().zip(routed).zip(sent).map(|((tablet, rows), sent)| async move {
-                if rows.is_empty() && !last {
+                if rows.is_empty() {
                     return Ok(());
                 }
                 let follows = *sent;
                 *sent += rows.len() as u64;
-                self.send(tablet, schema, rows, (follows, last)).await
+                self.send(tablet, CopyBatch { rows, ..self.empty_batch(schema, follows) }).await
             });
         try_join_all(parts).await.map(|_| ())
     }
 
-    async fn send(
-        &self,
-        tablet: &Tablet,
-        schema: &TableSchema,
-        rows: Vec<(Key, Row)>,
-        (follows, last): (u64, bool),
-    ) -> Result<(), SessionError> {
-        let stream = self.opened.stream;
-        let batch = CopyBatch {
-            stream,
+    /// Notifies every tablet of the end of the copy, even if it received no rows.
+    async fn send_end(&self, schema: &TableSchema, sent: &[u64]) -> Result<(), SessionError> {
+        if planted(Bug::CopyEndUnheard) {
+            return Ok(());
+        }
+        let ends = self.tablets.iter().zip(sent).map(|(tablet, sent)| {
+            self.send(tablet, CopyBatch { last: true, ..self.empty_batch(schema, *sent) })
+        });
+        try_join_all(ends).await.map(|_| ())
+    }
+
+    /// Returns a batch without rows, for a tablet that has been sent `follows` rows.
+    fn empty_batch(&self, schema: &TableSchema, follows: u64) -> CopyBatch {
+        CopyBatch {
+            stream: self.opened.stream,
             owner: self.opened.owner,
             base: self.base,
             at_source_time: self.opened.commit_order == CommitOrder::CommonClock,
-            last,
+            last: false,
             follows: Some(follows),
             seen: self.snapshot.visible_xids().clone(),
             schema: schema.clone(),
-            rows,
-        };
+            rows: Vec::new(),
+        }
+    }
+
+    async fn send(&self, tablet: &Tablet, batch: CopyBatch) -> Result<(), SessionError> {
+        let stream = self.opened.stream;
         tablet.leader.copy_rows(batch).await.map_err(|error| {
             let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
             if matches!(error, TabletError::Fenced { .. })

@@ -24,16 +24,18 @@ pub(super) async fn send_heartbeats(
             biased;
             Some(()) = &mut checking, if busy => busy = false,
             () = tokio::time::sleep(Duration::from_millis(PULLER_HEARTBEAT_MS)) => {
-                if let Some((stream, puller, state)) = context.last_state() {
-                    let result = leader.stream_state(stream, puller, state).await;
+                if let Some((puller, state)) = context.last_state() {
+                    let result = leader.stream_state(puller.stream, puller.epoch, state).await;
                     if !matches!(result, Err(LeaderError::Unavailable(_))) {
                         responded_at = Instant::now();
-                    } else if context.pause_for().is_some() && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS) {
+                    } else if context.pause_for().is_some()
+                        && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS)
+                    {
                         // Another puller may own the stream by now. A paused puller would not
                         // notice, and would keep the slot in use.
-                        context.request_reopen("the transaction leader does not answer".to_owned());
+                        context.request_reopen("the transaction leader is not responding".into());
                     }
-                    context.on_reply((stream, puller), result);
+                    context.on_reply(puller, result);
                 }
                 let to_check = if busy { Vec::new() } else { context.take_to_check() };
                 if !to_check.is_empty() {

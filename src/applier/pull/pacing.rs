@@ -72,7 +72,7 @@ impl IdleReports {
 
     /// Restarts the timer, and returns whether the transaction log has yet to learn of this
     /// acknowledged position.
-    pub(crate) fn needs_report(&mut self, acknowledged: OpId) -> bool {
+    pub(crate) fn take_due(&mut self, acknowledged: OpId) -> bool {
         self.until = after_ms(REPORT_IDLE_MS);
         std::mem::take(&mut self.is_first) || acknowledged > self.acknowledged
     }

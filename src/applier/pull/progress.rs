@@ -43,7 +43,7 @@ pub struct StreamProgress {
 impl StreamProgress {
     /// Updates the lateness from a batch. Within the backlog, a batch without commits does not mean
     /// that the stream has caught up.
-    pub(super) fn note_lateness(&mut self, batch: &SourceBatch) {
+    pub(super) fn update_lateness(&mut self, batch: &SourceBatch) {
         let without_commits =
             if batch.upto.term < self.backlog_end.term { self.lateness } else { Duration::ZERO };
         self.lateness = batch.lateness().unwrap_or(without_commits);
@@ -71,8 +71,10 @@ pub struct CopyProgress {
     pub cause: Option<Problem>,
     /// The tables that the last attempt failed to copy.
     pub interrupted: Vec<String>,
-    /// Rows copied since the rate was last computed, and when that was.
-    counted: (u64, Duration),
+    /// When the rate was last computed.
+    window_start: Duration,
+    /// Rows copied since then.
+    window_rows: u64,
     /// When the progress was last logged.
     logged_at: Duration,
 }
@@ -88,17 +90,19 @@ impl CopyProgress {
 
     /// Counts copied rows of a table. `now` is the time since the copy started.
     pub(crate) fn add_rows(&mut self, table: &str, rows: u64, now: Duration) {
-        self.tables.entry(table.to_owned()).or_default().0 += rows;
-        self.counted.0 += rows;
-        let elapsed = now.saturating_sub(self.counted.1);
+        let (copied, _) = self.tables.entry(table.to_owned()).or_default();
+        *copied += rows;
+        self.window_rows += rows;
+        let elapsed = now.saturating_sub(self.window_start);
         if elapsed >= RATE_WINDOW || self.rate == 0 && elapsed > Duration::ZERO {
-            self.rate = (self.counted.0 as f64 / elapsed.as_secs_f64()) as u64;
-            self.counted = (0, now);
+            self.rate = (self.window_rows as f64 / elapsed.as_secs_f64()) as u64;
+            self.window_start = now;
+            self.window_rows = 0;
         }
     }
 
-    /// Whether it is time to log the progress again.
-    pub(crate) fn is_log_due(&mut self, now: Duration) -> bool {
+    /// Returns whether it is time to log the progress again, and if so restarts the interval.
+    pub(crate) fn take_log_due(&mut self, now: Duration) -> bool {
         let due = now.saturating_sub(self.logged_at) >= Duration::from_millis(COPY_PROGRESS_LOG_MS);
         if due {
             self.logged_at = now;

@@ -8,8 +8,7 @@ use crate::host::Clock;
 use crate::tablets::Tablets;
 use std::sync::Arc;
 use tokio::sync::watch;
-use untorn_api::leader::{LeaderError, StreamState, TransactionLeader};
-use untorn_core::record::{Epoch, SourceTabletId};
+use untorn_api::leader::{LeaderError, PullerId, StreamOpened, StreamState, TransactionLeader};
 
 #[derive(Clone)]
 pub(crate) struct Puller {
@@ -41,16 +40,20 @@ impl Puller {
     /// Reports this puller's state to the leader.
     pub(crate) async fn report_state(
         &self,
-        stream: SourceTabletId,
-        puller: Epoch,
+        puller: PullerId,
         state: StreamState,
     ) -> Result<(), LeaderError> {
-        self.context.report_state(state.clone());
-        let result =
-            self.leader.stream_state(stream, puller, self.context.unless_silent(state)).await;
-        self.context.on_reply((stream, puller), result.clone());
+        self.context.set_state(state.clone());
+        let state = self.context.unless_silent(state);
+        let result = self.leader.stream_state(puller.stream, puller.epoch, state).await;
+        self.context.on_reply(puller, result.clone());
         result.map(|_| ())
     }
+}
+
+/// Identifies the puller that opened a stream.
+pub(super) fn puller_id(opened: &StreamOpened) -> PullerId {
+    PullerId { stream: opened.stream, epoch: opened.puller }
 }
 
 /// Completes when a drain is requested.

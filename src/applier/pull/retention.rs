@@ -59,29 +59,32 @@ pub(crate) async fn watch(context: &StreamContext) {
 fn log_warning(stream: &str, warning: Warning) {
     match warning {
         Warning::LostIn { seconds: 0 } => warn!(
+            parent: None,
             stream,
-            "the server may drop this stream's slot at any moment: it holds more WAL than \
+            "the server may drop this stream's slot at any moment: it retains more WAL than \
              max_slot_wal_keep_size; raise that setting now"
         ),
         Warning::LostIn { seconds } => warn!(
+            parent: None,
             stream,
             seconds,
-            "at this pace the server drops this stream's slot soon, and its tables must be \
-             copied again: raise max_slot_wal_keep_size, or see untorn status for what holds the \
-             stream up"
+            "at this rate the server will soon drop this stream's slot, and its tables will have \
+             to be copied again; raise max_slot_wal_keep_size, or see untorn status for what is \
+             delaying the stream"
         ),
         Warning::Growing { retained } => warn!(
+            parent: None,
             stream,
             gib = retained >> 30,
-            "the server keeps ever more WAL for this stream, until its disk is full: see untorn \
-             status for what holds it up, and set max_slot_wal_keep_size"
+            "the WAL that the server retains for this stream keeps growing and may fill its disk; \
+             see untorn status for what is delaying the stream, and set max_slot_wal_keep_size"
         ),
         Warning::Prepared { seconds } => warn!(
+            parent: None,
             stream,
             seconds,
-            "a transaction stays prepared on this server, and holds back WAL and every \
-             transaction behind it: untorn check --connect names it and the statement that ends \
-             it"
+            "a transaction is still prepared on this server, and holds back WAL and every later \
+             transaction; untorn check --connect reports it and the statement that ends it"
         ),
     }
 }

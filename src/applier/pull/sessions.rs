@@ -4,13 +4,12 @@
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
 use super::heartbeat::send_heartbeats;
-use super::puller::{Puller, SessionEnd, drain_requested};
+use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
 use super::retention;
 use super::stream::Pull;
 use crate::exit::{ExitReason, SessionError};
-use crate::limits::{
-    PULLER_HEARTBEAT_MS, RETRY_LAST_MS, RETRY_RESET_AFTER_MS, STOPPED_RETRY_MS, TICK_MS,
-};
+use crate::host::retry_backoff;
+use crate::limits::{PULLER_HEARTBEAT_MS, RETRY_RESET_AFTER_MS, STOPPED_RETRY_MS, TICK_MS};
 use crate::tablets::Tablet;
 use ::metrics::counter;
 use futures::future::{FutureExt, try_join_all};
@@ -20,18 +19,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::{Instrument, info, warn};
 use untorn_api::leader::{
     CreatedSlot, LeaderError, OpenStreamRequest, PullerId, StreamOpened, StreamState,
 };
-use untorn_api::limits::RETRY_FIRST_MS;
 use untorn_api::metrics::{STREAM, STREAM_RECONNECTS};
 use untorn_api::source::{NewSlot, Resume, SlotCreationGuard, SlotSession, SourceError};
 use untorn_core::coordinator::{CommitOrder, StreamPhase};
 use untorn_core::flow::{Backoff, BatchRouter, Opening};
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::problem::Kind;
-use untorn_core::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
+use untorn_core::record::{Epoch, OpId, ReplicaTabletId};
 
 impl Puller {
     /// Runs until a drain is requested or the applier must exit. Concurrently, sends heartbeats to
@@ -48,11 +46,7 @@ impl Puller {
     }
 
     async fn run_sessions(mut self, seed: u64) -> Result<(), ExitReason> {
-        let mut backoff = Backoff::new(
-            Duration::from_millis(RETRY_FIRST_MS),
-            Duration::from_millis(RETRY_LAST_MS),
-            seed,
-        );
+        let mut backoff = retry_backoff(seed);
         let mut logged = None;
         let (mut previous_epoch, mut slot_guard) = (None, None);
         loop {
@@ -62,7 +56,9 @@ impl Puller {
             let context = Arc::clone(&self.context);
             let session = tokio::select! {
                 biased;
-                session = self.session(previous_epoch, &mut opened, &mut slot_guard, &mut backoff) => session,
+                session = self.session(
+                    previous_epoch, &mut opened, &mut slot_guard, &mut backoff
+                ) => session,
                 // A session that is still opening or copying is not waited for. One that is pulling
                 // drains by itself.
                 () = drained_before_pulling(&mut draining, &context) => {
@@ -70,7 +66,7 @@ impl Puller {
                     return Ok(());
                 }
             };
-            previous_epoch = opened.map_or(previous_epoch, |(_, puller)| Some(puller));
+            previous_epoch = opened.map(|puller| puller.epoch).or(previous_epoch);
             let (state, wait) = match session {
                 Ok(SessionEnd::Drained) => return Ok(()),
                 Ok(SessionEnd::Reopen) => continue,
@@ -82,14 +78,14 @@ impl Puller {
                     self.after_error(error, opened, &mut backoff).await?
                 }
             };
-            self.context.update_progress(|progress| progress.state = state.clone());
-            if let Some((stream, puller)) = opened {
+            self.context.set_state(state.clone());
+            if let Some(puller) = opened {
                 // If the report fails, the next attempt to open the stream contacts the leader
                 // anyway.
-                self.report_state(stream, puller, state.clone()).await.ok();
+                self.report_state(puller, state.clone()).await.ok();
                 if self.context.terms.borrow().phase == StreamPhase::Replaced {
-                    self.context.report_state(StreamState::Waiting {
-                        cause: "it joins again, with a new copy".into(),
+                    self.context.set_state(StreamState::Waiting {
+                        cause: "it is rejoining with a new copy".into(),
                     });
                     continue;
                 }
@@ -111,7 +107,7 @@ impl Puller {
     async fn after_error(
         &self,
         error: SessionError,
-        opened: Option<(SourceTabletId, Epoch)>,
+        opened: Option<PullerId>,
         backoff: &mut Backoff,
     ) -> Result<(StreamState, Duration), ExitReason> {
         let stopped =
@@ -123,16 +119,18 @@ impl Puller {
             SessionError::Stop(cause) | SessionError::Blocked(cause) => {
                 (StreamState::Stopped { cause }, Duration::from_millis(PULLER_HEARTBEAT_MS))
             }
-            SessionError::LacksRow(table, cause) => match (opened, self.context.is_elsewhere()) {
-                (Some((stream, _)), false) => match self.leader.lacks_row(stream, table).await {
+            SessionError::LacksRow(table, cause) => {
+                let Some(puller) = opened.filter(|_| !self.context.is_elsewhere()) else {
+                    return Ok((StreamState::Waiting { cause }, backoff.next_wait()));
+                };
+                match self.leader.lacks_row(puller.stream, table).await {
                     Err(LeaderError::Stop(_)) => stopped(cause),
                     _ => {
-                        let cause = cause.with_remedy("the table is copied again");
+                        let cause = cause.with_remedy("the table will be copied again");
                         (StreamState::Waiting { cause }, backoff.next_wait())
                     }
-                },
-                _ => (StreamState::Waiting { cause }, backoff.next_wait()),
-            },
+                }
+            }
             SessionError::Retry(cause) => {
                 counter!(STREAM_RECONNECTS, STREAM => self.context.name.clone()).increment(1);
                 (StreamState::Waiting { cause }, backoff.next_wait())
@@ -148,10 +146,10 @@ impl Puller {
         }
         match state {
             StreamState::Stopped { cause } => {
-                warn!(stream = %self.context.name, %cause, "the stream stops")
+                warn!(parent: None, stream = %self.context.name, %cause, "the stream stopped")
             }
             StreamState::Waiting { cause } => {
-                warn!(stream = %self.context.name, %cause, "the stream is opened again")
+                warn!(parent: None, stream = %self.context.name, %cause, "reopening the stream")
             }
             _ => {}
         }
@@ -161,7 +159,7 @@ impl Puller {
     async fn session(
         &self,
         previous_epoch: Option<Epoch>,
-        opened_as: &mut Option<(SourceTabletId, Epoch)>,
+        opened_as: &mut Option<PullerId>,
         slot_guard: &mut SlotCreationGuard,
         backoff: &mut Backoff,
     ) -> Result<SessionEnd, SessionError> {
@@ -175,13 +173,14 @@ impl Puller {
         self.context.source.set_expected_identity(&opened.resume.identity);
         // The leader has cleared a stored stop, and would store it again if the state stayed
         // `Stopped`.
-        if matches!(self.context.progress().state, StreamState::Stopped { cause } if cause.kind == Kind::SourceRewound)
+        if let StreamState::Stopped { cause } = self.context.progress().state
+            && cause.kind == Kind::SourceRewound
         {
-            self.context.report_state(StreamState::NotPolled);
+            self.context.set_state(StreamState::NotPolled);
         }
         // Until the state changes, heartbeats repeat the previous state.
         self.context.set_opened(Arc::clone(&opened));
-        *opened_as = Some((opened.stream, opened.puller));
+        *opened_as = Some(puller_id(&opened));
         self.context.update_progress(|progress| {
             progress.owner = opened.owner;
             if !opened.slot_exists {
@@ -207,7 +206,7 @@ impl Puller {
         self.evict(&holders).await?;
         let catalog = Arc::new(LeaderCatalog {
             leader: Arc::clone(&self.leader),
-            puller: PullerId { stream: opened.stream, epoch: opened.puller },
+            puller: puller_id(&opened),
         });
         let creation_guard = slot_guard.take();
         if !opened.slot_exists {
@@ -234,9 +233,9 @@ impl Puller {
             }
         }
         let mut connection_task = JoinSet::new();
-        connection_task.spawn(connection);
+        connection_task.spawn(connection.in_current_span());
         self.context.update_progress(|progress| progress.backlog_end = stream.backlog_end());
-        self.report_state(opened.stream, opened.puller, StreamState::Running).await?;
+        self.report_state(puller_id(&opened), StreamState::Running).await?;
         // This attempt satisfies any earlier retry request. Left pending, one would end the next
         // stop at once, and `untorn skip` would find nothing to skip.
         self.context.retry_requested().now_or_never();
@@ -244,14 +243,22 @@ impl Puller {
             after if opened.commit_order == CommitOrder::CommonClock => after.to_string(),
             after => lsn(after.term),
         };
-        info!(stream = %self.context.name, puller = %opened.puller, %after, "the stream runs");
+        info!(
+            parent: None,
+            stream = %self.context.name,
+            puller = %opened.puller,
+            %after,
+            "the stream is running"
+        );
         let started_at = Instant::now();
         let router = BatchRouter::new(opening(&opened, watermarks));
         let pull = Pull::new(self, &opened, &tablets, router, stream);
         let result = tokio::select! {
             result = pull.run() => result,
             never = self.track_identity(&opened) => match never {},
-            () = self.context.until(|terms| terms.must_reopen(opened.puller)) => Ok(SessionEnd::Reopen),
+            () = self.context.until(|terms| terms.must_reopen(opened.puller)) => {
+                Ok(SessionEnd::Reopen)
+            }
         };
         // A stream that fails right after it starts backs off like one that fails to open.
         if started_at.elapsed() >= Duration::from_millis(RETRY_RESET_AFTER_MS) {
@@ -272,7 +279,7 @@ impl Puller {
                 StreamPhase::Finished => StreamState::NotPolled,
                 _ => return Ok(SessionEnd::Reopen),
             };
-            self.report_state(opened.stream, opened.puller, state).await?;
+            self.report_state(puller_id(opened), state).await?;
             tokio::time::sleep(poll_interval).await;
         }
     }
@@ -296,7 +303,7 @@ impl Puller {
         start: OpId,
         identity: String,
     ) -> Result<(), LeaderError> {
-        let puller = PullerId { stream: opened.stream, epoch: opened.puller };
+        let puller = puller_id(opened);
         let slot = CreatedSlot { start, identity: identity.clone(), tables: Vec::new() };
         self.leader.slot(puller, slot).await?;
         self.context.source.set_expected_identity(&identity);
@@ -314,7 +321,11 @@ impl Puller {
     async fn evict(&self, holders: &[SlotSession]) -> Result<(), SessionError> {
         if !holders.is_empty() {
             self.context.source.terminate_sessions(holders).await?;
-            info!(stream = %self.context.name, "an earlier leader's sessions at the slot were ended");
+            info!(
+                parent: None,
+                stream = %self.context.name,
+                "terminated a previous leader's sessions on the slot"
+            );
         }
         Ok(())
     }
@@ -370,7 +381,7 @@ impl Puller {
     /// Creates the stream's slot, and passes its snapshot to the copier once the slot is recorded
     /// in the transaction log.
     async fn create_slot(&self, opened: &StreamOpened) -> Result<SlotCreationGuard, SessionError> {
-        let puller = PullerId { stream: opened.stream, epoch: opened.puller };
+        let puller = puller_id(opened);
         // Use the same reader name on all tablets, so that a service can retain a child's log for
         // its parent's readers.
         let (known, new) = (&opened.resume.identity, format!("untorn-{}", opened.log_id));

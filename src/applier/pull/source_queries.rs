@@ -17,7 +17,7 @@ pub(crate) async fn with_probe_timeout<T>(
     match timeout(Duration::from_millis(PROBE_DEADLINE_MS), request).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {PROBE_DEADLINE_MS} ms")),
+        Err(_) => Err(format!("no response within {PROBE_DEADLINE_MS} ms")),
     }
 }
 
@@ -32,7 +32,13 @@ pub(crate) async fn probe_source<T>(
     let cause = result.as_ref().err();
     if context.record_query_result(question, cause) {
         let cause = cause.map_or("", String::as_str);
-        warn!(stream = %context.name, question, cause, "the source does not answer; it is asked again");
+        warn!(
+            parent: None,
+            stream = %context.name,
+            question,
+            cause,
+            "could not query the source; retrying"
+        );
     }
     result.ok()
 }
@@ -44,11 +50,15 @@ pub(crate) fn check_running(
     transactions: Vec<SourceTransactionId>,
 ) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        match probe_source(context, "what is running", context.source.not_running(transactions))
-            .await
+        match probe_source(
+            context,
+            "running transactions",
+            context.source.not_running(transactions),
+        )
+        .await
         {
             Some((finished, passed_at)) if !finished.is_empty() => {
-                context.not_running(passed_at, finished)
+                context.record_not_running(passed_at, finished)
             }
             _ => {}
         }

@@ -2,7 +2,7 @@
 //! leader.
 
 use super::pacing::{IdleReports, Pacing};
-use super::puller::{Puller, SessionEnd, drain_requested};
+use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
 use super::work::{ReservedBytes, Staging, Storing, ToStage, store};
 use crate::exit::SessionError;
 use crate::limits::REPORTS_IN_FLIGHT;
@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
 use tokio::time::sleep_until;
 use tracing::info;
-use untorn_api::leader::{LeaderError, PullerId, Reported, StreamOpened, StreamState};
+use untorn_api::leader::{LeaderError, Reported, StreamOpened, StreamState};
 use untorn_api::limits::BATCH_BYTES;
 use untorn_api::metrics::{STREAM, STREAM_BATCHES, STREAM_BYTES, STREAM_RECORDS};
 use untorn_api::source::{SourceError, Stream, StreamEvent};
@@ -93,6 +93,7 @@ impl<'a> Pull<'a> {
             let may_pull = !(drain || self.staging.is_full() || paused || throttled)
                 && self.has_capacity()
                 && budget.may_pull(*index);
+            let is_idle = self.window.is_empty() && (may_pull || paused);
             tokio::select! {
                 biased;
                 Some(stored) = &mut self.storing.job => self.on_stored(stored).await?,
@@ -102,8 +103,8 @@ impl<'a> Pull<'a> {
                     staged?;
                 }
                 // Empty responses from the source must not postpone the idle report.
-                () = sleep_until(self.idle.until), if self.window.is_empty() && (may_pull || paused) => {
-                    if self.idle.needs_report(self.stream.acknowledged()) {
+                () = sleep_until(self.idle.until), if is_idle => {
+                    if self.idle.take_due(self.stream.acknowledged()) {
                         self.router.force_report();
                     }
                 }
@@ -120,7 +121,8 @@ impl<'a> Pull<'a> {
                 () = drain_requested(&mut draining), if !drain => {}
                 () = stalls, if self.storing.is_busy() => {
                     self.storing.mark_stalled();
-                    self.report_state(StreamState::BackPressure { tablet: self.tablet_names() }).await?;
+                    let tablet = self.tablet_names();
+                    self.report_state(StreamState::BackPressure { tablet }).await?;
                 }
             }
         }
@@ -184,7 +186,7 @@ impl<'a> Pull<'a> {
         run.report.acknowledged = acknowledged;
         self.reports.push_back(self.puller.leader.report(run.report));
         self.idle.record_report(acknowledged);
-        self.note_positions();
+        self.publish_positions();
         Ok(())
     }
 
@@ -197,7 +199,7 @@ impl<'a> Pull<'a> {
                 .map_err(|cause| SessionError::Retry(cause.into()))?,
         );
         self.stream.acknowledge(reported.acknowledge);
-        self.note_positions();
+        self.publish_positions();
         Ok(())
     }
 
@@ -215,7 +217,7 @@ impl<'a> Pull<'a> {
             if let StreamEvent::Batch(batch) = &event
                 && self.opened.commit_order != CommitOrder::CommonClock
             {
-                progress.note_lateness(batch);
+                progress.update_lateness(batch);
             }
         });
         self.staging.next = match event {
@@ -248,13 +250,18 @@ impl<'a> Pull<'a> {
         let stream = &self.puller.context.name;
         match &notice {
             Notice::Children(_, new) => {
-                info!(stream, tablets = new.names.join(", "), "the service names new tablets")
+                info!(
+                    parent: None,
+                    stream,
+                    tablets = new.names.join(", "),
+                    "the service announced new tablets"
+                )
             }
-            Notice::RowsChanged => info!(stream, "the service asks for a new copy"),
+            Notice::RowsChanged => info!(parent: None, stream, "the service requested a new copy"),
             _ => {}
         }
         self.report_stored().await?;
-        let puller = PullerId { stream: self.opened.stream, epoch: self.opened.puller };
+        let puller = puller_id(self.opened);
         self.router.add_streams(self.puller.leader.notify(puller, notice).await?.streams);
         // The reply carries the directives that result from the notice.
         Ok(self.report_state(StreamState::Running).await?)
@@ -282,7 +289,7 @@ impl<'a> Pull<'a> {
         state: StreamState,
     ) -> impl Future<Output = Result<(), LeaderError>> + use<'a> {
         let (puller, opened) = (self.puller, self.opened);
-        async move { puller.report_state(opened.stream, opened.puller, state).await }
+        async move { puller.report_state(puller_id(opened), state).await }
     }
 
     fn count(&self, records: usize, bytes: usize) {
@@ -293,7 +300,7 @@ impl<'a> Pull<'a> {
         counter!(STREAM_BYTES, STREAM => name()).increment(bytes as u64);
     }
 
-    fn note_positions(&self) {
+    fn publish_positions(&self) {
         let [received, durable, checkpointed] = self.window.positions();
         self.puller.context.update_progress(|progress| {
             (progress.received, progress.durable, progress.checkpointed) =

@@ -164,12 +164,11 @@ pub(crate) fn store<'a>(
         let parts = std::mem::take(&mut run.parts).into_iter().map(|(id, batch)| async move {
             let tablet = find(tablets, id)?;
             let watermark = batch.upto;
-            match tablet.leader.write_provisional(batch).await {
-                Err(_) if planted(Bug::FailedWriteCounts) => {
-                    Ok(Stored { watermark, conflicts: Vec::new() })
-                }
-                stored => stored.map_err(|error| tablet.session_error(&error)),
+            let stored = tablet.leader.write_provisional(batch).await;
+            if planted(Bug::FailedWriteCounts) && stored.is_err() {
+                return Ok(Stored { watermark, conflicts: Vec::new() });
             }
+            stored.map_err(|error| tablet.session_error(&error))
         });
         for Stored { conflicts, .. } in try_join_all(parts).await? {
             run.add_conflicts(conflicts);
@@ -212,6 +211,6 @@ fn drop_staged(
 fn find(tablets: &[Tablet], id: ReplicaTabletId) -> Result<&Tablet, SessionError> {
     let found = tablets.iter().find(|tablet| tablet.id == id);
     found.ok_or_else(|| {
-        SessionError::Retry(format!("the map does not name replica tablet {id}").into())
+        SessionError::Retry(format!("replica tablet {id} is not in the tablet map").into())
     })
 }

@@ -1,19 +1,18 @@
 //! Delivers decisions to one replica tablet.
 
-use super::{ApplyQueue, QueuedDecisions, Tablet};
+use super::{ApplyFailure, ApplyQueue, QueuedDecisions, Tablet};
 use crate::exit::{ExitReason, SessionError};
-use crate::host::{Clock, Host};
+use crate::host::{Clock, Host, retry_backoff};
 use crate::leader::{LeaderCommand, LeaderHandle};
-use crate::limits::{ANNOUNCE_AGAIN_MS, RETRY_LAST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
+use crate::limits::{ANNOUNCE_AGAIN_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
 use ::metrics::histogram;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use untorn_api::limits::RETRY_FIRST_MS;
 use untorn_api::metrics::COMMIT_TO_VISIBLE;
-use untorn_api::tablet::{Applied, ApplyBatch, TabletError};
+use untorn_api::tablet::{Applied, ApplyBatch, RefusedWrite, TabletError};
 use untorn_core::coordinator::{CommitOrder, Coordinator, Decided, Work};
 use untorn_core::flow::Backoff;
 use untorn_core::planted::{Bug, planted};
@@ -47,9 +46,18 @@ pub(crate) struct Executor {
     search_through: LogPosition,
     /// The entry whose decisions the tablet refused.
     refused: Option<LogPosition>,
-    /// Table parts that lack rows until a copy arrives, each with the log position up to which that
-    /// is allowed.
-    awaited: Vec<(TableId, SourceTabletId, LogPosition)>,
+    /// The write that the last call refused, until it is published in an [`ApplyFailure`].
+    refused_write: Option<RefusedWrite>,
+    awaited: Vec<AwaitedCopy>,
+}
+
+/// A table part that lacks rows until a copy arrives.
+#[derive(PartialEq)]
+struct AwaitedCopy {
+    table: TableId,
+    stream: SourceTabletId,
+    /// The log position up to which rows may be missing.
+    until: LogPosition,
 }
 
 impl Executor {
@@ -58,7 +66,8 @@ impl Executor {
         queue: Arc<ApplyQueue>,
         leader: LeaderHandle,
         coordinator: &Coordinator,
-        (log_id, owner): (&str, Epoch),
+        log_id: &str,
+        owner: Epoch,
         host: &Host,
     ) -> Self {
         let state = coordinator.state();
@@ -77,41 +86,50 @@ impl Executor {
             inherited: Some(coordinator.durable()),
             search_through: LogPosition(0),
             refused: None,
+            refused_write: None,
             awaited: Vec::new(),
         }
     }
 
     /// Runs until the queue is closed and the tablet has applied all of it durably.
     pub(crate) async fn run(mut self, seed: u64) -> Result<(), ExitReason> {
-        let mut backoff = Backoff::new(
-            Duration::from_millis(RETRY_FIRST_MS),
-            Duration::from_millis(RETRY_LAST_MS),
-            seed,
-        );
-        loop {
-            let (cause, wait) = match self.session(&mut backoff).await {
-                Ok(()) => return Ok(()),
-                Err(SessionError::Exit(exit)) => return Err(exit),
-                // Errors that need an operator are retried too, so that the tablet resumes by
-                // itself once they are fixed.
-                Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => {
-                    ((cause, false), backoff.next_wait())
-                }
-                Err(SessionError::Stop(cause)) => ((cause, true), backoff.next_wait()),
-                // The leader determines which streams a refused decision blocks.
-                Err(SessionError::Blocked(cause) | SessionError::LacksRow(_, cause)) => {
-                    ((cause, false), backoff.next_wait())
-                }
-            };
-            // Log the cause once, not at every attempt.
-            if self.queue.set_failure(&self.tablet.name, Some(cause.clone())) {
-                warn!(tablet = %self.tablet.name, cause = %cause.0, "the replica tablet cannot apply transactions");
-            }
+        let mut backoff = retry_backoff(seed);
+        // Errors that need an operator are retried too, so that the tablet resumes by itself once
+        // they are fixed.
+        while let Err(error) = self.session(&mut backoff).await {
+            self.publish_failure(error)?;
             tokio::select! {
-                () = sleep(wait) => {}
+                () = sleep(backoff.next_wait()) => {}
                 () = self.queue.retry_requested() => {}
             }
         }
+        Ok(())
+    }
+
+    /// Publishes why a session failed, and logs the cause if it is new.
+    ///
+    /// # Errors
+    /// The whole applier must exit.
+    fn publish_failure(&mut self, error: SessionError) -> Result<(), ExitReason> {
+        // A refused decision does not stop the tablet: the leader determines which streams it
+        // blocks.
+        let stopped = matches!(error, SessionError::Stop(_));
+        let cause = error.into_cause()?;
+        let failure = ApplyFailure {
+            tablet: self.tablet.name.clone(),
+            cause: cause.clone(),
+            stopped,
+            refused: self.refused_write.take(),
+        };
+        if self.queue.set_failure(Some(failure)) {
+            warn!(
+                parent: None,
+                tablet = %self.tablet.name,
+                %cause,
+                "the replica tablet cannot apply transactions"
+            );
+        }
+        Ok(())
     }
 
     /// Sends decisions until the queue is closed and empty, or the tablet fails.
@@ -149,11 +167,12 @@ impl Executor {
             }
             synced_at = Instant::now();
             if !self.pending.is_empty() {
-                let Applied { received, applied } =
+                let Applied { mut received, applied } =
                     self.tablet.leader.sync().await.map_err(|error| self.session_error(&error))?;
-                if !planted(Bug::HeardIsAssumed) {
-                    self.received = received;
+                if planted(Bug::HeardIsAssumed) {
+                    received = self.received;
                 }
+                self.received = received;
                 self.on_applied(applied).await?;
             }
         }
@@ -180,11 +199,13 @@ impl Executor {
                 backoff.reset();
                 self.record_latency(applied.received);
                 self.received = applied.received;
-                let durable =
-                    if planted(Bug::DroppedWhenHeard) { applied.received } else { applied.applied };
+                let mut durable = applied.applied;
+                if planted(Bug::DroppedWhenHeard) {
+                    durable = applied.received;
+                }
                 let advanced = self.on_applied(durable).await?;
                 if self.refused.take_if(|refused| *refused <= applied.received).is_some() {
-                    self.leader.applied(self.tablet.id, applied).await;
+                    self.leader.report_applied(self.tablet.id, applied).await;
                 }
                 self.clear_failure();
                 return Ok(advanced);
@@ -208,13 +229,16 @@ impl Executor {
                 let refused = self
                     .refuse(write.position, Some(write.transaction), write.problem.clone())
                     .await;
-                self.queue.refuse(*write);
+                self.refused_write = Some(*write);
                 return Err(refused);
             }
             // The tablet has less than expected after a restart, and more after a lost response.
-            Err(TabletError::ApplyOutOfOrder { received: heard, .. }) => {
-                self.received = if planted(Bug::HeardIsAssumed) { queued.through } else { heard };
-                self.check_not_lost(heard)?;
+            Err(TabletError::ApplyOutOfOrder { received, .. }) => {
+                self.received = received;
+                if planted(Bug::HeardIsAssumed) {
+                    self.received = queued.through;
+                }
+                self.check_not_lost(received)?;
             }
             Err(error) => return Err(self.session_error(&error)),
         }
@@ -236,9 +260,9 @@ impl Executor {
             (state.commit_order == CommitOrder::CommonClock && !state.generation.is_joining()).then(
                 || {
                     format!(
-                        "stream {name} leaves out unchanged columns of row {key} of {table}, which \
-                     the replica does not have; let the service send such rows whole, then copy \
-                     the source again: `untorn recopy --server {name}`"
+                        "stream {name} omits unchanged columns of row {key} of {table}, which the \
+                         replica does not have; make the service send complete rows, then copy the \
+                         source again: `untorn recopy --server {name}`"
                     )
                 },
             )
@@ -257,25 +281,37 @@ impl Executor {
         let response =
             self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
         let until = response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
-        if self.awaited.contains(&(table, stream, until)) {
+        let awaited = AwaitedCopy { table, stream, until };
+        if self.awaited.contains(&awaited) {
             return Err(SessionError::Stop(
                 format!(
-                    "replica tablet {}: the row {key} of table {table} is not here, and its copy \
-                     does not bring it",
+                    "replica tablet {}: row {key} of table {table} is missing, even after the \
+                     table was copied again",
                     self.tablet.name
                 )
                 .into(),
             ));
         }
-        warn!(tablet = %self.tablet.name, %stream, %table, key, "a changed row is not here: its table is copied again");
-        self.awaited.push((table, stream, until));
+        warn!(
+            parent: None,
+            tablet = %self.tablet.name,
+            %stream,
+            %table,
+            key,
+            "a changed row is missing from the replica; copying its table again"
+        );
+        self.awaited.push(awaited);
         Ok(())
     }
 
     /// Clears the tablet's failure, unless a decision that it refused is still pending.
     fn clear_failure(&self) {
-        if self.refused.is_none() && self.queue.set_failure(&self.tablet.name, None) {
-            info!(tablet = %self.tablet.name, "the replica tablet takes decisions again");
+        if self.refused.is_none() && self.queue.set_failure(None) {
+            info!(
+                parent: None,
+                tablet = %self.tablet.name,
+                "the replica tablet is applying transactions again"
+            );
         }
     }
 
@@ -287,9 +323,8 @@ impl Executor {
     /// Returns the table parts that may lack rows for the decisions that the tablet has not
     /// received yet.
     fn incomplete_parts(&mut self) -> Vec<(TableId, SourceTabletId)> {
-        let received = self.received;
-        self.awaited.retain(|(.., until)| *until > received);
-        self.awaited.iter().map(|(table, stream, _)| (*table, *stream)).collect()
+        self.awaited.retain(|copy| copy.until > self.received);
+        self.awaited.iter().map(|copy| (copy.table, copy.stream)).collect()
     }
 
     /// Records the commit-to-visible latency of the decisions up to this position, once per
@@ -324,9 +359,9 @@ impl Executor {
         if announced.received > end {
             // The tablet would mistake new decisions for ones that it already has.
             return Err(SessionError::Stop(format!(
-                "replica tablet {} has heard the log up to {}, and the log ends at {end}: it is \
-                 an older copy; bring the newest one back, or set up the replica again from a \
-                 new copy",
+                "replica tablet {} has received the transaction log up to {}, but the log ends at \
+                 {end}, so the log is an older copy; restore the newest one, or reinitialize the \
+                 replica",
                 self.tablet.name, announced.received
             ).into()));
         }
@@ -337,15 +372,17 @@ impl Executor {
             let watermark = announced
                 .watermarks
                 .iter()
-                .find(|mark| mark.stream == stream)
-                .map_or(OpId::ZERO, |mark| mark.stored);
+                .find(|watermark| watermark.stream == stream)
+                .map_or(OpId::ZERO, |watermark| watermark.stored);
             self.tablet.check_watermark(&name, watermark, logged)?;
         }
         self.on_applied(announced.applied).await?;
-        self.received = match self.pending.back() {
-            Some(last) if planted(Bug::HeardIsAssumed) => last.position.max(announced.received),
-            _ => announced.received,
-        };
+        self.received = announced.received;
+        if planted(Bug::HeardIsAssumed)
+            && let Some(last) = self.pending.back()
+        {
+            self.received = self.received.max(last.position);
+        }
         Ok(())
     }
 
@@ -357,7 +394,9 @@ impl Executor {
         let advanced = applied > self.applied;
         if advanced {
             self.applied = applied;
-            self.leader.applied(self.tablet.id, Applied { received: applied, applied }).await;
+            self.leader
+                .report_applied(self.tablet.id, Applied { received: applied, applied })
+                .await;
         }
         Ok(advanced)
     }
@@ -367,7 +406,7 @@ impl Executor {
             return Ok(());
         }
         Err(self.tablet.data_loss_error(format!(
-            "it holds the log up to {position} only, but had durably applied it up to {}",
+            "it has the transaction log only up to {position}, but had durably applied it up to {}",
             self.applied
         )))
     }
@@ -381,7 +420,7 @@ impl Executor {
     ) -> SessionError {
         let cause = cause.at(&Server::tablet(&self.tablet.name));
         self.refused = Some(at);
-        self.leader.refused(self.tablet.id, at, transaction, cause.clone()).await;
+        self.leader.report_refused(self.tablet.id, at, transaction, cause.clone()).await;
         SessionError::Blocked(cause)
     }
 
@@ -390,7 +429,7 @@ impl Executor {
     fn session_error(&self, error: &TabletError) -> SessionError {
         match error {
             TabletError::Fenced { epoch } => SessionError::Exit(ExitReason::Fenced(format!(
-                "replica tablet {} has seen owner epoch {epoch}, this one's is {}",
+                "replica tablet {} has seen owner epoch {epoch}, but this process has {}",
                 self.tablet.name, self.owner
             ))),
             error => self.tablet.session_error(error),

@@ -16,9 +16,6 @@ pub(crate) struct ApplyQueue {
     /// Set by the executor while the tablet does not accept decisions. `status` and `explain`
     /// display it.
     failure: watch::Sender<Option<ApplyFailure>>,
-    /// A write that the tablet refused, stored between the failed call and the executor's next
-    /// `set_failure`.
-    refused: Mutex<Option<RefusedWrite>>,
     retry: Notify,
     /// The number of queued decisions that the tablet has not received.
     undelivered: watch::Sender<usize>,
@@ -106,24 +103,12 @@ impl ApplyQueue {
 
     /// Sets or clears the reason why the tablet does not accept decisions. Returns whether it
     /// changed.
-    pub(crate) fn set_failure(&self, tablet: &str, problem: Option<(Problem, bool)>) -> bool {
-        let refused = self.refused.lock().take();
-        let failure = problem.map(|(cause, stopped)| ApplyFailure {
-            tablet: tablet.to_owned(),
-            cause,
-            stopped,
-            refused,
-        });
+    pub(crate) fn set_failure(&self, failure: Option<ApplyFailure>) -> bool {
         self.failure.send_if_modified(|current| {
             let changed = *current != failure;
             *current = failure;
             changed
         })
-    }
-
-    /// Records that the tablet refuses this write.
-    pub(crate) fn refuse(&self, write: RefusedWrite) {
-        *self.refused.lock() = Some(write);
     }
 
     /// Returns why the tablet does not accept decisions, if it does not.

@@ -2,6 +2,7 @@
 
 use crate::exit::SessionError;
 use std::sync::Arc;
+use tracing::{Span, error_span};
 use untorn_api::tablet::{TabletError, TabletLeader};
 use untorn_core::coordinator::TabletMap;
 use untorn_core::problem::{Kind, Problem, Server};
@@ -64,13 +65,14 @@ impl Tablets {
     /// The map names a tablet that is not in the configuration.
     pub(crate) fn resolve(&self, map: &TabletMap) -> Result<Vec<Tablet>, Problem> {
         let tablets = map.tablets.iter().map(|mapped| {
-            let named = self.named.iter().find(|named| named.name == mapped.name).ok_or_else(|| {
-                format!(
-                    "the log's map names replica tablet {:?}, which is not in the configuration; \
-                     add it to [[replica.tablets]]",
-                    mapped.name
-                )
-            })?;
+            let named =
+                self.named.iter().find(|named| named.name == mapped.name).ok_or_else(|| {
+                    format!(
+                        "replica tablet {:?} is in the transaction log's map, but not in the \
+                     configuration; add it to [[replica.tablets]]",
+                        mapped.name
+                    )
+                })?;
             let (name, leader) = (mapped.name.clone(), Arc::clone(&named.leader));
             Ok(Tablet {
                 id: mapped.id,
@@ -85,6 +87,11 @@ impl Tablets {
 }
 
 impl Tablet {
+    /// Creates the tracing span for one of this tablet's tasks.
+    pub(crate) fn span(&self) -> Span {
+        error_span!(parent: None, "replica", tablet = %self.name)
+    }
+
     /// Adds the names of the streams, for error messages.
     pub(crate) fn with_stream_names(self, streams: &Arc<[(String, SourceTabletId)]>) -> Self {
         Self { streams: Arc::clone(streams), ..self }
@@ -102,8 +109,8 @@ impl Tablet {
             return Ok(());
         }
         Err(self.data_loss_error(format!(
-            "it holds stream {stream} up to {watermark} only, but the log says that it stored it \
-             up to {logged}"
+            "it has stream {stream} only up to {watermark}, but according to the transaction log \
+             it stored it up to {logged}"
         )))
     }
 
@@ -111,7 +118,7 @@ impl Tablet {
     pub(crate) fn data_loss_error(&self, evidence: String) -> SessionError {
         let problem = Server::tablet(&self.name)
             .problem(Kind::ReplicaLost, format!("{evidence}: it lost acknowledged writes"));
-        SessionError::Stop(problem.with_remedy("bring its folder back"))
+        SessionError::Stop(problem.with_remedy("restore its directory"))
     }
 
     /// Converts an error of this tablet to a session error.
@@ -120,9 +127,9 @@ impl Tablet {
             let named = self.streams.iter().find(|(_, stream)| stream == first);
             let first = named.map_or_else(|| first.to_string(), |(name, _)| name.clone());
             return SessionError::Stop(format!(
-                "key {key} of {table} was written here and on {first}, and nothing says in which \
-                 order: delete one of the two rows on {first}, after which this stream goes on; \
-                 or leave the table out on one of the two servers"
+                "key {key} of {table} was written here and on {first}, in an unknown order; delete \
+                 one of the two rows on {first} to resume this stream, or exclude the table on one \
+                 of the two servers"
             ).into());
         }
         SessionError::from_tablet_error(&self.name, self.in_process, error)

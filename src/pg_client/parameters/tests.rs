@@ -6,9 +6,9 @@ fn parse(url: &str) -> Result<Parameters, String> {
 
 #[test]
 fn a_url_is_parsed_like_libpq() {
-    let parameters =
-        parse("postgresql://u%40x:p%25a:ss?w#rd%2F@h1:5433,[::1],h3/a%20b?sslmode=verify-ca&sslrootcert=/a%20b.crt")
-            .unwrap();
+    let url = "postgresql://u%40x:p%25a:ss?w#rd%2F@h1:5433,[::1],h3/a%20b\
+               ?sslmode=verify-ca&sslrootcert=/a%20b.crt";
+    let parameters = parse(url).unwrap();
     assert_eq!(parameters.password(), Some(&b"p%a:ss?w#rd/"[..]));
     assert_eq!((parameters.text("user"), parameters.text("dbname")), (Some("u@x"), Some("a b")));
     assert_eq!(parameters.file("sslrootcert"), Some(Path::new("/a b.crt")));
@@ -51,7 +51,7 @@ fn errors_do_not_contain_the_password() {
         "postgres://u:secretpass@h/d?x",
         "mysql://u:secretpass@h/d",
     ] {
-        let error = parse(url).err().unwrap_or_else(|| panic!("{url} is taken"));
+        let error = parse(url).err().unwrap_or_else(|| panic!("{url} was accepted"));
         assert!(!error.contains("secret") && !error.contains("pass@"), "{url}: {error}");
     }
     for (url, expected) in [

@@ -128,7 +128,8 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LogError> {
 
 pub(super) fn not_a_log() -> LogError {
     LogError::Unusable(
-        "it holds something that is not a whole transaction log; write another log.name".into(),
+        "it contains data that is not a complete transaction log; specify a different log.name"
+            .into(),
     )
 }
 

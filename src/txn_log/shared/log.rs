@@ -18,7 +18,7 @@ use untorn_api::txn_log::{
 use untorn_core::record::{Epoch, LogPosition};
 
 const RESTORE_REMEDY: &str =
-    "bring back the server's newest data, or begin anew with an empty log and an empty replica";
+    "restore the server's newest data, or reinitialize with an empty log and an empty replica";
 
 pub(crate) struct SharedLog {
     store: Box<dyn LogStore>,
@@ -65,15 +65,15 @@ impl SharedLog {
         if !self.manifest.is_empty() && found.log_id != self.manifest.log_id {
             let (ours, theirs) = (&self.manifest.log_id, found.log_id);
             return Err(LogError::Unusable(format!(
-                "log {theirs} has taken the place of log {ours}; {RESTORE_REMEDY}"
+                "log {theirs} has replaced log {ours}; {RESTORE_REMEDY}"
             )));
         }
         let last = last.max(found.trimmed);
         let reached = found.snapshot.map_or(self.last, |(position, _)| position.max(self.last));
         if found.version < self.manifest.version || last < reached {
             return Err(LogError::Damaged(format!(
-                "it has gone back, as after a restore from an old backup: it ends at {last} and \
-                 has been at {reached}; {RESTORE_REMEDY}"
+                "it has moved backward, as after a restore from an old backup: it ends at {last}, \
+                 but had reached {reached}; {RESTORE_REMEDY}"
             )));
         }
         (self.manifest, self.last) = (found, last);
@@ -238,7 +238,11 @@ impl SharedLog {
             if is_done || self.swap(Manifest { trimmed, ..self.manifest.successor() }).await? {
                 // A failed sweep is only logged: commits need not wait for space to be freed.
                 if let Err(error) = self.store.sweep(&self.manifest).await {
-                    tracing::warn!(log = self.location, %error, "trimmed entries keep their room until the next snapshot");
+                    tracing::warn!(
+                        log = self.location,
+                        %error,
+                        "could not delete trimmed entries; retrying at the next snapshot"
+                    );
                 }
                 return Ok(());
             }
@@ -266,7 +270,7 @@ impl SharedLog {
         }
         if digest(&bytes) != blob.digest {
             return Err(LogError::Damaged(format!(
-                "the parts from {} on have changed; {RESTORE_REMEDY}",
+                "the parts starting at {} do not match their checksum; {RESTORE_REMEDY}",
                 blob.part_name(0)
             )));
         }

@@ -39,7 +39,9 @@ fn store(config: &SharedConfig) -> Result<Box<dyn LogStore>, LogError> {
         SharedConfig::ObjectStore(config) => Ok(Box::new(objects::BucketStore::new(config))),
         #[cfg(feature = "kafka")]
         SharedConfig::Kafka(config) => Ok(Box::new(kafka::KafkaStore::new(config))),
-        #[allow(unreachable_patterns, reason = "a build may have every engine")]
-        other => Err(LogError::Unusable(format!("{other}: the engine is not in this build"))),
+        #[allow(unreachable_patterns, reason = "a build may include every engine")]
+        other => {
+            Err(LogError::Unusable(format!("{other}: this build does not include the engine")))
+        }
     }
 }

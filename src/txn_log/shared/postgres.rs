@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::RangeInclusive;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, ToSql};
 use tokio_postgres::{Row, Statement};
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
@@ -51,8 +52,8 @@ const TERMINATE_STALLED: &str = "
 const FORCE_DURABLE_COMMIT: &str = "
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
 
-const LOCK_NOT_AVAILABLE: &str = "55P03";
-const PRIVILEGES_REMEDY: &str = "let the user own the schema: CREATE SCHEMA … AUTHORIZATION …";
+const PRIVILEGES_REMEDY: &str =
+    "make the user the owner of the schema: CREATE SCHEMA … AUTHORIZATION …";
 
 type Arguments<'a> = &'a [&'a (dyn ToSql + Sync)];
 
@@ -79,7 +80,7 @@ impl LogSession {
     ) -> Result<Vec<Row>, Failure> {
         for _ in 1..LOG_RACE_ATTEMPTS {
             match self.query(text, parameters).await {
-                Err(failure) if failure.code == LOCK_NOT_AVAILABLE => {
+                Err(failure) if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() => {
                     self.query(TERMINATE_STALLED, &[]).await?
                 }
                 result => return result,
@@ -132,7 +133,7 @@ impl PostgresStore {
             .is_some()
         {
             return Err(unavailable(
-                "the server is a standby; name the primary in log.url, or all servers",
+                "the server is a standby; specify the primary, or all servers, in log.url",
             ));
         }
         Ok(LogSession { sql, prepared: BTreeMap::new() })
@@ -192,8 +193,8 @@ impl LogStore for PostgresStore {
         if !self.has_tables().await? {
             return Ok((None, LogPosition(0)));
         }
-        let load = "SELECT (SELECT manifest FROM head WHERE id = 1), coalesce((SELECT max(position) \
-             FROM entry), 0)";
+        let load = "SELECT (SELECT manifest FROM head WHERE id = 1), \
+                    coalesce((SELECT max(position) FROM entry), 0)";
         let row = self.query(load, &[]).await?.pop().ok_or_else(not_a_log)?;
         let manifest = column::<Option<&[u8]>>(&row, 0)?.map(decode).transpose()?;
         Ok((manifest, LogPosition(column::<i64>(&row, 1)?.cast_unsigned())))
@@ -207,8 +208,8 @@ impl LogStore for PostgresStore {
                 "INSERT INTO head VALUES (1, $1, $2, $3) ON CONFLICT DO NOTHING RETURNING true";
             self.query(insert, &[&epoch, &new.owner, &&after[..]]).await?
         } else {
-            let update = "UPDATE head SET epoch = $1, owner = $2, manifest = $3 WHERE id = 1 AND manifest \
-                 = $4 RETURNING true";
+            let update = "UPDATE head SET epoch = $1, owner = $2, manifest = $3 \
+                          WHERE id = 1 AND manifest = $4 RETURNING true";
             self.query(update, &[&epoch, &new.owner, &&after[..], &&before[..]]).await?
         };
         Ok(!rows.is_empty())
@@ -305,17 +306,19 @@ fn value(row: &Row) -> Result<Bytes, LogError> {
 }
 
 fn to_log_error(Failure { code, message, .. }: Failure) -> LogError {
-    let remedy = match code.as_str() {
-        "" => CHECK_ADDRESS,
-        "28000" | "28P01" => {
+    let remedy = match SqlState::from_code(&code) {
+        _ if code.is_empty() => CHECK_ADDRESS,
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION | SqlState::INVALID_PASSWORD => {
             "check the user in log.url, log.password_file and the server's pg_hba.conf"
         }
-        "3D000" => "create the database, or name another in log.url",
-        "42501" => PRIVILEGES_REMEDY,
-        "53100" => "free some space at the server",
-        "25006" => "let the database take writes",
-        LOCK_NOT_AVAILABLE => "end the transaction that locks the log's tables (see pg_locks)",
-        "42703" => return not_a_log(),
+        SqlState::INVALID_CATALOG_NAME => "create the database, or specify another in log.url",
+        SqlState::INSUFFICIENT_PRIVILEGE => PRIVILEGES_REMEDY,
+        SqlState::DISK_FULL => "free some space on the server",
+        SqlState::READ_ONLY_SQL_TRANSACTION => "make the database writable",
+        SqlState::LOCK_NOT_AVAILABLE => {
+            "end the transaction that locks the log's tables (see pg_locks)"
+        }
+        SqlState::UNDEFINED_COLUMN => return not_a_log(),
         _ => return unavailable(message),
     };
     unavailable(format!("{message}; {remedy}"))

@@ -55,7 +55,7 @@ pub(super) trait LogStore: LogWatch {
 }
 
 /// The remedy for an unreachable server.
-pub(super) const CHECK_ADDRESS: &str = "check its address in [log], and that the server runs";
+pub(super) const CHECK_ADDRESS: &str = "check its address in [log], and that the server is running";
 
 /// Returns the remedy for a connection that failed with this message.
 #[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]
@@ -71,7 +71,7 @@ pub(super) fn connection_remedy(message: &str) -> &'static str {
 pub(super) async fn with_timeout<T>(request: impl Future<Output = T>) -> Result<T, LogError> {
     let limit = Duration::from_millis(LOG_REQUEST_MS);
     let result = tokio::time::timeout(limit, request).await;
-    result.map_err(|_| unavailable(format!("no answer in {limit:?}; {CHECK_ADDRESS}")))
+    result.map_err(|_| unavailable(format!("no response within {limit:?}; {CHECK_ADDRESS}")))
 }
 
 pub(super) fn unavailable(message: impl Display) -> LogError {
@@ -79,5 +79,5 @@ pub(super) fn unavailable(message: impl Display) -> LogError {
 }
 
 pub(super) fn contended() -> LogError {
-    unavailable("others change it all the time; try again")
+    unavailable("too many concurrent changes by other processes; try again")
 }

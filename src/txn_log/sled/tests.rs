@@ -113,7 +113,7 @@ async fn a_hole_and_damage_are_refused() {
             db.insert(key(ENTRIES, 4, 0), value).unwrap();
         }),
         ("its head is missing", |db| drop(db.remove(HEAD).unwrap())),
-        ("has been at p9", |db| {
+        ("had reached p9", |db| {
             let record = SnapshotRecord { number: 1, position: LogPosition(9), parts: 1 };
             db.insert(SNAPSHOT, codec::encode(1, &record).unwrap()).unwrap();
         }),
@@ -136,7 +136,10 @@ async fn a_second_open_names_the_current_owner() {
     first.open("applier one").await.unwrap();
     let result = storage.log().open("applier two").await;
     assert!(
-        matches!(&result, Err(LogError::Unavailable(message)) if message.contains("applier one (process ")),
+        matches!(
+            &result,
+            Err(LogError::Unavailable(message)) if message.contains("applier one (process ")
+        ),
         "{result:?}"
     );
 }
@@ -174,7 +177,7 @@ async fn the_directory_stays_as_small_as_the_outstanding_work() {
     let size = fs::metadata(dir.join("db")).unwrap().len();
     assert!(
         size < 32 << 20,
-        "62 MiB were written, 4 MiB at a time were outstanding, and {size} bytes are kept"
+        "62 MiB were written, 4 MiB at a time were outstanding, and {size} bytes remain"
     );
     assert_eq!(fs::read_dir(dir.join("blobs")).unwrap().count(), 0, "sled never syncs these files");
 }

@@ -80,7 +80,7 @@ async fn a_hole_and_damage_are_refused() {
             "UPDATE entry SET value = x'010000000002' WHERE position = 5",
         ),
         ("its head is missing", "DELETE FROM head"),
-        ("below its snapshot", "DELETE FROM entry"),
+        ("before its snapshot", "DELETE FROM entry"),
         ("part 1 of its snapshot is missing", "DELETE FROM state WHERE part = 1"),
         ("part 2 of its snapshot is missing", "DELETE FROM state WHERE part = 2"),
         ("format version 2", "PRAGMA user_version = 2"),
@@ -112,9 +112,10 @@ async fn another_kind_of_file_is_refused() {
         .unwrap()
         .execute_batch("CREATE TABLE accounts (id INTEGER)")
         .unwrap();
-    assert!(
-        matches!(storage.log().open("first").await, Err(LogError::Damaged(message)) if message.contains("not a transaction log"))
-    );
+    assert!(matches!(
+        storage.log().open("first").await,
+        Err(LogError::Damaged(message)) if message.contains("not a transaction log")
+    ));
 }
 
 #[tokio::test]
@@ -134,7 +135,7 @@ async fn the_file_stays_as_small_as_the_outstanding_work() {
     }
     let files = std::fs::read_dir(storage.file().parent().unwrap()).unwrap();
     let size: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
-    assert!(size < 8 << 20, "31 MiB were written, 1 MiB is outstanding, and {size} bytes are kept");
+    assert!(size < 8 << 20, "31 MiB were written, 1 MiB is outstanding, and {size} bytes remain");
 }
 
 /// SQLite treats a corrupt frame in its WAL as the end of the WAL.
@@ -159,7 +160,10 @@ async fn a_flipped_bit_in_the_journal_is_refused() {
     std::fs::write(&journal, data).unwrap();
     let result = copy.log().open("second").await;
     assert!(
-        matches!(&result, Err(LogError::Damaged(message)) if message.contains("acknowledged is missing")),
+        matches!(
+            &result,
+            Err(LogError::Damaged(message)) if message.contains("acknowledged entries are missing")
+        ),
         "{result:?}"
     );
 }

@@ -90,21 +90,21 @@ async fn a_connection_ends_when_the_certificate_of_its_caller_expires() {
             .connect("127.0.0.1".try_into().unwrap(), tcp)
             .await
     };
-    let mut connection = connect().await.expect("it is good for some seconds");
+    let mut connection = connect().await.expect("the certificate is valid for a few more seconds");
     // The status does not matter: any response shows that the connection works.
     assert!(post_http1(&mut connection, "/livez").await.unwrap().starts_with("HTTP/1.1 405"));
     let mut rest = Vec::new();
     let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest))
         .await
         .expect("the connection outlives the certificate");
-    assert!(since_epoch() >= until, "it ended too soon");
+    assert!(since_epoch() >= until, "the connection closed too early");
     assert!(rest.is_empty());
     // The server's certificate expires too, so new connections fail once its last valid second has
     // passed.
     while since_epoch() < until + Duration::from_secs(1) {
         sleep(Duration::from_millis(50)).await;
     }
-    let refused = connect().await.expect_err("an expired certificate is good");
+    let refused = connect().await.expect_err("an expired certificate was accepted");
     assert!(refused.to_string().contains("xpired"), "{refused}");
 }
 
@@ -149,7 +149,7 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
     while call().await.is_ok() {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "the caller goes on with a server that it must not trust"
+            "the client still uses a server that it must not trust"
         );
         sleep(Duration::from_millis(50)).await;
     }
@@ -159,7 +159,7 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
     let mut rest = Vec::new();
     let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest))
         .await
-        .expect("the connection outlives its authority");
+        .expect("the connection outlives its CA");
     assert!(rest.is_empty());
 }
 

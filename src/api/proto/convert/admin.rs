@@ -40,7 +40,9 @@ macro_rules! admin_enum_conversions {
             fn try_from(value: $crate::proto::admin::$message) -> Result<Self, Self::Error> {
                 match value {
                     $($crate::proto::admin::$message::$variant => Ok(Self::$variant),)*
-                    $crate::proto::admin::$message::Unspecified => Err($crate::proto::convert::admin::UnknownValue($what)),
+                    $crate::proto::admin::$message::Unspecified => {
+                        Err($crate::proto::convert::admin::UnknownValue($what))
+                    }
                 }
             }
         }

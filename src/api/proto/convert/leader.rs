@@ -167,7 +167,7 @@ fn commit_order_from_pb(release: i32) -> Result<CommitOrder, Malformed> {
         Ok(pb::Release::Ordered) => Ok(CommitOrder::Ordered),
         Ok(pb::Release::Atomic) => Ok(CommitOrder::Atomic),
         Ok(pb::Release::Unspecified) | Err(_) => {
-            Err(Malformed::new("release", "is none that is known"))
+            Err(Malformed::new("release", "has an unknown value"))
         }
     }
 }

@@ -56,12 +56,11 @@ fn shortened(text: &str, max_chars: usize) -> String {
 
 impl From<LocalError> for pb::Error {
     fn from(error: LocalError) -> Self {
-        let (key, winner) =
-            error.conflict.map(|conflict| (pb::Key { values: conflict.0 }, conflict.1)).unzip();
+        let (key, winner) = error.conflict.map(|conflict| *conflict).unzip();
         Self {
             reason: wire_reason(error.reason).0.into(),
             message: error.message,
-            key,
+            key: key.map(|values| pb::Key { values }),
             winner: winner.flatten().unwrap_or_default(),
         }
     }
@@ -133,7 +132,7 @@ pub fn cells(row: pb::Row) -> Result<Vec<Option<String>>, LocalError> {
             cells.get_mut(column as usize).filter(|cell| cell.as_deref().is_none_or(str::is_empty));
         *cell.ok_or_else(|| {
             Reason::BadRequest.error(format!(
-                "null_columns names column {column}, whose place in values must hold an empty text"
+                "null_columns lists column {column}, so its entry in values must be an empty string"
             ))
         })? = None;
     }

@@ -16,17 +16,17 @@ use untorn_core::record::{Cell, Column, OpId, Row, SourceTransactionId};
 
 /// A message with a missing or invalid field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("malformed message: field `{field}` {fault}")]
+#[error("malformed message: field `{field}` {reason}")]
 pub struct Malformed {
     /// The field, as a path within its message.
     pub field: &'static str,
     /// What is wrong with the field.
-    pub fault: Cow<'static, str>,
+    pub reason: Cow<'static, str>,
 }
 
 impl Malformed {
-    pub fn new(field: &'static str, fault: impl Into<Cow<'static, str>>) -> Self {
-        Self { field, fault: fault.into() }
+    pub fn new(field: &'static str, reason: impl Into<Cow<'static, str>>) -> Self {
+        Self { field, reason: reason.into() }
     }
 }
 
@@ -123,13 +123,13 @@ impl TryFrom<pb::Row> for Row {
                     Some(_) => {
                         return Err(Malformed::new(
                             field,
-                            format!("names column {column}, which has a value"),
+                            format!("lists column {column}, which has a value"),
                         ));
                     }
                     None => {
                         return Err(Malformed::new(
                             field,
-                            format!("names column {column}, which the row has not"),
+                            format!("lists column {column}, which the row does not have"),
                         ));
                     }
                 }

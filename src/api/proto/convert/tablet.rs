@@ -402,8 +402,8 @@ impl From<Decided> for pb::Decided {
                     time,
                 })
             }
-            Work::Left { stream, retained: kept } => {
-                pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(kept) })
+            Work::Left { stream, retained } => {
+                pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(retained) })
             }
             Work::Local(item) => item.into(),
         };
@@ -628,10 +628,10 @@ impl TryFrom<pb::ReadResponse> for ReadPage {
 
 impl From<Option<LogBinding>> for pb::BindingResponse {
     fn from(binding: Option<LogBinding>) -> Self {
-        let Some(LogBinding { log_id, owner, received: heard }) = binding else {
+        let Some(LogBinding { log_id, owner, received }) = binding else {
             return Self::default();
         };
-        Self { log_id: Some(log_id), owner: owner.0, heard: heard.0 }
+        Self { log_id: Some(log_id), owner: owner.0, heard: received.0 }
     }
 }
 

@@ -25,7 +25,7 @@ fn transaction(id: Option<pb::LocalTransactionId>) -> Result<LocalTransactionId,
 fn table(id: u32) -> Result<TableId, Malformed> {
     Some(TableId(id))
         .filter(|table| table.is_local())
-        .ok_or_else(|| Malformed::new("table", "is a replicated one"))
+        .ok_or_else(|| Malformed::new("table", "is a replicated table"))
 }
 
 impl From<LocalColumn> for local::Column {
@@ -60,7 +60,7 @@ impl TryFrom<pb::StoreLocalRequest> for LocalBatch {
     fn try_from(request: pb::StoreLocalRequest) -> Result<Self, Malformed> {
         let write = |write: pb::LocalWrite| {
             if write.key.len() > crate::limits::KEY_BYTES_MAX || !Key::is_well_formed(&write.key) {
-                return Err(Malformed::new("writes.key", "is no encoded key"));
+                return Err(Malformed::new("writes.key", "is not an encoded key"));
             }
             let row = Row::try_from(required("writes.row", write.row)?)?.packed();
             Ok(LocalWrite {

@@ -59,8 +59,12 @@ impl GrpcLeader {
         let called = self.addresses.current();
         let result = tokio::select! {
             biased;
-            result = complete_response(call) => result.map(Response::into_inner).map_err(|status| from_status(&status)),
-            () = self.addresses.wait_until_replaced(called) => return Err(self.unavailable("it has just taken over")),
+            result = complete_response(call) => {
+                result.map(Response::into_inner).map_err(|status| from_status(&status))
+            }
+            () = self.addresses.wait_until_replaced(called) => {
+                return Err(self.unavailable("it has just taken over"));
+            }
         };
         let Err(LeaderError::Unavailable(cause)) = result else { return result };
         self.addresses.wait_for_successor().await;
@@ -110,9 +114,9 @@ impl TransactionLeader for GrpcLeader {
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
         let columns = columns.into_iter().map(Into::into).collect();
-        let relation = relation_info.as_ref().map(|spoken| spoken.relation);
+        let relation = relation_info.as_ref().map(|info| info.relation);
         let content =
-            relation_info.into_iter().flat_map(|spoken| spoken.content).map(Into::into).collect();
+            relation_info.into_iter().flat_map(|info| info.content).map(Into::into).collect();
         let message = pb::TableRequest {
             stream: stream.0,
             name: name.to_owned(),
@@ -204,8 +208,8 @@ impl TransactionLeader for GrpcLeader {
         let notice =
             encoded(&notice).map_err(|error| LeaderError::Stop(error.to_string().into()))?;
         let message = pb::NotifyRequest { stream: puller.stream.0, puller: puller.epoch.0, notice };
-        let noted = self.await_response(self.client().notify(request(message))).await?;
-        decoded("answer", &noted.answer).map_err(|error| self.unavailable(error))
+        let response = self.await_response(self.client().notify(request(message))).await?;
+        decoded("answer", &response.answer).map_err(|error| self.unavailable(error))
     }
 
     async fn stream_state(

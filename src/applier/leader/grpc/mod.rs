@@ -1,5 +1,6 @@
 //! The transaction leader over gRPC, for pullers in separate processes: the service that serves a
-//! [`TransactionLeader`](untorn_api::leader::TransactionLeader), and the client that implements one.
+//! [`TransactionLeader`](untorn_api::leader::TransactionLeader), and the client that implements
+//! one.
 
 mod addresses;
 mod client;

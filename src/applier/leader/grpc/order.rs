@@ -14,13 +14,18 @@ use untorn_api::leader::{LeaderError, Reported, TransactionLeader};
 use untorn_core::coordinator::Report;
 use untorn_core::record::{Epoch, OpId, SourceTabletId};
 
-/// For each stream that was opened here: its puller's epoch, and the position up to which reports
-/// have been submitted.
+/// Submits the reports of each stream that was opened here in order.
 #[derive(Default)]
-pub struct ReportOrder(Mutex<BTreeMap<SourceTabletId, (Epoch, watch::Sender<OpId>)>>);
+pub struct ReportOrder(Mutex<BTreeMap<SourceTabletId, StreamOrder>>);
+
+struct StreamOrder {
+    puller: Epoch,
+    /// The position up to which the puller's reports have been submitted.
+    submitted: watch::Sender<OpId>,
+}
 
 impl ReportOrder {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<SourceTabletId, (Epoch, watch::Sender<OpId>)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<SourceTabletId, StreamOrder>> {
         // No code that holds the lock can leave the map partially updated.
         self.0.lock()
     }
@@ -28,8 +33,8 @@ impl ReportOrder {
     /// Records that a puller opened the stream. Its first report follows `after`.
     pub fn opened(&self, stream: SourceTabletId, puller: Epoch, after: OpId) {
         let mut streams = self.lock();
-        if streams.get(&stream).is_none_or(|(current, _)| *current < puller) {
-            streams.insert(stream, (puller, watch::Sender::new(after)));
+        if streams.get(&stream).is_none_or(|order| order.puller < puller) {
+            streams.insert(stream, StreamOrder { puller, submitted: watch::Sender::new(after) });
         }
     }
 
@@ -57,8 +62,8 @@ impl ReportOrder {
         let submitted = self
             .lock()
             .get(&report.stream)
-            .filter(|(puller, _)| *puller == report.puller)
-            .map(|entry| entry.1.subscribe());
+            .filter(|order| order.puller == report.puller)
+            .map(|order| order.submitted.subscribe());
         if let Some(mut submitted) = submitted {
             let predecessor = submitted.wait_for(|position| *position >= report.follows);
             let _ = tokio::time::timeout(Duration::from_millis(REPORT_ORDER_MS), predecessor).await;
@@ -67,11 +72,9 @@ impl ReportOrder {
 
     /// Records that a puller's report up to this position was submitted.
     fn record_submitted(&self, stream: SourceTabletId, puller: Epoch, upto: OpId) {
-        if let Some((_, position)) =
-            self.lock().get(&stream).filter(|(current, _)| *current == puller)
-        {
+        if let Some(order) = self.lock().get(&stream).filter(|order| order.puller == puller) {
             // A duplicate or late report must not move the position back.
-            position.send_if_modified(|current| {
+            order.submitted.send_if_modified(|current| {
                 let advances = upto > *current;
                 *current = upto.max(*current);
                 advances

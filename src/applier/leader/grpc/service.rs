@@ -49,7 +49,8 @@ impl Service {
     fn leader(&self) -> Result<Arc<dyn TransactionLeader>, Status> {
         let standby = || {
             LeaderError::Unavailable(
-                "it is a standby; name every daemon of its log in leader.url".into(),
+                "it is a standby; list every daemon that shares the transaction log in leader.url"
+                    .into(),
             )
         };
         self.leader.borrow().clone().ok_or_else(|| to_status(standby()))
@@ -199,9 +200,9 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::NotifyResponse>, Status> {
         let pb::NotifyRequest { stream, puller: epoch, notice } = request.into_inner();
         let notice = decoded("notice", &notice).map_err(malformed)?;
-        let noted =
+        let result =
             self.leader()?.notify(puller(stream, epoch), notice).await.map_err(to_status)?;
-        let answer = encoded(&noted).map_err(|error| Status::internal(error.to_string()))?;
+        let answer = encoded(&result).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::NotifyResponse { answer }))
     }
 
@@ -226,7 +227,7 @@ impl TransactionService for Service {
         let record = self.leader()?.transaction_record(transaction).await.map_err(to_status)?;
         let not_found = || {
             Status::not_found(format!(
-                "transaction {transaction} was never heard of, or is forgotten"
+                "transaction {transaction} is unknown or was garbage-collected"
             ))
         };
         record.map(Response::new).ok_or_else(not_found)

@@ -341,7 +341,8 @@ proptest! {
         let response = damage(pb::OpenStreamResponse::from(opened()).encode_to_vec());
         let sent = encoded(&report(0)).unwrap();
         let reported = damage(sent.to_vec());
-        prop_assert!(reported == sent || decoded::<Report>("report", &reported).is_err(), "the checksum finds every change");
+        let is_rejected = decoded::<Report>("report", &reported).is_err();
+        prop_assert!(reported == sent || is_rejected, "the checksum must detect every change");
         for bytes in [noise, response, reported] {
             let _ = decoded::<Report>("report", &bytes);
             let _ = pb::OpenStreamResponse::decode(&bytes[..]).map(StreamOpened::try_from);

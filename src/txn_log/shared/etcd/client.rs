@@ -118,8 +118,8 @@ fn to_log_error(status: &Status) -> LogError {
         }
         _ if mentions("auth") || mentions("user name") => "check log.user and log.password_file",
         Code::PermissionDenied => {
-            "let the user read and write the prefix: etcdctl role grant-permission ROLE --prefix \
-             readwrite PREFIX/"
+            "grant the user read and write access to the prefix: etcdctl role grant-permission \
+             ROLE --prefix readwrite PREFIX/"
         }
         _ => connection_remedy(&describe(status)),
     };

@@ -80,7 +80,7 @@ impl TopicState {
 fn records_lost(offset: i64) -> LogError {
     LogError::Damaged(format!(
         "the topic has lost records before offset {offset}; set retention.ms=-1 and \
-         unclean.leader.election.enable=false, and start over"
+         unclean.leader.election.enable=false, then reinitialize"
     ))
 }
 

@@ -66,7 +66,7 @@ impl Topic {
         let offsets = self.request(|client| async move {
             client.produce(vec![record], Compression::NoCompression).await
         });
-        offsets.await?.pop().ok_or_else(|| unavailable("the broker names no offset"))
+        offsets.await?.pop().ok_or_else(|| unavailable("the broker returned no offset"))
     }
 
     pub(super) async fn fetch(&mut self) -> Result<Fetched, LogError> {
@@ -74,7 +74,7 @@ impl Topic {
         let (from, (records, end)) = self.request(|client| fetch(client, next)).await?;
         if records.is_empty() && from < end {
             return Err(unavailable(format!(
-                "topic {} shows no record at offset {from}; let only untorn write to it",
+                "topic {} has no record at offset {from}; only untorn may write to it",
                 self.name
             )));
         }
@@ -131,15 +131,15 @@ impl Topic {
             .map_or(0, |topic| topic.partitions.len())
         {
             0 => Err(unavailable(format!(
-                "topic {name} is missing, or the user may not see it; create it: {create}"
+                "topic {name} does not exist, or the user cannot access it; create it: {create}"
             ))),
             1 => client
                 .partition_client(name, 0, UnknownTopicHandling::Error)
                 .await
                 .map_err(to_log_error),
             count => Err(LogError::Unusable(format!(
-                "topic {name} has {count} partitions, and only one has a total order; create it \
-                 anew: {create}"
+                "topic {name} has {count} partitions, but a total order requires exactly one; \
+                 recreate it: {create}"
             ))),
         }
     }
@@ -165,12 +165,12 @@ fn to_log_error(error: Error) -> LogError {
     let remedy = match message.to_lowercase() {
         lower if lower.contains("sasl") => "check log.user, log.password_file and log.sasl",
         lower if lower.contains("authorization") => {
-            "let the user describe, read, write and delete in both topics"
+            "grant the user describe, read, write and delete on both topics"
         }
         lower if lower.contains("toolarge") => {
             "raise the topic's max.message.bytes to 1 MB or more"
         }
-        lower if lower.contains("notenoughreplicas") => "bring the topic's brokers back",
+        lower if lower.contains("notenoughreplicas") => "bring the topic's brokers back online",
         _ => connection_remedy(&message),
     };
     unavailable(format!("{message}; {remedy}"))

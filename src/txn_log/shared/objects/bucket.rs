@@ -12,8 +12,8 @@ use std::sync::Arc;
 use untorn_api::proto::transport::with_causes;
 use untorn_api::txn_log::LogError;
 
-const NO_CONDITIONAL_PUT: &str = "the store has no conditional put (If-None-Match), so two \
-     daemons could both commit; use one that has, or another log.kind";
+const NO_CONDITIONAL_PUT: &str = "the store does not support conditional put (If-None-Match), so \
+    two daemons could both commit; use one that does, or another log.kind";
 
 pub(super) struct Bucket {
     config: ObjectStoreConfig,
@@ -145,7 +145,7 @@ fn to_log_error(error: &Error) -> LogError {
             "check log.user and log.password_file"
         }
         _ if mentions(&["Forbidden", "Permission denied"]) => {
-            "let untorn list, read, write and delete in that folder"
+            "allow untorn to list, read, write and delete in that directory"
         }
         _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
         _ => connection_remedy(&full_text),
