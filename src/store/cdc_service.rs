@@ -81,7 +81,8 @@ impl CdcService for CdcHandler {
         });
         let page = tokio::select! {
             page = read => page.map_err(status)?,
-            _ = superseded => return Err(Status::aborted("a newer poll of this reader took this one's place")),
+            _ = superseded => return Err(Status::aborted(
+                "superseded by a newer poll from the same reader")),
         };
         let response = pb::GetCdcRecordsResponse {
             records: page.records,
@@ -99,8 +100,8 @@ impl CdcService for CdcHandler {
                 .map(OpId::from)
                 .unwrap_or_default();
             return Err(Status::data_loss(format!(
-                "the records from {from} take {bytes} bytes, above the {GRPC_MESSAGE_BYTES_MAX} \
-                 of a message"
+                "the records from {from} take {bytes} bytes, which exceeds the message size \
+                 limit of {GRPC_MESSAGE_BYTES_MAX}"
             )));
         }
         Ok(Response::new(response))
@@ -113,7 +114,8 @@ impl CdcService for CdcHandler {
         let request = request.into_inner();
         if request.transactions.len() > CHECK_TRANSACTIONS_MAX {
             return Err(Status::invalid_argument(format!(
-                "`transactions` has {}, at most {CHECK_TRANSACTIONS_MAX} may be asked for at once",
+                "`transactions` has {} entries, which exceeds the limit of \
+                 {CHECK_TRANSACTIONS_MAX}",
                 request.transactions.len()
             )));
         }
@@ -211,7 +213,7 @@ impl Polls {
         let mut table = self.lock();
         if table.newest.len() >= CDC_POLLS_MAX && !table.newest.contains_key(&key) {
             return Err(Status::resource_exhausted(format!(
-                "{CDC_POLLS_MAX} polls are in work here; try again later"
+                "{CDC_POLLS_MAX} polls are already in progress; try again later"
             )));
         }
         table.started += 1;
@@ -393,7 +395,7 @@ mod tests {
         assert_eq!(
             another.unwrap().into_inner().records,
             [record(6)],
-            "another reader's poll goes on"
+            "another reader's poll continues"
         );
         assert!(newest.unwrap().into_inner().records.starts_with(&[record(5)]));
     }

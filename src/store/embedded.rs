@@ -94,8 +94,8 @@ impl LsmStore {
         for present in existing {
             if !missing.is_empty() && !space(present)?.is_empty().map_err(failed("cannot read"))? {
                 return Err(StoreFailed(format!(
-                    "tablet {name} has lost its keyspaces {missing:?}: the folder is damaged; \
-                     bring it back, or set up the replica again from a new copy"
+                    "tablet {name} has lost its keyspaces {missing:?}: the data directory is \
+                     damaged; restore it, or reinitialize the replica from a new copy"
                 )));
             }
         }
@@ -156,7 +156,7 @@ impl LsmStore {
         while space.l0_table_count() >= STORE_UNMERGED_FILES_MAX {
             let compactions = self.database.compactions_completed();
             let requested = space.start_ingestion().and_then(|empty| empty.finish());
-            requested.map_err(self.storage_error("cannot merge table files"))?;
+            requested.map_err(self.storage_error("cannot compact table files"))?;
             while self.database.compactions_completed() == compactions {
                 self.wait_for_worker()?;
             }
@@ -180,7 +180,7 @@ impl LsmStore {
             let directory = self.directory.display();
             let reason = match &error {
                 fjall::Error::Poisoned => probe(&self.directory).err().map_or_else(
-                    || "the store's worker failed, and said why in the log".to_owned(),
+                    || "the store's worker failed; see this process's log for the cause".to_owned(),
                     |reason| reason.to_string(),
                 ),
                 _ => error.to_string(),
@@ -333,7 +333,7 @@ impl Store for LsmStore {
     fn sync(&self) -> Result<(), StoreFailed> {
         self.database
             .persist(PersistMode::SyncData)
-            .map_err(self.storage_error("the durability barrier failed"))
+            .map_err(self.storage_error("cannot sync to disk"))
     }
 
     fn reclaim_space(&self) -> Result<(), StoreFailed> {
@@ -359,7 +359,7 @@ impl Store for LsmStore {
         // No other compaction runs on the keyspace meanwhile, and writes to it stay in memory.
         let mut deleted = spaces.into_iter().filter(|space| Self::has_many_tombstones(space));
         deleted.try_for_each(|space| {
-            space.major_compact().map_err(self.storage_error("cannot merge table files"))
+            space.major_compact().map_err(self.storage_error("cannot compact table files"))
         })
     }
 
@@ -458,8 +458,9 @@ pub fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
     // fjall treats some kinds of journal corruption as internal bugs, and panics.
     let open = || {
         std::panic::catch_unwind(AssertUnwindSafe(open)).map_err(|_| {
-            let what = "the store cannot read its journal: the folder is damaged; bring it back, or set \
-                 up the replica again from a new copy";
+            let what =
+                "the store cannot read its journal: the data directory is damaged; restore it, \
+                 or reinitialize the replica from a new copy";
             StoreFailed(what.to_owned())
         })
     };
@@ -473,7 +474,7 @@ pub fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
             }
             Err(fjall::Error::Locked) => {
                 return Err(StoreFailed(
-                    "is in use by another process; stop it, or use another folder".into(),
+                    "is in use by another process; stop it, or use another directory".into(),
                 ));
             }
             // Nothing was ever stored here. If another process were creating the store, the
@@ -601,7 +602,7 @@ mod tests {
             }
             done.send(store).unwrap();
         });
-        let store = finished.recv_timeout(Duration::from_secs(240)).expect("it goes on");
+        let store = finished.recv_timeout(Duration::from_secs(240)).expect("writing continues");
         assert_eq!(count_rows(&store), 300 * 250);
         drop((store, database));
         let database = open_database(temp_dir.path()).unwrap();
@@ -657,7 +658,7 @@ mod tests {
             }
             done.send(stores).unwrap();
         });
-        finished.recv_timeout(Duration::from_secs(60)).expect("it goes on");
+        finished.recv_timeout(Duration::from_secs(60)).expect("writing continues");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The values that a tablet persists, each wrapped in the envelope of [`untorn_core::record::codec`].
+//! The values that a tablet persists, each wrapped in the envelope of
+//! [`untorn_core::record::codec`].
 //!
 //! A row passes through a tablet as bytes: it is encoded once when its provisional record is
 //! written, copied into its version when it is applied, and decoded when it is read.
@@ -276,13 +277,13 @@ pub struct StoredWal<'a> {
 /// [`TabletError::Refused`] if serialization fails, which cannot happen for these types.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TabletError> {
     codec::encode(FORMAT_VERSION, value)
-        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
+        .map_err(|e| TabletError::Refused(format!("cannot encode a value: {e}").into()))
 }
 
 /// Like [`encode`], but appends to `out`.
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
     codec::encode_into(FORMAT_VERSION, value, out)
-        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
+        .map_err(|e| TabletError::Refused(format!("cannot encode a value: {e}").into()))
 }
 
 /// Decodes a value that the tablet stored.
@@ -308,7 +309,7 @@ pub fn encode_row_into(row: &Row, out: &mut Vec<u8>) -> Result<(), TabletError> 
 
 fn append_payload<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
     codec::encode_payload_into(value, out)
-        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
+        .map_err(|e| TabletError::Refused(format!("cannot encode a value: {e}").into()))
 }
 
 pub fn decode_row(bytes: &[u8]) -> Result<Row, TabletError> {
@@ -371,9 +372,9 @@ mod tests {
     fn a_newer_format_is_an_explicit_error() {
         let mut bytes = encode(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }).unwrap();
         bytes[0] = FORMAT_VERSION + 1;
-        let error = decode::<Watermark>("the mark of e1", &bytes).unwrap_err().to_string();
+        let error = decode::<Watermark>("the watermark of e1", &bytes).unwrap_err().to_string();
         assert!(
-            error.contains("the mark of e1") && error.contains("version 5 is newer than 4"),
+            error.contains("the watermark of e1") && error.contains("version 5 is newer than 4"),
             "{error}"
         );
     }
@@ -429,7 +430,7 @@ mod tests {
             records: Raw(b"rs"),
         };
         assert_eq!(payload(&run), [2, 1, 2, 1, 1, 3, 2, 2, b'r', b's']);
-        assert_eq!(payload(&vec![5_u8, 1]), [2, 5, 1], "what is left of a run");
+        assert_eq!(payload(&vec![5_u8, 1]), [2, 5, 1], "a run's remaining branches");
         assert_eq!(payload(&Chunk { sub_xid: 9, writes }), [&[9, 5][..], &expected].concat());
         let version = |row, xid| StoredVersion { position: LogPosition(7), row, xid };
         let versions = [
@@ -457,7 +458,7 @@ mod tests {
         assert_eq!(payload(&unfilled), [7, 1, b'r', 1, 1, b'o', 9]);
         assert_eq!(payload(&PendingRemoval { position: LogPosition(7), xid: 9 }), [7, 9]);
         assert_eq!(payload(&XidSnapshot { xmin: 7, xmax: 9, running: vec![8] }), [7, 9, 1, 8]);
-        assert_eq!(payload(&LogPosition(7)), [7], "a delete beside a copy");
+        assert_eq!(payload(&LogPosition(7)), [7], "a pending reinsert");
         assert_eq!(payload(&StoredWal { offset: 300, record: Raw(b"r") }), [172, 2, 1, b'r']);
     }
 

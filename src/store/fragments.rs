@@ -73,7 +73,7 @@ impl FragmentHeader {
 }
 
 fn missing_fragment() -> StoreFailed {
-    StoreFailed("a piece of a large value is gone: the folder is damaged".into())
+    StoreFailed("a fragment of a large value is missing: the data directory is damaged".into())
 }
 
 /// Bytes that come directly from the store, or were reassembled from fragments.

@@ -106,7 +106,7 @@ pub fn open(
     let engine = engines
         .into_iter()
         .next()
-        .ok_or_else(|| TabletError::Refused("no tablet was asked for".into()))?;
+        .ok_or_else(|| TabletError::Refused("no tablet was specified".into()))?;
     Ok((engine, workers))
 }
 

@@ -26,8 +26,8 @@ pub async fn a_copy_is_visible_from_its_switch(rig: Rig) {
     let after = pairs(&[("a", "new"), ("b", "newer"), ("c", "new"), ("other", "1")]);
     assert_eq!(rig.rows(6, LATEST).await, after);
     assert_eq!(rig.rows(6, 40).await, after);
-    assert_eq!(rig.rows(6, 39).await, before, "a time before it was shown");
-    assert_eq!(rig.rows(5, LATEST).await, before, "a position before it was shown");
+    assert_eq!(rig.rows(6, 39).await, before, "a time before it became visible");
+    assert_eq!(rig.rows(5, LATEST).await, before, "a position before it became visible");
     rig.transaction(S1, 7, 50, 3, vec![delete(4, "c")]).await;
     assert_eq!(rig.rows(7, LATEST).await, pairs(&[("a", "new"), ("b", "newer"), ("other", "1")]));
 }

@@ -144,7 +144,7 @@ pub async fn resolves_writes_of_one_transaction(rig: Rig) {
     .await;
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1), branch(S2, 1)])]).await;
     assert_eq!(rig.rows(1, LATEST).await, pairs(&[("moved", "there"), ("twice", "2")]));
-    assert_eq!(rig.history(1).await.len(), 3, "one version a key and transaction");
+    assert_eq!(rig.history(1).await.len(), 3, "one version per key and transaction");
 }
 
 /// TRUNCATE removes its own stream's rows, for readers at later read points.
@@ -200,7 +200,7 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     rig.resume().await;
     assert_eq!(rig.tablet().announce_puller(S2, OWNER, PULLER).await.map(drop), refused("a", S1));
     let visible = pairs(&[("a", "second"), ("m", "2"), ("n", "2"), ("own", "2")]);
-    assert_eq!(rig.rows(5, LATEST).await, visible, "what was decided is shown whole");
+    assert_eq!(rig.rows(5, LATEST).await, visible, "decided transactions are completely visible");
     // Deleting the first stream's row does not delete the second stream's row.
     rig.store(batch(S1, 5, vec![(6, vec![delete(6, "a")])])).await;
     commit(&rig, 6, vec![branch(S1, 6)]).await;

@@ -52,7 +52,11 @@ pub async fn fills_a_row_from_the_key_it_had(rig: Rig) {
     rig.store(batch(S1, 1, branches)).await;
     rig.store(batch(S1, 4, vec![(5, vec![put(5, "a", "rolled back")])])).await;
     assert_eq!(rig.filled("a", 4, &[]).await, value("undecided"));
-    assert_eq!(rig.filled("a", 5, &[]).await, value("rolled back"), "nobody has said so");
+    assert_eq!(
+        rig.filled("a", 5, &[]).await,
+        value("rolled back"),
+        "the rollback has not been reported yet"
+    );
     let rollback =
         ProvisionalBatch { rolled_back: vec![at(5), at(77)], upto: at(6), ..batch(S1, 5, vec![]) };
     rig.store(rollback).await;

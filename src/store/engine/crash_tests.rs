@@ -270,7 +270,7 @@ async fn wal<S: Store>(tablet: &Engine<S>) -> Vec<Record> {
         }
         for CdcRecord { at, record } in page.records {
             index += 1;
-            assert_eq!(at.unwrap().index, index, "records stand at 1, 2, 3, …");
+            assert_eq!(at.unwrap().index, index, "records are at 1, 2, 3, …");
             records.extend(record.filter(|record| !matches!(record, Record::Schema(_))));
         }
         after = page.upto;

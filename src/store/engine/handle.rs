@@ -33,20 +33,23 @@ impl<S: Store> Engine<S> {
 
     /// Waits until the tablet has received the transaction log up to `position`.
     pub(super) async fn wait_until_received(&self, position: LogPosition) -> Result {
-        if *self.shared.received.borrow() >= position || planted(Bug::ReadDoesNotWait) {
+        if planted(Bug::ReadDoesNotWait) {
+            return Ok(());
+        }
+        if *self.shared.received.borrow() >= position {
             return Ok(());
         }
         let mut received = self.shared.received.subscribe();
         let wait = tokio::time::timeout(
             Duration::from_millis(READ_WAIT_MS),
-            received.wait_for(|heard| *heard >= position),
+            received.wait_for(|received| *received >= position),
         );
         wait.await.map(drop).map_err(|_| {
             let received = *self.shared.received.borrow();
             TabletError::Indeterminate(
                 format!(
-                    "it has heard the log up to {received} and waited {READ_WAIT_MS} ms for \
-                     {position}"
+                    "timed out after {READ_WAIT_MS} ms at transaction log position {received} \
+                     while waiting for {position}"
                 )
                 .into(),
             )

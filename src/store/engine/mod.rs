@@ -17,7 +17,8 @@
 //! | the components of a tablet's state | `parts/` |
 //! | the complete state, and its recovery | `state` |
 //! | storing, applying, copying | `operations/` |
-//! | threads; background maintenance; the change stream | `worker`, `handle`; `maintenance`; `changes` |
+//! | threads; background maintenance | `worker`, `handle`; `maintenance` |
+//! | the change stream | `changes` |
 //! | PostgreSQL replicas only: staging decided records until the server has them | `staging` |
 
 mod changes;
@@ -107,8 +108,10 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored> {
-        let reply_when =
-            if planted(Bug::StoredBeforeBarrier) { ReplyWhen::Now } else { ReplyWhen::Durable };
+        let mut reply_when = ReplyWhen::Durable;
+        if planted(Bug::StoredBeforeBarrier) {
+            reply_when = ReplyWhen::Now;
+        }
         self.call(reply_when, move |state| state.write_provisional(batch)).await
     }
 
@@ -152,16 +155,18 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result {
-        let is_last = batch.last && !planted(Bug::LocalStoredBeforeBarrier);
-        self.call(if is_last { ReplyWhen::Durable } else { ReplyWhen::Now }, move |state| {
-            state.store_local(batch)
-        })
-        .await
+        let mut reply_when = if batch.last { ReplyWhen::Durable } else { ReplyWhen::Now };
+        if planted(Bug::LocalStoredBeforeBarrier) {
+            reply_when = ReplyWhen::Now;
+        }
+        self.call(reply_when, move |state| state.store_local(batch)).await
     }
 
     async fn read_local(&self, request: LocalRead) -> Result<PackedRows> {
-        let position =
-            if planted(Bug::LocalReadDoesNotWait) { LogPosition(0) } else { request.at.position };
+        let mut position = request.at.position;
+        if planted(Bug::LocalReadDoesNotWait) {
+            position = LogPosition(0);
+        }
         self.wait_until_received(position).await?;
         if let Some(page) = local_read::cached(&self.shared, &request) {
             return self.queue.check().map(|()| page);

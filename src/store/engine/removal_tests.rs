@@ -243,7 +243,10 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 proptest! {
     #[test]
-    fn a_read_at_any_time_matches_the_model(scenario in scenarios(), crash in any::<prop::sample::Index>()) {
+    fn a_read_at_any_time_matches_the_model(
+        scenario in scenarios(),
+        crash in any::<prop::sample::Index>(),
+    ) {
         let (bags, _) = scenario.simulate();
         block_on(async {
             let recorder = Recorder::default();
@@ -251,10 +254,12 @@ proptest! {
             let batches = recorder.batches.lock().clone();
             // The process dies after one of its writes, and resumes.
             let store = MemoryStore::default();
-            batches[..crash.index(batches.len() + 1)].iter().for_each(|batch| store.write(batch.clone()).unwrap());
+            let survivors = &batches[..crash.index(batches.len() + 1)];
+            survivors.iter().for_each(|batch| store.write(batch.clone()).unwrap());
             let tablet = running(store);
             scenario.resume(&tablet).await.unwrap();
-            for (time, expected) in (1..).zip(&bags).skip(scenario.visible_from().to_u64() as usize - 1) {
+            let invisible = scenario.visible_from().to_u64() as usize - 1;
+            for (time, expected) in (1..).zip(&bags).skip(invisible) {
                 assert_eq!(&bag(&tablet, scenario.end().next(), time).await, expected, "at {time}");
             }
         });

@@ -114,7 +114,7 @@ impl<S: Store> TabletState<S> {
             .transpose()?
             .unwrap_or_default();
         let swept = read_single(KeyKind::Swept)?
-            .map(|v| decode("how far the sweep is", v.as_ref()))
+            .map(|v| decode("the garbage collection progress", v.as_ref()))
             .transpose()?;
         let fencing = Fencing::recover(&store)?;
         let mut chunks = StagedChunks::recover(&store)?;
@@ -217,9 +217,9 @@ impl<S: Store> TabletState<S> {
     }
 
     pub(super) fn collector(&mut self) -> GarbageCollector<'_, S> {
-        let Self { gc: collection, shared, copies, .. } = self;
+        let Self { gc, shared, copies, .. } = self;
         GarbageCollector {
-            gc: collection,
+            gc,
             shared,
             copies,
             safe_time: self.received.safe_time,
@@ -234,9 +234,11 @@ impl<S: Store> TabletState<S> {
     }
 
     pub(super) fn applied(&self) -> Applied {
-        let applied =
-            if planted(Bug::HeardIsDurable) { self.received.position } else { self.applied };
-        Applied { received: self.received.position, applied }
+        let received = self.received.position;
+        if planted(Bug::HeardIsDurable) {
+            return Applied { received, applied: received };
+        }
+        Applied { received, applied: self.applied }
     }
 
     pub(super) fn announce(

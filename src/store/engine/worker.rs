@@ -112,7 +112,7 @@ impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.record(&TabletError::Poisoned(
-                "a worker of the storage panicked, and said why on standard error".into(),
+                "a storage worker panicked; see standard error for the cause".into(),
             ));
         }
     }
@@ -285,10 +285,11 @@ async fn serve<S: Store>(
 /// Syncs once for all tablets, which share the storage.
 fn sync_all<S: Store>(tablets: &mut [TabletState<S>]) -> Result<(), TabletError> {
     tablets.iter_mut().try_for_each(TabletState::write_local_run)?;
-    let synced = tablets.first().map_or(Ok(()), |tablet| tablet.store.sync());
-    if !planted(Bug::FailedBarrierForgotten) {
-        synced?;
+    let mut synced = tablets.first().map_or(Ok(()), |tablet| tablet.store.sync());
+    if planted(Bug::FailedBarrierForgotten) {
+        synced = Ok(());
     }
+    synced?;
     tablets.iter_mut().for_each(TabletState::mark_durable);
     Ok(())
 }

@@ -24,7 +24,7 @@ async fn await_response<T>(
             Err(ChangeLogError::TooOld(status.message().into()))
         }
         Ok(Err(status)) => Err(ChangeLogError::Unavailable(describe(&status))),
-        Err(_) => Err(ChangeLogError::Unavailable("the tablet server does not answer".into())),
+        Err(_) => Err(ChangeLogError::Unavailable("the tablet server does not respond".into())),
     }
 }
 

@@ -59,7 +59,8 @@ impl GrpcTablet {
         if bytes > GRPC_ROWS_BYTES_MAX {
             return Err(TabletError::Refused(
                 format!(
-                    "{bytes} bytes for tablet {} are above the {GRPC_ROWS_BYTES_MAX} of a message",
+                    "a message of {bytes} bytes for tablet {} exceeds the limit of \
+                     {GRPC_ROWS_BYTES_MAX}",
                     self.tablet
                 )
                 .into(),
@@ -90,7 +91,7 @@ impl GrpcTablet {
         response.into_inner().try_into().map_err(|cause| {
             let malformed = Malformed::from(cause);
             TabletError::Indeterminate(
-                format!("tablet {} at {} answered a {malformed}", self.tablet, self.url).into(),
+                format!("tablet {} at {} returned a {malformed}", self.tablet, self.url).into(),
             )
         })
     }

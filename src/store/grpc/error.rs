@@ -29,14 +29,14 @@ pub fn to_status(error: TabletError) -> Status {
     };
     let text = error.to_string();
     let error = match error {
-        TabletError::OutOfOrder { stored: held, follows } => Error::OutOfOrder(pb::OutOfOrder {
-            held: Some(held.into()),
+        TabletError::OutOfOrder { stored, follows } => Error::OutOfOrder(pb::OutOfOrder {
+            held: Some(stored.into()),
             follows: Some(follows.into()),
         }),
-        TabletError::ApplyOutOfOrder { received: heard, follows } => {
-            Error::HeardOther(pb::HeardOther { heard: heard.0, follows: follows.0 })
+        TabletError::ApplyOutOfOrder { received, follows } => {
+            Error::HeardOther(pb::HeardOther { heard: received.0, follows: follows.0 })
         }
-        TabletError::Fenced { epoch: held } => Error::Fenced(held.0),
+        TabletError::Fenced { epoch } => Error::Fenced(epoch.0),
         TabletError::ChunksLost(reason) => Error::ChunksLost(reason),
         TabletError::Refused(why) | TabletError::RefusedCopies(why) => {
             Error::Refused(why.to_string())

@@ -1,6 +1,6 @@
-//! Tablets over gRPC: a service that serves [`TabletLeader`](untorn_api::tablet::TabletLeader)s by name, and a
-//! client that implements that trait. A tablet's responses, including its errors, are the same on
-//! both sides of the connection. A lost connection or an expired deadline is
+//! Tablets over gRPC: a service that serves [`TabletLeader`](untorn_api::tablet::TabletLeader)s by
+//! name, and a client that implements that trait. A tablet's responses, including its errors, are
+//! the same on both sides of the connection. A lost connection or an expired deadline is
 //! [`TabletError::Indeterminate`](untorn_api::tablet::TabletError::Indeterminate).
 
 mod changes;

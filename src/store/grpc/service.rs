@@ -32,7 +32,7 @@ impl TabletHandler {
             let names: Vec<&str> = self.tablets.keys().map(String::as_str).collect();
             let names = names.join(", ");
             to_status(TabletError::Refused(
-                format!("no tablet is named {name:?} here, only {names}").into(),
+                format!("tablet {name:?} does not exist on this server, which has {names}").into(),
             ))
         })
     }

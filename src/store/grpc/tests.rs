@@ -267,8 +267,8 @@ fn error() -> impl Strategy<Value = TabletError> {
     prop_oneof![
         (op_id(), op_id())
             .prop_map(|(stored, follows)| TabletError::OutOfOrder { stored, follows }),
-        any::<(u64, u64)>().prop_map(|(heard, follows)| TabletError::ApplyOutOfOrder {
-            received: LogPosition(heard),
+        any::<(u64, u64)>().prop_map(|(received, follows)| TabletError::ApplyOutOfOrder {
+            received: LogPosition(received),
             follows: LogPosition(follows)
         }),
         any::<u64>().prop_map(|epoch| TabletError::Fenced { epoch: Epoch(epoch) }),
@@ -315,9 +315,10 @@ proptest! {
             (provisional(), chunk(), dropped(), fill(), copy(), apply()),
         (read, page, error) in (read(), page(), error()),
         (watermark, conflicts) in (op_id(), vec((branch(), vec(branch(), 0..3)), 0..3)),
-        (heard, applied, stats) in (any::<u64>(), any::<u64>(), any::<[u64; 4]>()),
+        (received, applied, stats) in (any::<u64>(), any::<u64>(), any::<[u64; 4]>()),
     ) {
-        prop_assert_eq!(round_trip::<_, pb::WriteProvisionalRequest>(provisional.clone()), provisional);
+        let decoded = round_trip::<_, pb::WriteProvisionalRequest>(provisional.clone());
+        prop_assert_eq!(decoded, provisional);
         prop_assert_eq!(round_trip::<_, pb::StageChunkRequest>(chunk.clone()), chunk);
         prop_assert_eq!(round_trip::<_, pb::DropChunksRequest>(dropped), dropped);
         prop_assert_eq!(round_trip::<_, pb::FillResponse>(fill.row.clone()), fill.row.clone());
@@ -328,19 +329,28 @@ proptest! {
         prop_assert_eq!(round_trip::<_, pb::ReadResponse>(page.clone()), page);
         let stored = Stored { watermark, conflicts };
         prop_assert_eq!(round_trip::<_, pb::WriteProvisionalResponse>(stored.clone()), stored);
-        let (received, applied) = (LogPosition(heard), LogPosition(applied));
-        let watermarks = vec![StreamWatermark { stream: SourceTabletId(1), stored: watermark, puller: Epoch(2) }];
+        let (received, applied) = (LogPosition(received), LogPosition(applied));
+        let stream = SourceTabletId(1);
+        let watermarks = vec![StreamWatermark { stream, stored: watermark, puller: Epoch(2) }];
         let announced = Announced { watermarks, received, applied };
         prop_assert_eq!(round_trip::<_, pb::AnnounceResponse>(announced.clone()), announced);
-        prop_assert_eq!(round_trip::<_, pb::Applied>(Applied { received, applied }), Applied { received, applied });
+        let decoded = round_trip::<_, pb::Applied>(Applied { received, applied });
+        prop_assert_eq!(decoded, Applied { received, applied });
         let [provisional_branches, provisional_records, provisional_bytes, disk_bytes] = stats;
-        let stats = TabletStats { provisional_branches, provisional_records, provisional_bytes, disk_bytes };
+        let stats = TabletStats {
+            provisional_branches, provisional_records, provisional_bytes, disk_bytes
+        };
         prop_assert_eq!(round_trip::<_, pb::StatsResponse>(stats), stats);
         prop_assert_eq!(from_status(&to_status(error.clone())), error);
     }
 
     #[test]
-    fn arbitrary_bytes_do_not_panic(noise in vec(any::<u8>(), 0..64), batch in provisional(), flip: proptest::sample::Index, byte: u8) {
+    fn arbitrary_bytes_do_not_panic(
+        noise in vec(any::<u8>(), 0..64),
+        batch in provisional(),
+        flip: proptest::sample::Index,
+        byte: u8,
+    ) {
         let mut damaged = pb::WriteProvisionalRequest::from(batch).encode_to_vec();
         if !damaged.is_empty() {
             let index = flip.index(damaged.len());
@@ -495,7 +505,9 @@ async fn an_unknown_tablet_error_lists_the_known_names() {
     let error = GrpcTablet::new(&url, "r7").unwrap().sync().await.unwrap_err();
     assert_eq!(
         error,
-        TabletError::Refused("no tablet is named \"r7\" here, only r0".to_owned().into())
+        TabletError::Refused(
+            "tablet \"r7\" does not exist on this server, which has r0".to_owned().into()
+        )
     );
 }
 
@@ -546,7 +558,8 @@ async fn an_oversized_batch_is_rejected_before_it_is_sent() {
         .await
         .unwrap_err();
     assert!(
-        matches!(&error, TabletError::Refused(reason) if reason.message.contains("above the 1140850688")),
+        matches!(&error, TabletError::Refused(reason) if reason.message.contains(
+            "exceeds the limit of 1140850688")),
         "{error}"
     );
 }
@@ -557,7 +570,7 @@ async fn an_invalid_address_is_rejected_immediately() {
         let error = GrpcTablet::new(url, "r0").unwrap_err().to_string();
         assert!(error.contains(url) && error.contains("http://HOST:PORT"), "{error}");
     }
-    assert!(GrpcTablet::new("10.0.0.1:7000", "r0").is_ok(), "as people write an address");
+    assert!(GrpcTablet::new("10.0.0.1:7000", "r0").is_ok(), "an address without a scheme");
 }
 
 /// A tablet behind the service and its client must pass the conformance suite.
@@ -588,8 +601,9 @@ mod conformance {
             // The client's runtime blocks on this thread, so its connection would not close during
             // a graceful shutdown.
             let server = async move {
+                let listener = TcpListener::from_std(listener).unwrap();
                 tokio::select! {
-                    result = serve(TcpListener::from_std(listener).unwrap(), tablets, None, std::future::pending()) => result.unwrap(),
+                    result = serve(listener, tablets, None, std::future::pending()) => result.unwrap(),
                     () = unused => (),
                 }
             };

@@ -81,15 +81,19 @@ impl<S: Store> TabletState<S> {
                 Work::Commit { transaction, time, branches, tablets } => {
                     let applying = ApplyContext::new(
                         &mut step,
-                        (*transaction, *time, *position),
+                        *transaction,
+                        *time,
+                        *position,
                         branches,
                         batch.one_writer,
                     );
                     self.commit(applying, branches, tablets)?;
                 }
-                Work::Discard { .. } if planted(Bug::AbortedStays) => {}
                 Work::Discard { branches } => {
                     for &branch in branches {
+                        if planted(Bug::AbortedStays) {
+                            continue;
+                        }
                         if let Some(records) =
                             self.branches.get(branch).map(|branch| branch.records)
                         {
@@ -529,7 +533,8 @@ fn check_positions(batch: &ApplyBatch) -> Result {
         if *position < min_position || *position > batch.through {
             return Err(TabletError::Refused(
                 format!(
-                    "malformed batch: a decision at {position} between {min_position} and {}",
+                    "malformed batch: a decision at {position} is not between {min_position} and \
+                     {}",
                     batch.through
                 )
                 .into(),
@@ -539,7 +544,7 @@ fn check_positions(batch: &ApplyBatch) -> Result {
     }
     if batch.through < batch.follows {
         return Err(TabletError::Refused(
-            format!("malformed batch: it moves from {} back", batch.follows).into(),
+            format!("malformed batch: it moves backward from {}", batch.follows).into(),
         ));
     }
     Ok(())

@@ -21,14 +21,14 @@ use untorn_core::record::{BranchId, HybridTime, LogPosition, TableId};
 impl<S: Store> TabletState<S> {
     pub(crate) fn copy_rows(&mut self, copy: &CopyBatch, rows: EncodedRows) -> Result {
         self.fencing.admit_owner(&self.store, copy.owner)?;
-        let part = (copy.schema.table, copy.stream);
+        let part @ (table, stream) = (copy.schema.table, copy.stream);
         self.fencing.check_not_removed(copy.stream)?;
         let row_count = rows.len();
         self.loader.add(copy, rows)?;
         self.schemas.register(&self.store, std::slice::from_ref(&copy.schema))?;
         let mut batch = StoreBatch::default();
         self.record_snapshot(&mut batch, copy)?;
-        self.writers.register(&mut batch, part.0, part.1);
+        self.writers.register(&mut batch, table, stream);
         if !batch.changes.is_empty() {
             self.store.write(batch)?;
         }
@@ -84,11 +84,12 @@ impl<S: Store> TabletState<S> {
 
     /// Completes a copy whose rows have all arrived.
     fn complete(&mut self, part: TablePart, base: HybridTime) -> Result {
+        let (table, stream) = part;
         let active_base = self.copies.base(part);
         // A newer attempt has started, or the batch is late and the table part has been switched
         // since this copy started.
-        if active_base.is_some_and(|heard| heard > base)
-            || self.shared.truncations().is_past(part.0, part.1, base)
+        if active_base.is_some_and(|active| active > base)
+            || self.shared.truncations().is_past(table, stream, base)
         {
             return Ok(());
         }
@@ -133,18 +134,21 @@ impl<S: Store> TabletState<S> {
             TableSwitch::Visible { base, time } => {
                 self.switch_to(step, part, SwitchAt { position, time, base: Some(base) })
             }
-            TableSwitch::Hidden { .. } if planted(Bug::LeftStreamStays) => Ok(()),
             TableSwitch::Hidden { time } => {
+                if planted(Bug::LeftStreamStays) {
+                    return Ok(());
+                }
                 self.switch_to(step, part, SwitchAt { position, time, base: None })
             }
         }
     }
 
     fn begin_copy(&mut self, step: &mut Step, part: TablePart, base: HybridTime) -> Result {
+        let (table, stream) = part;
         let known = self.copies.base(part).is_some_and(|known| known >= base);
         self.loader.discard(part, base);
         // A start that is resent after a crash may belong to a copy that is already over.
-        if known || self.shared.truncations().is_past(part.0, part.1, base) {
+        if known || self.shared.truncations().is_past(table, stream, base) {
             return Ok(());
         }
         if self.copies.get(part).is_some() {
@@ -160,7 +164,8 @@ impl<S: Store> TabletState<S> {
     }
 
     fn switch_to(&mut self, step: &mut Step, part: TablePart, switched: SwitchAt) -> Result {
-        let (SwitchAt { position, time, base }, (table, stream)) = (switched, part);
+        let SwitchAt { position, time, base } = switched;
+        let (table, stream) = part;
         if self.shared.truncations().has_switched(table, stream, (position, time)) {
             // The switch was resent. It was applied in one step, except for deleting the pending
             // fills. Any other pending entries were recorded after it.

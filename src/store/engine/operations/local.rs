@@ -48,9 +48,13 @@ impl<S: Store> TabletState<S> {
         if record_count > follows {
             return Ok(());
         }
-        if record_count < follows && !planted(Bug::LostRecordsUnnoticed) {
+        let mut has_lost_records = record_count < follows;
+        if planted(Bug::LostRecordsUnnoticed) {
+            has_lost_records = false;
+        }
+        if has_lost_records {
             return Err(TabletError::ChunksLost(format!(
-                "it has {record_count} of the transaction's {follows} earlier records"
+                "expected {follows} earlier records of the transaction, found {record_count}"
             )));
         }
         let stored: Vec<_> = writes.iter().map(stored_write).collect();
@@ -66,8 +70,9 @@ impl<S: Store> TabletState<S> {
             }
         };
         self.branches.change(id, |branch| {
-            (branch.records, branch.writes, branch.bytes) =
-                (record_count + 1, branch.writes + writes, branch.bytes + bytes);
+            branch.records = record_count + 1;
+            branch.writes += writes;
+            branch.bytes += bytes;
             Ok(())
         })
     }
@@ -111,10 +116,11 @@ impl<S: Store> TabletState<S> {
         let first = large.next();
         let later = first.filter(|(index, _)| *index > 0).or_else(|| large.next());
         if let Some((index, commit)) =
-            later.filter(|(place, commit)| batch.work[place - 1].position < commit.position)
+            later.filter(|(index, commit)| batch.work[index - 1].position < commit.position)
         {
             batch.work.truncate(index);
-            (batch.through, batch.safe) = (LogPosition(commit.position.0 - 1), None);
+            batch.through = LogPosition(commit.position.0 - 1);
+            batch.safe = None;
         }
         let Some((0, commit)) = first else { return Ok(false) };
         let progress =
@@ -169,8 +175,8 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         if !self.has_all_records(commit) {
             return Err(TabletError::Refused(format!(
-                "it lacks provisional records of the local transaction that committed at {}: it \
-                 lost acknowledged writes; bring its newest folder back",
+                "provisional records of the local transaction that committed at {} are missing: \
+                 the tablet lost acknowledged writes; restore its most recent data directory",
                 commit.time
             ).into()));
         }
@@ -250,7 +256,10 @@ impl<S: Store> TabletState<S> {
             .branches
             .up_to(SourceTabletId::LOCAL, OpId::MAX)
             .take_while(|id| id.opened < below);
-        for id in ended.filter(|_| !planted(Bug::EndedRecordsStay)).collect::<Vec<_>>() {
+        for id in ended.collect::<Vec<_>>() {
+            if planted(Bug::EndedRecordsStay) {
+                continue;
+            }
             let records = self.branches.get(id).map_or(0, |branch| branch.records);
             self.delete_branch(step, id, records)?;
         }

@@ -5,7 +5,8 @@
 //! |---|---|
 //! | storing provisional records; filling a row whose key changed | `provisional`; `moved_rows` |
 //! | applying decisions | `apply` |
-//! | special cases: truncations, rows without a key, rows that move between servers, cells that wait for a copy | `truncate`, `removal`, `reinsert`, `unfilled` |
+//! | truncations; rows without a key | `truncate`; `removal` |
+//! | rows that move between servers; cells that wait for a copy | `reinsert`; `unfilled` |
 //! | receiving a copy; removing a stream | `copy`; `leaving` |
 //! | local tables; periodic cleanup | `local`; `upkeep` |
 //! | serving a copy to a downstream replica | `served_rows` |

@@ -46,8 +46,8 @@ impl<S: Store> TabletState<S> {
         {
             return Err(TabletError::Indeterminate(
                 format!(
-                    "rows of a copy of table {table} are here, and the log up to its beginning \
-                     is not heard yet"
+                    "rows of a copy of table {table} have arrived, but the copy's start has not \
+                     been received from the transaction log yet"
                 )
                 .into(),
             ));
@@ -63,7 +63,8 @@ impl<S: Store> TabletState<S> {
             table,
             &from.0,
         )? {
-            let Some(stored) = self.branches.get(branch).filter(|held| !held.rolled_back) else {
+            let Some(stored) = self.branches.get(branch).filter(|stored| !stored.rolled_back)
+            else {
                 continue;
             };
             let records = stored.records;
@@ -99,10 +100,13 @@ impl<S: Store> TabletState<S> {
         };
         if !is_final && self.copies.is_partial(part) {
             // The copy makes progress independently, so the caller only has to retry.
-            return Err(TabletError::Indeterminate(format!(
-                "a row that stream {stream} moved leaves cells unchanged, and the row that they \
-                 are to be taken from comes with the copy of table {table}, which runs"
-            ).into()));
+            return Err(TabletError::Indeterminate(
+                format!(
+                    "a row that stream {stream} moved leaves cells unchanged, and the running \
+                     copy of table {table} has not delivered their values yet"
+                )
+                .into(),
+            ));
         }
         let Some(earlier) = earlier else {
             // The table is not visible until a copy that has either not started or is complete.
@@ -163,7 +167,7 @@ impl<S: Store> TabletState<S> {
                 StoredOp::Fill { from: Some(_), .. } => {
                     return Err(TabletError::Refused(format!(
                     "key {:?} of table {table} holds a row that is itself filled from another \
-                     key, and only when its transaction is applied",
+                     key, which happens only when its transaction is applied",
                     untorn_core::record::Key(key.to_vec().into())
                 ).into()));
                 }

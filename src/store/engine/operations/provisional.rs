@@ -15,8 +15,11 @@ use untorn_core::record::{BranchId, OpId, WriteOp};
 impl<S: Store> TabletState<S> {
     pub(crate) fn write_provisional(&mut self, batch: ProvisionalBatch) -> Result<Stored> {
         let current = self.fencing.admit(&self.store, batch.owner, (batch.stream, batch.puller))?;
-        let accepts_duplicate = planted(Bug::TabletTakesAgain) && batch.follows < current.stored;
-        if current.stored != batch.follows && !accepts_duplicate {
+        let mut is_in_order = batch.follows == current.stored;
+        if planted(Bug::TabletTakesAgain) {
+            is_in_order = batch.follows <= current.stored;
+        }
+        if !is_in_order {
             return Err(TabletError::OutOfOrder { stored: current.stored, follows: batch.follows });
         }
         self.writers.check(&self.schemas, batch.stream)?;
@@ -79,7 +82,7 @@ impl<S: Store> TabletState<S> {
     /// every other record gets its own key. Returns the branch's record count before and after.
     fn write_branch(
         &mut self,
-        BranchWrites { branch: id, xid: number, mut writes, adopt }: BranchWrites,
+        BranchWrites { branch: id, xid, mut writes, adopt }: BranchWrites,
         follows: OpId,
         run_builder: Option<&mut RunBuilder>,
         changes: &mut StoreBatch,
@@ -88,7 +91,7 @@ impl<S: Store> TabletState<S> {
         let chunks = &mut self.chunks;
         self.branches.change(id, |branch| {
             let first_record = branch.records;
-            branch.xid = adopt.as_ref().map_or(number, |adopt| adopt.xid);
+            branch.xid = adopt.as_ref().map_or(xid, |adopt| adopt.xid);
             if let Some(adopt) = &adopt
                 && let Some(record) = chunks.adopt(id.stream, adopt, branch, changes)
             {
@@ -152,13 +155,13 @@ impl<S: Store> TabletState<S> {
         for part in &batch.branches {
             if part.branch.stream != batch.stream {
                 return malformed(format!(
-                    "branch {} is not of stream {}",
+                    "branch {} does not belong to stream {}",
                     part.branch, batch.stream
                 ));
             }
             if let Some(write) = part.writes.iter().find(|write| write.at > batch.upto) {
                 return malformed(format!(
-                    "a write at {} is above its end {}",
+                    "a write at {} is beyond its end {}",
                     write.at, batch.upto
                 ));
             }
@@ -171,10 +174,8 @@ impl<S: Store> TabletState<S> {
                 if self.options.wal && self.schemas.get(write.table, version).is_none() {
                     let table = write.table;
                     return Err(TabletError::Refused(
-                        format!(
-                            "the shape of table {table} is not known here: send it with the batch"
-                        )
-                        .into(),
+                        format!("the schema of table {table} is unknown: send it with the batch")
+                            .into(),
                     ));
                 }
             }

@@ -41,15 +41,14 @@ impl<S: Store> TabletState<S> {
         self.write_step(step)?;
         let (lookup, part) = (self.lookup(), (table, stream));
         let view = lookup.view(part);
-        let Some(EarlierRow { row, xid: number, .. }) =
-            lookup.newest_write(view, time, None, part, key)?
+        let Some(EarlierRow { row, xid, .. }) = lookup.newest_write(view, time, None, part, key)?
         else {
             return Ok(None);
         };
         // Keep the XID, so that a copy in progress that includes this write supersedes the
         // reinserted version too. If readers see an earlier copy meanwhile, the XID was recorded
         // for that copy and does not apply.
-        let xid = if view == LookupView::Copy { number } else { 0 };
+        let xid = if view == LookupView::Copy { xid } else { 0 };
         let version = StoredVersion { position, row: Some(Raw(&row)), xid };
         step.batch.put(Space::Versions, keys::version(table, key, time, stream), encode(&version)?);
         self.gc.count_version();
@@ -106,7 +105,7 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, position) = entry?;
-            let position: LogPosition = decode("a delete beside a copy", position.as_ref())?;
+            let position: LogPosition = decode("a pending reinsert", position.as_ref())?;
             let (time, key) = parse_pending_key(pending_key.as_ref())?;
             self.reinsert_row(step, (time, position), stream, table, key)?;
             step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());

@@ -104,14 +104,14 @@ impl<S: Store> TabletState<S> {
         if !self.removals.has_pending(part) {
             return Ok(());
         }
+        let (table, stream) = part;
         let (from, below) = keys::pending_removal_bounds(part);
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let PendingRemoval { position, xid } =
-                decode("a removal that is owed", value.as_ref())?;
+            let PendingRemoval { position, xid } = decode("a pending removal", value.as_ref())?;
             let (time, content) = keys::parse_pending_removal(pending_key.as_ref())
-                .ok_or_else(|| damaged("removal's"))?;
+                .ok_or_else(|| damaged("pending removal"))?;
             self.write_step(step)?;
             // If the copy's snapshot includes the removal, the row is not among the copied rows.
             if !self.lookup().is_in_copy(part, (time, xid)) {
@@ -122,7 +122,7 @@ impl<S: Store> TabletState<S> {
                 let version = StoredVersion { position, row: None, xid };
                 step.batch.put(
                     Space::Versions,
-                    keys::version(part.0, &key, time, part.1),
+                    keys::version(table, &key, time, stream),
                     encode(&version)?,
                 );
             }

@@ -31,7 +31,9 @@ impl<S: Store> TabletState<S> {
     /// Subscribes a reader. It starts at the end of the WAL, unless the WAL contains every row.
     pub(crate) fn subscribe(&mut self, reader: Option<&str>) -> Result<SubscribeResponse> {
         if self.partly_applied.is_some() {
-            return Err(TabletError::Indeterminate("it is applying a large transaction".into()));
+            return Err(TabletError::Indeterminate(
+                "the tablet is applying a large transaction".into(),
+            ));
         }
         let (mut start, mut since, safe) = (OpId::ZERO, HybridTime::MIN, self.received.safe_time);
         if self.needs_copy() || self.wal.trimmed() > 0 {
@@ -61,7 +63,7 @@ impl<S: Store> TabletState<S> {
         self.local_gc.pin(time);
         if time > safe {
             return Err(TabletError::Indeterminate(
-                format!("its safe time is {safe}, and has not reached {time} yet").into(),
+                format!("the tablet's safe time is {safe}, and has not reached {time} yet").into(),
             ));
         }
         // Before a copy became visible, rows may have been hidden that a reader must not miss.
@@ -112,8 +114,8 @@ impl RowsPlan {
                     key: key_record(&schema, &row.key, row.row.as_ref()),
                     row: row.row.map(Into::into),
                 });
-                (response.rows, response.next_page) =
-                    (keyed.collect(), page.more_after.unwrap_or_default().0);
+                response.rows = keyed.collect();
+                response.next_page = page.more_after.unwrap_or_default().0;
             }
         }
         Ok(response)

@@ -112,10 +112,11 @@ impl<S: Store> TabletState<S> {
         applying: &ApplyContext<'_>,
         write: &StoredWrite<'_>,
     ) -> bool {
-        let (part, time) = ((write.table, applying.branch.stream), applying.time);
+        let (table, stream, time) = (write.table, applying.branch.stream, applying.time);
         let mut unwritten = applying.step.truncations.iter();
-        unwritten.any(|(table, by, truncation)| (*table, *by) == part && truncation.time > time)
-            || self.shared.truncations().first_after(part.0, part.1, time).is_some()
+        unwritten.any(|&(truncated, by, truncation)| {
+            truncated == table && by == stream && truncation.time > time
+        }) || self.shared.truncations().first_after(table, stream, time).is_some()
     }
 
     /// Writes deletes for the transaction's rows that newer truncations remove, after the records

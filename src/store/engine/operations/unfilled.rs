@@ -27,7 +27,7 @@ use untorn_core::record::{Cell, HybridTime, LogPosition};
 /// Returns the time and the row key in the key of a pending fill or a pending reinsert.
 pub(crate) fn parse_pending_key(pending_key: &[u8]) -> Result<(HybridTime, &[u8])> {
     let parts = pending_key.get(9..).and_then(|rest| rest.split_first_chunk::<8>());
-    let (time, key) = parts.ok_or_else(|| damaged("copy's note"))?;
+    let (time, key) = parts.ok_or_else(|| damaged("pending fill"))?;
     Ok((HybridTime::from_u64(u64::from_be_bytes(*time)), key))
 }
 
@@ -59,7 +59,7 @@ impl<S: Store> TabletState<S> {
         let earlier = match (&own, &stored) {
             (Some(own), _) => Some(Raw(&own.row)),
             (None, Some(stored)) => {
-                Some(decode::<PendingFill<'_>>("a note of a copy", stored.as_ref())?.row)
+                Some(decode::<PendingFill<'_>>("a pending fill", stored.as_ref())?.row)
             }
             (None, None) => None,
         };
@@ -104,7 +104,7 @@ impl<S: Store> TabletState<S> {
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let PendingFill { row, from, xid, .. } = decode("a note of a copy", value.as_ref())?;
+            let PendingFill { row, from, xid, .. } = decode("a pending fill", value.as_ref())?;
             let (time, key) = parse_pending_key(pending_key.as_ref())?;
             let lookup = self.lookup();
             // Skip rows that were written, deleted or truncated since. That also preserves what an
@@ -119,7 +119,7 @@ impl<S: Store> TabletState<S> {
             let source = if is_in_copy {
                 key.to_vec()
             } else {
-                self.key_in_copy(part, base, (time, key, from))?
+                self.key_in_copy(part, base, time, from.map_or(key, |from| from.0))?
             };
             let Some(copied) = lookup.copied_row(part, base, &source)? else { continue };
             let row = if is_in_copy {
@@ -154,24 +154,26 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Returns the key under which the copy has the row that a pending write at this time changed.
-    /// The row may have had other keys since the copy.
+    /// Returns the key under which the copy has the row that was stored under `key` just before
+    /// `time`. The row may have had other keys since the copy.
     fn key_in_copy(
         &self,
         part: TablePart,
         base: HybridTime,
-        (time, key, from): (HybridTime, &[u8], Option<Raw<'_>>),
+        mut time: HybridTime,
+        key: &[u8],
     ) -> Result<Vec<u8>> {
-        let (mut time, mut key) = (time, from.map_or(key, |from| from.0).to_vec());
+        let (table, stream) = part;
+        let mut key = key.to_vec();
         loop {
             let before =
                 self.lookup().newest_write(LookupView::Copy, time.previous(), None, part, &key)?;
             let Some(before) = before.filter(|before| before.time > base) else { return Ok(key) };
             let pending = self
                 .store
-                .get(Space::Undecided, &keys::pending_fill(part.0, part.1, before.time, &key))?;
+                .get(Space::Undecided, &keys::pending_fill(table, stream, before.time, &key))?;
             let Some(pending) = pending else { return Ok(key) };
-            let PendingFill { from, xid, .. } = decode("a note of a copy", pending.as_ref())?;
+            let PendingFill { from, xid, .. } = decode("a pending fill", pending.as_ref())?;
             if self.lookup().is_in_copy(part, (before.time, xid)) {
                 // The copy includes that write.
                 return Ok(key);
@@ -188,7 +190,8 @@ impl<S: Store> TabletState<S> {
         // The switch must be stored first. Otherwise a crash in between would redo it without the
         // pending fills.
         self.write_step(step)?;
-        let (from, below) = keys::pending_fill_bounds(part.0, part.1);
+        let (table, stream) = part;
+        let (from, below) = keys::pending_fill_bounds(table, stream);
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             step.batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
@@ -207,7 +210,7 @@ impl<S: Store> TabletState<S> {
             (self.store.clone(), self.lookup().view(part) == LookupView::Visible);
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, value) = entry?;
-            let pending: PendingFill<'_> = decode("a note of a copy", value.as_ref())?;
+            let pending: PendingFill<'_> = decode("a pending fill", value.as_ref())?;
             let (time, key) = parse_pending_key(pending_key.as_ref())?;
             let version_key = keys::version(table, key, time, stream);
             if is_visible && self.store.get(Space::Versions, &version_key)?.is_some() {
@@ -249,17 +252,15 @@ impl<S: Store> TabletState<S> {
         time: HybridTime,
         key: &[u8],
     ) -> Result<Option<Vec<u8>>> {
+        let (table, stream) = part;
         let fill = |from| {
-            let write = StoredWrite {
-                table: part.0,
-                key: Raw(key),
-                op: StoredOp::Fill { row: pending.row, from },
-            };
+            let write =
+                StoredWrite { table, key: Raw(key), op: StoredOp::Fill { row: pending.row, from } };
             let filled = self.lookup().fill(
                 (LookupView::Copy, MissingColumn::AwaitCopy),
                 time.previous(),
                 None,
-                part.1,
+                stream,
                 &write,
             )?;
             Ok::<_, TabletError>(filled.filter(|filled| filled.is_final).map(|filled| filled.row))

@@ -26,7 +26,9 @@ impl AbandonedCopies {
     /// Starts a sweep. Called when a copy starts while another copy of the same part is in
     /// progress.
     pub(crate) fn start_sweep(&mut self, part: TablePart) {
-        self.0.insert(part, keys::table_versions(part.0).0);
+        let (table, _) = part;
+        let (from, _) = keys::table_versions(table);
+        self.0.insert(part, from);
     }
 
     /// Continues the sweep, in proportion to the `rows` that the copy in progress has just
@@ -42,7 +44,8 @@ impl AbandonedCopies {
         let Some(from) = self.0.remove(&part) else { return Ok(()) };
         let visible = visible_bases(&shared.truncations(), part);
         let mut batch = StoreBatch::default();
-        let below = keys::table_versions(part.0).1;
+        let (table, part_stream) = part;
+        let (_, below) = keys::table_versions(table);
         for (scanned, entry) in shared.store.scan(Space::Versions, &from, &below).enumerate() {
             let (key, value) = entry?;
             if scanned >= rows * SCANNED_PER_ROW || batch.bytes >= APPLY_BYTES {
@@ -50,7 +53,7 @@ impl AbandonedCopies {
                 break;
             }
             let VersionKey { time, stream, .. } = version_key(key.as_ref())?;
-            if stream != part.1 || time >= base || visible.contains(&time) {
+            if stream != part_stream || time >= base || visible.contains(&time) {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
@@ -194,7 +197,7 @@ mod tests {
         switch(&tablet, 2, TableSwitch::Visible { base: time(10), time: time(11) }).await;
         for number in 2..10 {
             attempt(&tablet, number + 1, time(number * 10)).await;
-            assert_eq!(versions(&store), 2 * ROWS, "what is shown, and attempt {number}");
+            assert_eq!(versions(&store), 2 * ROWS, "the visible copy, and attempt {number}");
         }
         let at = ReadPoint { position: LogPosition(10), time: HybridTime::MAX };
         let request = ReadRequest {

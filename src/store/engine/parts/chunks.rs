@@ -82,7 +82,7 @@ pub(crate) struct StagedChunks {
 fn read_chunk<S: Store>(store: &S, key: &[u8]) -> Result<S::Slice> {
     store
         .get(Space::Undecided, key)?
-        .ok_or_else(|| TabletError::Poisoned("an adopted chunk is gone".into()))
+        .ok_or_else(|| TabletError::Poisoned("an adopted chunk is missing".into()))
 }
 
 fn summary(chunk: &Chunk<'_>, bytes: usize) -> (u32, StoredBranch) {
@@ -131,10 +131,13 @@ impl StagedChunks {
 
     /// Checks that the staged chunks are the ones that an adoption expects.
     pub(crate) fn check(&self, stream: SourceTabletId, adopt: &Adopt) -> Result {
+        if planted(Bug::LostChunksAreNotMissed) {
+            return Ok(());
+        }
         let last_staged = self.last((stream, adopt.connection, adopt.xid));
-        if last_staged != adopt.last_chunk && !planted(Bug::LostChunksAreNotMissed) {
+        if last_staged != adopt.last_chunk {
             return Err(TabletError::ChunksLost(format!(
-                "transaction {} of connection {} has {last_staged} chunks here, {} were sent",
+                "transaction {} of connection {} has {last_staged} staged chunks, but {} were sent",
                 adopt.xid, adopt.connection, adopt.last_chunk
             )));
         }
@@ -171,8 +174,10 @@ impl StagedChunks {
         let id = (stream, connection, xid);
         let discarded = match sub_xid {
             None => self.take(id),
-            Some(_) if planted(Bug::RolledBackChunksCount) => Vec::new(),
             Some(sub_xid) => {
+                if planted(Bug::RolledBackChunksCount) {
+                    return;
+                }
                 let Some(staged) = self.transactions.get_mut(&id) else { return };
                 let discarded: Vec<_> =
                     staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
@@ -198,7 +203,11 @@ impl StagedChunks {
         let staged = self.take((stream, connection, xid));
         let mut chunks = Vec::with_capacity(staged.len());
         for ChunkSummary { number, sub_xid, adds } in staged {
-            if adopt.rolled_back.contains(&sub_xid) && !planted(Bug::RolledBackChunksCount) {
+            let mut is_rolled_back = adopt.rolled_back.contains(&sub_xid);
+            if planted(Bug::RolledBackChunksCount) {
+                is_rolled_back = false;
+            }
+            if is_rolled_back {
                 batch.delete(Space::Undecided, keys::chunk(stream, connection, xid, number));
             } else {
                 branch.absorb(&adds);
@@ -257,14 +266,14 @@ impl StagedChunks {
         let &ChunkBatch { stream, connection, xid, number, .. } = chunk;
         if self.adopted.contains(&(stream, connection, xid)) {
             let message = format!(
-                "transaction {xid} of connection {connection} has ended, and sends chunks again"
+                "transaction {xid} of connection {connection} has ended, but sent another chunk"
             );
             return Err(TabletError::ChunksLost(message));
         }
         let next = self.last((stream, connection, xid)) + 1;
         if number != next {
             return Err(TabletError::ChunksLost(format!(
-                "chunk {next} of transaction {xid} of connection {connection} comes next, not \
+                "expected chunk {next} of transaction {xid} of connection {connection}, found \
                  {number}"
             )));
         }

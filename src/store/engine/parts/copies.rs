@@ -14,7 +14,7 @@ pub(crate) type TablePart = (TableId, SourceTabletId);
 /// Parses the table part at the start of a key. Also returns a reader for the rest.
 pub(crate) fn parse_part(key: &[u8]) -> Result<(TablePart, KeyReader<'_>)> {
     let mut parts = KeyReader(&key[1..]);
-    let (table, stream) = parts.u32().zip(parts.u32()).ok_or_else(|| damaged("table's"))?;
+    let (table, stream) = parts.u32().zip(parts.u32()).ok_or_else(|| damaged("table part"))?;
     Ok(((TableId(table), SourceTabletId(stream)), parts))
 }
 
@@ -38,14 +38,13 @@ impl Copies {
             let (key, value) = entry?;
             copies
                 .running
-                .insert(parse_part(key.as_ref())?.0, decode("a copy on its way", value.as_ref())?);
+                .insert(parse_part(key.as_ref())?.0, decode("a copy in progress", value.as_ref())?);
         }
         for entry in scan(store, KeyKind::EarlyCopy) {
             let (key, value) = entry?;
-            copies.early.insert(
-                parse_part(key.as_ref())?.0,
-                decode("a copy that has arrived", value.as_ref())?,
-            );
+            copies
+                .early
+                .insert(parse_part(key.as_ref())?.0, decode("an early copy", value.as_ref())?);
         }
         copies.is_staging =
             store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?.is_some();

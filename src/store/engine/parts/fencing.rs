@@ -26,8 +26,8 @@ impl Fencing {
         let mut watermarks = BTreeMap::new();
         for entry in scan(store, KeyKind::Watermark) {
             let (key, value) = entry?;
-            let stream = KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("mark"))?;
-            watermarks.insert(SourceTabletId(stream), decode("a mark", value.as_ref())?);
+            let stream = KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("watermark"))?;
+            watermarks.insert(SourceTabletId(stream), decode("a watermark", value.as_ref())?);
         }
         Ok(Self { binding, watermarks, is_announced: false })
     }
@@ -62,8 +62,9 @@ impl Fencing {
             Some(existing) if existing.log_id != log_id || existing.tablet != tablet => {
                 return Err(TabletError::Refused(
                     format!(
-                        "it is bound to log {} as {}, not to log {log_id} as {tablet}; \
-                     start with the data folder of that log, or with an empty one",
+                        "it is bound to transaction log {} as {}, not to log {log_id} as \
+                         {tablet}; start with the data directory of that log, or with an empty \
+                         one",
                         existing.log_id, existing.tablet
                     )
                     .into(),
@@ -153,10 +154,10 @@ impl Fencing {
     }
 
     pub(crate) fn watermarks(&self) -> Vec<StreamWatermark> {
-        let to_watermark = |(&stream, mark): (&_, &Watermark)| StreamWatermark {
+        let to_watermark = |(&stream, watermark): (&_, &Watermark)| StreamWatermark {
             stream,
-            stored: mark.stored,
-            puller: mark.puller,
+            stored: watermark.stored,
+            puller: watermark.puller,
         };
         self.watermarks.iter().map(to_watermark).collect()
     }
@@ -164,5 +165,5 @@ impl Fencing {
 
 /// An owner announces itself when it gets this error, so the call only has to be retried.
 fn unannounced() -> TabletError {
-    TabletError::Indeterminate("its owner has not announced itself yet".into())
+    TabletError::Indeterminate("no owner has announced itself yet".into())
 }

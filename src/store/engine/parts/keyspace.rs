@@ -20,7 +20,7 @@ pub(crate) fn put_one<S: Store>(store: &S, key: Vec<u8>, value: Vec<u8>) -> Resu
 }
 
 pub(crate) fn damaged(what: &str) -> TabletError {
-    TabletError::Poisoned(format!("a {what} key is damaged"))
+    TabletError::Poisoned(format!("a {what} key is corrupt"))
 }
 
 /// Parses the branch at the start of a key.
@@ -30,7 +30,7 @@ pub(crate) fn branch_of(key: &[u8]) -> Option<BranchId> {
 
 #[inline]
 pub(crate) fn version_key(key: &[u8]) -> Result<VersionKey<'_>> {
-    VersionKey::parse(key).ok_or_else(|| damaged("version's"))
+    VersionKey::parse(key).ok_or_else(|| damaged("version"))
 }
 
 /// Returns the hash under which a row key is indexed in memory.
@@ -52,13 +52,17 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
         keys.into_iter().flatten().try_for_each(check_key)?;
         if matches!(op, WriteOp::Put { .. }) && Key::is_content(&key.0) {
             return Err(TabletError::Refused(
-                format!("a row is put under {key:?}, which names a content and no row").into(),
+                format!("cannot put a row under {key:?}: expected a row key, found a content key")
+                    .into(),
             ));
         }
         if matches!(op, WriteOp::Remove(_)) && !Key::is_content(&key.0) {
             return Err(TabletError::Refused(
-                format!("a row is removed by what it holds under {key:?}, which names a row")
-                    .into(),
+                format!(
+                    "cannot remove a row by content under {key:?}: expected a content key, found \
+                     a row key"
+                )
+                .into(),
             ));
         }
     }
@@ -70,12 +74,12 @@ pub(crate) fn check_key(key: &Key) -> Result {
     if key.0.len() > KEY_BYTES_MAX {
         let bytes = key.0.len();
         return Err(TabletError::Refused(
-            format!("a key of {bytes} bytes is above the limit of {KEY_BYTES_MAX}").into(),
+            format!("a key of {bytes} bytes exceeds the limit of {KEY_BYTES_MAX}").into(),
         ));
     }
     if !Key::is_well_formed(&key.0) {
         return Err(TabletError::Refused(
-            format!("malformed batch: {key:?} is no encoded key").into(),
+            format!("malformed batch: {key:?} is not an encoded key").into(),
         ));
     }
     Ok(())

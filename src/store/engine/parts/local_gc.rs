@@ -1,5 +1,5 @@
-//! Garbage collection for local tables, according to [`untorn_core::mvcc::LocalRetention`]. The sweep
-//! runs in short steps, when there may be enough garbage and for `untorn trim`.
+//! Garbage collection for local tables, according to [`untorn_core::mvcc::LocalRetention`]. The
+//! sweep runs in short steps, when there may be enough garbage and for `untorn trim`.
 
 use super::keyspace::{damaged, scan, version_key};
 use super::local_read::LocalReadLimits;
@@ -61,8 +61,8 @@ impl LocalGcState {
         for entry in scan(store, KeyKind::LocalDropped) {
             let (key, value) = entry?;
             let table =
-                KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("dropped table's"))?;
-            dropped.insert(TableId(table), decode("when a table was dropped", value.as_ref())?);
+                KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("dropped table"))?;
+            dropped.insert(TableId(table), decode("a table's drop time", value.as_ref())?);
         }
         // There is no record of how far the dropped tables' rows have been collected.
         let limits = LocalReadLimits { from, emptied: dropped.clone() };
@@ -121,8 +121,9 @@ impl LocalGcState {
         let reader =
             reader.map(|(name, time)| (time, format!("{name}, which reads the change stream")));
         let copy = self.copies.keys().next().map(|time| {
-            (*time, format!("a subscriber's or next replica's copy at {time}, until a minute after its last \
-                 page"))
+            (*time, format!(
+                "a subscriber's or downstream replica's copy at {time}, until a minute after its \
+                 last page"))
         });
         let other = reader.into_iter().chain(copy).min().filter(|(time, _)| *time < pinned);
         let (pinned, pinned_by) = other.map_or((pinned, None), |(time, who)| (time, Some(who)));

@@ -152,7 +152,7 @@ impl<V: Read> RowReader for LocalReader<V> {
                 let VersionKey { row, time, .. } = version_key(key.as_ref())?;
                 let is_older = visible
                     .as_ref()
-                    .is_some_and(|shown| VersionKey::is_same_row(shown.as_ref(), key.as_ref()));
+                    .is_some_and(|visible| VersionKey::is_same_row(visible.as_ref(), key.as_ref()));
                 if time > self.at {
                     found.changed.add(row);
                 }
@@ -218,7 +218,11 @@ impl<V: Read> LocalReader<V> {
 
     /// Returns the row of a key's visible version, or `None` for a delete.
     fn row<'v>(&self, key: &[u8], time: HybridTime, value: &'v [u8]) -> Result<Option<&'v [u8]>> {
-        if time == HybridTime::MIN && !planted(Bug::CollectedIsAbsent) {
+        let mut is_collected = time == HybridTime::MIN;
+        if planted(Bug::CollectedIsAbsent) {
+            is_collected = false;
+        }
+        if is_collected {
             return Err(too_old(self.at, self.oldest_remaining(key)?));
         }
         Ok(decode::<StoredVersion<'_>>("a version", value)?.row.map(|row| row.0))

@@ -4,10 +4,12 @@
 //! | what | files |
 //! |---|---|
 //! | who may write, and how far each stream is stored | `fencing` |
-//! | undecided branches, their records, and their conflicts | `branch`, `branches`, `runs`, `chunks`, `conflicts` |
+//! | undecided branches and their conflicts | `branch`, `branches`, `conflicts` |
+//! | their records | `runs`, `chunks` |
 //! | table schemas, and which streams write to each table | `schemas`, `writers` |
 //! | copies in progress | `copies`, `load`, `abandoned_copies` |
-//! | looking up earlier rows, filling cells from them, rows without a key | `lookup`, `fill`, `removals` |
+//! | looking up earlier rows, filling cells from them | `lookup`, `fill` |
+//! | rows without a key | `removals` |
 //! | reads; garbage collection | `shared`, `read`, `read_history`; `gc` |
 //! | the same for local tables | `local_read`; `local_gc` |
 //! | read caches | `page_cache`, `watched`; `row_cache` |

@@ -218,7 +218,7 @@ impl PageCache {
         let cached = page
             .cached
             .as_ref()
-            .filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
+            .filter(|cached| cached.is_before(scan) && cached.has_truncations_of(scan))?;
         let is_unchanged = !page.changed.has_overflowed && !page.changed.keys.contains(&key);
         (is_unchanged && page.through.as_ref().is_none_or(|last| key <= *last)).then(|| {
             let mut found = PackedRows::default();
@@ -246,7 +246,10 @@ impl PageCache {
         {
             pages.values_mut().for_each(|page| page.changed.has_overflowed = true);
         }
-        for (table, key) in written.keys.iter().filter(|_| !planted(Bug::PageMissesWrite)) {
+        for (table, key) in &written.keys {
+            if planted(Bug::PageMissesWrite) {
+                continue;
+            }
             let Some(pages) = tables.get_mut(table) else { continue };
             let Some((after, page)) = pages.range_mut::<ByteView, _>(..key).next_back() else {
                 continue;
@@ -255,7 +258,7 @@ impl PageCache {
                 page.changed.add(key);
             }
             if let Some(cached) =
-                page.cached.as_ref().filter(|held| !page.changed.is_small_for(&held.rows))
+                page.cached.as_ref().filter(|cached| !page.changed.is_small_for(&cached.rows))
             {
                 *bytes -= cached.bytes();
                 let after = after.clone();
@@ -283,7 +286,7 @@ impl Pages {
         if let Some((start, page)) =
             covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
         {
-            let cached = page.cached.take_if(|held| held.is_before(scan))?;
+            let cached = page.cached.take_if(|cached| cached.is_before(scan))?;
             self.bytes -= cached.bytes();
             let changed = std::mem::take(&mut page.changed);
             let is_reusable = cached.has_truncations_of(scan)

@@ -46,7 +46,9 @@ pub(crate) fn page<S: Store>(
 pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Result<PackedRows> {
     let ReadRequest { table, at, key, after, history, max_bytes } = request.clone();
     if history {
-        return Err(TabletError::Refused("no history is read of a table of one's own".into()));
+        return Err(TabletError::Refused(
+            "history reads are not supported for local tables".into(),
+        ));
     }
     if table.is_local() {
         let range = KeyRange { after, ..KeyRange::default() };
@@ -110,9 +112,10 @@ impl Sink for ScanOutput {
     }
 
     fn changes_later(&mut self, key: &[u8]) {
-        if !planted(Bug::PageMissesLaterVersion) {
-            self.changed.add(key);
+        if planted(Bug::PageMissesLaterVersion) {
+            return;
         }
+        self.changed.add(key);
     }
 }
 

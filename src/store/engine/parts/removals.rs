@@ -47,9 +47,10 @@ impl Removals {
         let name = lookup.schemas.name(*table);
         Err(TabletError::Refused(
             format!(
-                "stream {stream} removed a row of table {name}, which has no primary key, and no \
-             such row is here: a column of it came and went in between, or rows were lost; \
-             untorn recopy --table {name} copies it anew, and the stream goes on"
+                "stream {stream} removed a row of table {name}, which has no primary key, but no \
+                 such row exists on the replica: a column was added and dropped in between, or \
+                 rows were lost; run `untorn recopy --table {name}` to copy the table again, and \
+                 the stream then continues"
             )
             .into(),
         ))

@@ -54,9 +54,10 @@ impl RowCache {
     pub(crate) fn written(&mut self, versions: Vec<(RowKey, RowVersion)>) {
         self.steps += 1;
         for (key, version) in versions {
-            if !planted(Bug::CachedRowStays) || !self.rows.contains_key(&key) {
-                self.rows.insert(key, version);
+            if planted(Bug::CachedRowStays) && self.rows.contains_key(&key) {
+                continue;
             }
+            self.rows.insert(key, version);
         }
     }
 

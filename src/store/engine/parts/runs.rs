@@ -182,7 +182,7 @@ impl Runs {
         visit: &mut dyn FnMut(BranchId, &ProvisionalRecord<'_>, usize) -> Result,
     ) -> Result<Self> {
         let mut runs = Self::default();
-        let damaged = || TabletError::Poisoned("a run of provisional records is damaged".into());
+        let damaged = || TabletError::Poisoned("a run of provisional records is corrupt".into());
         for entry in scan(store, KeyKind::Run) {
             let (key, value) = entry?;
             let id = branch_of(key.as_ref()).ok_or_else(damaged)?;
@@ -190,7 +190,7 @@ impl Runs {
                 decode("a run of provisional records", value.as_ref())?;
             let remaining = match store.get(Space::Undecided, &keys::run_remaining(id))? {
                 Some(stored) => {
-                    RemainingBranches(decode("what is left of a run", stored.as_ref())?)
+                    RemainingBranches(decode("a run's remaining branches", stored.as_ref())?)
                 }
                 None => RemainingBranches::all(branches.len()),
             };
@@ -263,9 +263,12 @@ impl Runs {
         for (id, remaining) in &touched {
             if remaining.is_empty() {
                 delete_run(batch, *id);
-            } else if !planted(Bug::DecidedComesBack) {
-                batch.put(Space::Undecided, keys::run_remaining(*id), encode(&remaining.0)?);
+                continue;
             }
+            if planted(Bug::DecidedComesBack) {
+                continue;
+            }
+            batch.put(Space::Undecided, keys::run_remaining(*id), encode(&remaining.0)?);
         }
         Ok(touched)
     }
@@ -383,7 +386,7 @@ pub(crate) fn record_in_run<S: Store>(
 }
 
 pub(crate) fn missing_record() -> TabletError {
-    TabletError::Poisoned("a provisional record is gone".into())
+    TabletError::Poisoned("a provisional record is missing".into())
 }
 
 fn delete_run(batch: &mut StoreBatch, id: BranchId) {
@@ -510,7 +513,7 @@ mod tests {
         tablet.write_provisional(again).await.unwrap();
         commit(&tablet, 2, branch).await;
         let key = Some(Key::from_columns([&b"2-1"[..]]));
-        assert_eq!(rows_of(&tablet, 2, key).await, 1, "what came again counts");
+        assert_eq!(rows_of(&tablet, 2, key).await, 1, "the resent record counts");
         assert_eq!((rows(&tablet, 2).await, keys_of(&store, KeyKind::Provisional)), (1, 0));
     }
 
@@ -523,7 +526,7 @@ mod tests {
         let mut term = 1;
         while keys_of(&store, KeyKind::Provisional) == 0 {
             term += 1;
-            assert!(term < 1_000, "the run is left alone for ever");
+            assert!(term < 1_000, "the run is never removed");
             tablet.write_provisional(branches(term, 9)).await.unwrap();
         }
         let tablet = announced(&store).await;

@@ -95,16 +95,15 @@ impl Schemas {
                     None => {
                         return Err(TabletError::Refused(format!(
                         "column {index} of a row of table {table} is unchanged since schema \
-                         version {}, which has no such column here",
+                         version {}, which has no such column on this tablet",
                         base.schema_version
                     ).into()));
                     }
                 };
-            *cell = if planted(Bug::UnchangedIsEmpty) {
-                Cell::Text(Default::default())
-            } else {
-                found.clone()
-            };
+            *cell = found.clone();
+            if planted(Bug::UnchangedIsEmpty) {
+                *cell = Cell::Text(Default::default());
+            }
         }
         Ok(())
     }

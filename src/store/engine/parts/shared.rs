@@ -177,8 +177,8 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
     for entry in scan(store, KeyKind::TableSwitch) {
         let (key, value) = entry?;
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;
-        let position = LogPosition(rest.u64().ok_or_else(|| damaged("turn"))?);
-        let StoredSwitch { time, base } = decode("a switch", value.as_ref())?;
+        let position = LogPosition(rest.u64().ok_or_else(|| damaged("table switch"))?);
+        let StoredSwitch { time, base } = decode("a table switch", value.as_ref())?;
         truncations.switch(table, stream, SwitchAt { position, time, base });
     }
     for entry in scan(store, KeyKind::CopySnapshot) {
@@ -189,7 +189,7 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
             table,
             stream,
             base,
-            Arc::new(decode("what a snapshot sees", value.as_ref())?),
+            Arc::new(decode("a copy's snapshot", value.as_ref())?),
         );
     }
     Ok(truncations)

@@ -55,7 +55,9 @@ pub(crate) struct ApplyContext<'a> {
 impl<'a> ApplyContext<'a> {
     pub(crate) fn new(
         step: &'a mut Step,
-        (transaction, time, position): (TransactionId, HybridTime, LogPosition),
+        transaction: TransactionId,
+        time: HybridTime,
+        position: LogPosition,
         branches: &[BranchId],
         one_writer: bool,
     ) -> Self {

@@ -235,7 +235,7 @@ impl TabletWal {
         let Some(schema) = schemas.get(write.table, row.as_ref().map(|row| row.schema_version))
         else {
             return Err(TabletError::Refused(
-                format!("the shape of table {} is not known here", write.table).into(),
+                format!("the schema of table {} is unknown", write.table).into(),
             ));
         };
         let table = schema.name.clone();

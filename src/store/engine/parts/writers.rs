@@ -68,7 +68,7 @@ impl Writers {
         for entry in scan(store, KeyKind::DoubleWrite) {
             let (key, value) = entry?;
             let mut parts = KeyReader(&key.as_ref()[1..]);
-            let table = parts.u32().ok_or_else(|| damaged("writer's"))?;
+            let table = parts.u32().ok_or_else(|| damaged("writer"))?;
             let double_write = decode("a key that was written twice", value.as_ref())?;
             writers.double_writes.insert((TableId(table), parts.0.to_vec()), double_write);
         }
@@ -124,10 +124,10 @@ impl Writers {
         // A write to a hidden table part, such as a late one from a removed stream, does not change
         // the visible row.
         let is_visible = !lookup.shared.truncations().is_hidden(write.table, stream);
-        if deletes && planted(Bug::DeleteBeatsWrite) {
-            return Ok(WriteEffect::Normal);
-        }
         if deletes {
+            if planted(Bug::DeleteBeatsWrite) {
+                return Ok(WriteEffect::Normal);
+            }
             if let Some(other) =
                 self.double_writes.get(&id).and_then(|double_write| double_write.other_than(stream))
             {

@@ -99,7 +99,9 @@ impl<S: Store> TabletState<S> {
                         // Double writes are detected on the server, which has the rows.
                         let applying = ApplyContext::new(
                             &mut step,
-                            (*transaction, *time, *position),
+                            *transaction,
+                            *time,
+                            *position,
                             branches,
                             false,
                         );
@@ -192,7 +194,7 @@ mod tests {
         let switches = [TableSwitch::Hidden { time }, TableSwitch::Started { base: time.next() }];
         let work = switches.map(|switch| Work::TableSwitch { stream: S1, table: TABLE, switch });
         let work = work.map(|work| Decided { position: LogPosition(1), work });
-        assert!(tablet.apply_to_copies(work.into()).await.unwrap(), "a copy is on its way");
+        assert!(tablet.apply_to_copies(work.into()).await.unwrap(), "a copy is in progress");
         assert_eq!(
             tablet.switches(),
             [(TABLE, S1, SwitchAt { position: LogPosition(1), time, base: None })]
@@ -241,7 +243,11 @@ mod tests {
             let (first, below) = keys::KeyKind::Version.bounds();
             (batches > 1, store.scan(Space::Versions, &first, &below).count())
         };
-        assert_eq!(dropped_through(1).await, (true, 10_000), "the server does not show them yet");
+        assert_eq!(
+            dropped_through(1).await,
+            (true, 10_000),
+            "they are not visible on the server yet"
+        );
         assert_eq!(dropped_through(2).await, (true, 0));
     }
 }

@@ -80,7 +80,7 @@ enum StagedValue<T> {
 }
 
 fn missing_chunk() -> TabletError {
-    TabletError::Poisoned("a staged chunk is gone".into())
+    TabletError::Poisoned("a staged chunk is missing".into())
 }
 
 impl<S: Store> Engine<S> {
@@ -172,7 +172,7 @@ impl<S: Store> Engine<S> {
     /// is older than `from`, and what readers see does not change. The versions can be deleted once
     /// the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
     pub async fn mark_transferred(&self, from: ReadPoint) -> Result {
-        let mark = move |state: &mut TabletState<S>| {
+        let record = move |state: &mut TabletState<S>| {
             let mut step = Step::default();
             let truncations = state.shared.truncations();
             let last: BTreeMap<_, _> = truncations
@@ -194,7 +194,7 @@ impl<S: Store> Engine<S> {
             }
             state.write_step(&mut step)
         };
-        self.call(ReplyWhen::Now, mark).await
+        self.call(ReplyWhen::Now, record).await
     }
 
     /// Returns every table schema that the tablet has received.
