@@ -1,13 +1,12 @@
 //! Errors of a replica server: their classification and their remedies.
 
 use crate::tables::info::TableInfo;
+use crate::tables::types::TypedValues;
 use std::sync::Arc;
+use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, Problem, Server};
 use untorn_pg_client::{Failure, quote};
-
-/// PostgreSQL's SQLSTATE for "no data". untorn raises it itself when a required row is missing.
-pub(crate) const NO_ROW: &str = "02000";
 
 /// untorn's own SQLSTATE for a TRUNCATE of a table that several sources write to.
 pub(crate) const SHARED_TRUNCATE: &str = "UN002";
@@ -15,15 +14,34 @@ pub(crate) const SHARED_TRUNCATE: &str = "UN002";
 /// untorn's own SQLSTATE for a table without a primary key that Citus has distributed.
 pub(crate) const DISTRIBUTED_WITHOUT_KEY: &str = "UN003";
 
+/// The SQLSTATE classes for connection errors, insufficient resources, system errors and internal
+/// errors.
+const TRANSIENT_CLASSES: [&str; 4] = ["08", "53", "58", "XX"];
+
+/// Returns the error's SQLSTATE, for comparison with the named constants.
+pub(crate) fn sql_state(failure: &Failure) -> SqlState {
+    SqlState::from_code(&failure.code)
+}
+
 /// Whether the error is temporary or has to be fixed on the server. Such a statement is retried
 /// indefinitely.
-fn is_transient(code: &str) -> bool {
-    [
-        "", "25006", "55P03", "57P01", "57P02", "57P03", "28P01", "28000", "57014", "40001",
-        "40P01", "55006",
-    ]
-    .contains(&code)
-        || ["08", "53", "58", "XX"].iter().any(|class| code.starts_with(class))
+fn is_transient(failure: &Failure) -> bool {
+    match sql_state(failure) {
+        SqlState::READ_ONLY_SQL_TRANSACTION
+        | SqlState::LOCK_NOT_AVAILABLE
+        | SqlState::ADMIN_SHUTDOWN
+        | SqlState::CRASH_SHUTDOWN
+        | SqlState::CANNOT_CONNECT_NOW
+        | SqlState::INVALID_PASSWORD
+        | SqlState::INVALID_AUTHORIZATION_SPECIFICATION
+        | SqlState::QUERY_CANCELED
+        | SqlState::T_R_SERIALIZATION_FAILURE
+        | SqlState::T_R_DEADLOCK_DETECTED
+        | SqlState::OBJECT_IN_USE => true,
+        // A connection failure has no SQLSTATE.
+        _ if failure.code.is_empty() => true,
+        _ => TRANSIENT_CLASSES.iter().any(|class| failure.code.starts_with(class)),
+    }
 }
 
 /// Converts a server error to a problem, as far as that is possible without querying the server.
@@ -32,23 +50,35 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
     let unavailable =
         |what: &str| server.problem(Kind::ReplicaUnavailable, format!("{what}{message}"));
     let with_sqlstate = format!("{message} (SQLSTATE {code})");
-    match code.as_str() {
-        "" => unavailable("no connection: "),
-        "25006" => unavailable("the server is read-only: "),
-        "53100" => unavailable("the server's disk is full: "),
-        "55P03" => unavailable("a session holds a lock that is needed: "),
-        "57P01" | "57P02" | "57P03" => unavailable("the server restarts: "),
-        "28P01" | "28000" => unavailable("the server rejected the login: ").with_remedy(
+    match sql_state(failure) {
+        _ if code.is_empty() => unavailable("no connection: "),
+        SqlState::READ_ONLY_SQL_TRANSACTION => unavailable("the server is read-only: "),
+        SqlState::DISK_FULL => unavailable("the server's disk is full: "),
+        SqlState::LOCK_NOT_AVAILABLE => unavailable("another session holds a required lock: "),
+        SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW => {
+            unavailable("the server is restarting: ")
+        }
+        SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => unavailable(
+            "the server rejected the login: ",
+        )
+        .with_remedy(
             "check the user, the password in the URL, password_file or PGPASSFILE, and pg_hba.conf",
         ),
-        "57014" | "40001" | "40P01" | "55006" => unavailable(""),
-        code if is_transient(code) => server.problem(Kind::ReplicaUnavailable, with_sqlstate),
-        "42501" if ["check_enable_rls", "ExecWithCheckOptions"].contains(&&*origin.routine) => {
+        SqlState::QUERY_CANCELED
+        | SqlState::T_R_SERIALIZATION_FAILURE
+        | SqlState::T_R_DEADLOCK_DETECTED
+        | SqlState::OBJECT_IN_USE => unavailable(""),
+        _ if is_transient(failure) => server.problem(Kind::ReplicaUnavailable, with_sqlstate),
+        SqlState::INSUFFICIENT_PRIVILEGE
+            if ["check_enable_rls", "ExecWithCheckOptions"].contains(&&*origin.routine) =>
+        {
             server
                 .problem(Kind::ReplicaPrivilege, message)
                 .with_sql(format!("ALTER ROLE {} BYPASSRLS;", quote(role)))
         }
-        "42501" => server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role)),
+        SqlState::INSUFFICIENT_PRIVILEGE => {
+            server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role))
+        }
         _ => server.problem(Kind::RowRefused, with_sqlstate),
     }
 }
@@ -56,7 +86,7 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
 /// Converts a server error to the error that the tablet returns.
 pub(crate) fn tablet_error(failure: &Failure, server: &Server, role: &str) -> TabletError {
     let problem = problem(failure, server, role);
-    if is_transient(&failure.code) {
+    if is_transient(failure) {
         TabletError::Indeterminate(problem)
     } else {
         TabletError::Refused(problem)
@@ -88,10 +118,10 @@ pub struct StatementError {
 
 #[derive(Debug)]
 pub(crate) struct RefusedCopy {
-    pub(crate) shape: Arc<TableInfo>,
+    pub(crate) info: Arc<TableInfo>,
     pub(crate) failure: Failure,
     /// If an enum lacks a label: the types and values among which to look for it.
-    pub(crate) values: (Vec<String>, Vec<String>),
+    pub(crate) values: TypedValues,
 }
 
 /// Why a group was not applied. The server transaction is then rolled back, or its outcome is
@@ -128,5 +158,5 @@ impl From<StatementError> for ReplicaError {
 
 /// Whether the server refused the data itself, so that the offending row should be searched for.
 pub(crate) fn is_refusal(failure: &Failure) -> bool {
-    !is_transient(&failure.code) && failure.code != "42501"
+    !is_transient(failure) && sql_state(failure) != SqlState::INSUFFICIENT_PRIVILEGE
 }

@@ -27,9 +27,9 @@
 //!    the staging store, on top of the copied rows. The first cut (`copies`) then transfers the
 //!    result in one transaction, so no reader sees a partial copy.
 //! 3. **Merged** (`rows`). A group of transactions that changes about
-//!    [`crate::limits::REPLICA_GROUP_ROWS`] rows is reduced to the last write of each key; the
+//!    `limits::REPLICA_GROUP_ROWS` rows is reduced to the last write of each key; the
 //!    intermediate states are never visible. Large transactions are sent in runs of
-//!    [`crate::limits::REPLICA_RUN_BYTES`] within one server transaction, so that memory use stays
+//!    `limits::REPLICA_RUN_BYTES` within one server transaction, so that memory use stays
 //!    bounded.
 //! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values
 //!    were not sent each become one statement over arrays sorted by key. Complete rows are written
@@ -73,12 +73,12 @@
 //! ([`servers::sharding`]). Staging, merging and recovery work as with one server; only the last
 //! step differs. The servers' transactions for a group form a **joint commit**
 //! (`sessions::joint_commit`): they are prepared on all servers, decided by an entry in the
-//! transaction log ([`untorn_api::tablet::JointCommitLog`]), and then committed on all. Every progress row
-//! advances with it, so the rows agree whenever no joint commit is in progress. Opening the
-//! sessions terminates the previous owner's backends and resolves prepared transactions *before* it
-//! takes over the progress row, which a prepared transaction keeps locked. A failure before the
-//! decision is requested rolls the joint commit back everywhere. After a later failure all sessions
-//! are dropped, and reopening them applies the outcome in the log.
+//! transaction log ([`untorn_api::tablet::JointCommitLog`]), and then committed on all. Every
+//! progress row advances with it, so the rows agree whenever no joint commit is in progress.
+//! Opening the sessions terminates the previous owner's backends and resolves prepared transactions
+//! *before* it takes over the progress row, which a prepared transaction keeps locked. A failure
+//! before the decision is requested rolls the joint commit back everywhere. After a later failure
+//! all sessions are dropped, and reopening them applies the outcome in the log.
 //!
 //! # Refused rows
 //!
@@ -117,7 +117,6 @@ pub use tables::find::MissingPolicy;
 pub use tables::types::{Types, types};
 
 use async_trait::async_trait;
-use error::tablet_error;
 use futures::future::OptionFuture;
 use sessions::positions::PositionSessions;
 use sessions::take_over::Owner;
@@ -158,13 +157,14 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
             Ok(true) => server.session = Some(session),
             // Opening a new session either takes the server over again or reports why it cannot.
             Ok(false) => server.session = Some(self.take_sessions(&mut server).await?),
-            Err(failure) => return Err(tablet_error(&failure, session.label(), session.role())),
+            Err(failure) => return Err(session.tablet_error(&failure)),
         }
         let durable_position = self.staging.applied_at_server().await?;
         if server.progress.position < durable_position {
             let message = format!(
-                "the server has applied the log up to {} only, but was durably at \
-                 {durable_position}: it lost what it had committed, perhaps by being restored",
+                "the server is at transaction log position {}, but had durably reached \
+                 {durable_position}: it lost committed transactions, perhaps because it was \
+                 restored from a backup",
                 server.progress.position
             );
             let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
@@ -175,7 +175,8 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         self.refresh_hidden_parts(server.progress.position);
         server.copies_applied_at = Some(server.progress.position);
         // The result of a cleanup that is still pending is older than this.
-        (server.cleanup, server.cleaned_up) = (None, announced.applied);
+        server.cleanup = None;
+        server.cleaned_up = announced.applied;
         server.received = announced.received;
         server.is_copying = self.staging.is_copying().await?;
         self.visible.send_replace(server.visible_position());
@@ -188,9 +189,9 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         owner: Epoch,
         puller: Epoch,
     ) -> Result<StreamWatermark, TabletError> {
-        let mark = self.staging.announce_puller(stream, owner, puller).await?;
+        let watermark = self.staging.announce_puller(stream, owner, puller).await?;
         self.large_transactions.puller_restarted(stream);
-        Ok(mark)
+        Ok(watermark)
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError> {
@@ -238,7 +239,8 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         // After a failure the caller resends the batch, and the decisions that were already applied
         // are recognized then.
         applied?;
-        (server.received, server.refused) = (through, None);
+        server.received = through;
+        server.refused = None;
         self.visible.send_replace(server.visible_position());
         if server.progress.started && self.options.synchronous_commit {
             server.note_durable();
@@ -248,7 +250,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
 
     async fn read(&self, _request: ReadRequest) -> Result<ReadPage, TabletError> {
         Err(TabletError::Refused(
-            "a PostgreSQL replica is read at one moment, not page by page".into(),
+            "a PostgreSQL replica supports only snapshot reads, not paged reads".into(),
         ))
     }
 
@@ -269,8 +271,8 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
         self.mark_to_skip(&mut server, transaction).await
     }
 
-    fn set_joint_commit_log(&self, releases: Arc<dyn JointCommitLog>) {
-        self.set_commit_log(releases);
+    fn set_joint_commit_log(&self, commit_log: Arc<dyn JointCommitLog>) {
+        self.set_commit_log(commit_log);
     }
 
     fn set_stream_names(&self, names: &[(SourceTabletId, String)]) {
@@ -286,7 +288,7 @@ impl<S: Store> TabletLeader for PostgresReplica<S> {
 
     async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, String>> {
         let mut visible = self.visible.subscribe();
-        visible.wait_for(|shown| *shown > LogPosition::default()).await.ok()?;
+        visible.wait_for(|visible| *visible > LogPosition::default()).await.ok()?;
         let applied = async {
             let server = self.server.lock().await;
             // After the server has lost commits, `visible` is too high until the next announcement.

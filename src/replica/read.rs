@@ -50,15 +50,15 @@ impl<S: Store> PostgresReplica<S> {
         let mut visible = self.visible.subscribe();
         let waited = tokio::time::timeout(
             Duration::from_millis(READ_WAIT_MS),
-            visible.wait_for(|shown| *shown >= at),
+            visible.wait_for(|visible| *visible >= at),
         );
         let position = match waited.await {
             Ok(Ok(position)) => *position,
             _ => {
                 return Err(TabletError::Indeterminate(
                     format!(
-                        "{}: it has applied the log up to {} and {at} was waited for; status \
-                         says why",
+                        "{}: timed out at transaction log position {} while waiting for {at}; \
+                         see `untorn status` for the cause",
                         self.servers.label(),
                         *self.visible.borrow()
                     )
@@ -130,7 +130,8 @@ impl<S: Store> PostgresReplica<S> {
             if Instant::now() > deadline {
                 return Err(TabletError::Indeterminate(
                     format!(
-                        "{}: they commit releases too fast to read table {} at one moment",
+                        "{}: could not take a consistent snapshot of table {}, because joint \
+                         commits are too frequent",
                         self.servers.label(),
                         schema.name
                     )

@@ -2,11 +2,11 @@
 //! already durable there.
 
 use super::group::DecisionBatch;
-use crate::error::{ReplicaError, tablet_error};
+use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
 use crate::state::applied::DurableProgress;
 use crate::state::table_parts::{PartSwitch, part_switches};
-use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState};
+use crate::state::{CLEANUP_BATCH_DECISIONS, PostgresReplica, ServerState, Skip};
 use std::pin::pin;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, Work};
@@ -45,8 +45,7 @@ impl<S: Store> PostgresReplica<S> {
         }
         if !self.options.synchronous_commit {
             let lsns = session.first().wal_positions().await;
-            let (flushed, written) =
-                lsns.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+            let (flushed, written) = lsns.map_err(|failure| session.tablet_error(&failure))?;
             server.awaiting_cleanup.durable_at(
                 written,
                 DurableProgress { through, progress: server.progress.position },
@@ -73,7 +72,7 @@ impl<S: Store> PostgresReplica<S> {
             let mut groups = pin!(self.apply_groups(server, session, batch));
             tokio::select! {
                 biased;
-                forgotten = &mut cleanup => (groups.await, Some(forgotten)),
+                cleaned_up = &mut cleanup => (groups.await, Some(cleaned_up)),
                 done = &mut groups => (done, None),
             }
         };
@@ -118,8 +117,7 @@ impl<S: Store> PostgresReplica<S> {
             if let Work::Commit { transaction, branches, .. } = work
                 && server.to_skip.contains(transaction)
             {
-                let cause = "refused by the server, and skipped by an operator".to_owned();
-                server.skipped.push((*position, *transaction, cause));
+                server.skipped.push(Skip { position: *position, transaction: *transaction });
                 *work = Work::Discard { branches: std::mem::take(branches) };
             }
         }

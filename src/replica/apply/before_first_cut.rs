@@ -40,7 +40,7 @@ impl<S: Store> PostgresReplica<S> {
         let time = newest.map_or(safe.time, |newest| newest.max(safe.time)).next();
         self.staging.mark_transferred(ReadPoint { position: to, time }).await?;
         if let Err(error) = self
-            .first_cut((server.owner()?, server.progress), &mut session, to, &source_progress)
+            .first_cut(server.owner()?, server.progress, &mut session, to, &source_progress)
             .await
         {
             return Err(match self.handle_failure(server, session, &[].into(), error).await {

@@ -3,7 +3,6 @@
 //! which may be many, are deleted in small batches with pauses in between; the storage engine
 //! reclaims their space.
 
-use crate::error::tablet_error;
 use crate::state::PostgresReplica;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,9 +25,9 @@ impl<S: Store> PostgresReplica<S> {
             if server.needs_sync {
                 let mut session = self.take_sessions(&mut server).await?;
                 let synced = session.sync().await;
-                synced
-                    .map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
-                (server.session, server.needs_sync) = (Some(session), false);
+                synced.map_err(|failure| session.tablet_error(&failure))?;
+                server.session = Some(session);
+                server.needs_sync = false;
             }
             server.note_durable();
             Self::wait_for_cleanup(&mut server).await?;
@@ -88,7 +87,7 @@ impl<S: Store> PostgresReplica<S> {
             server.needs_sync |= !self.options.synchronous_commit;
         }
         if let Err(error) = self.sync_and_clean_up().await {
-            debug!(%error, "what the server has of copies is not noted yet");
+            debug!(%error, "could not record the copies as durable on the server yet");
         }
     }
 

@@ -1,11 +1,12 @@
 //! Turns a failure on the server into a retryable error, or into a report of the refused write.
 
 use crate::checks::remedy;
-use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal, tablet_error};
+use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal, sql_state};
 use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, ServerState};
 use crate::tables::types::is_missing_label;
 use std::sync::Arc;
+use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_pg_client::Failure;
@@ -25,18 +26,18 @@ impl<S: Store> PostgresReplica<S> {
         let (error, server_failure) = match error {
             ReplicaError::Tablet(error) => (error, None),
             ReplicaError::Copy(copy) => {
-                let RefusedCopy { shape, failure, values } = *copy;
-                refused_copy = Some((shape, values));
-                (tablet_error(&failure, session.label(), session.role()), Some(failure))
+                let RefusedCopy { info, failure, values } = *copy;
+                refused_copy = Some((info, values));
+                (session.tablet_error(&failure), Some(failure))
             }
             // The next session reads the current position and owner.
             ReplicaError::ProgressMoved => {
                 return TabletError::Indeterminate(
-                    format!("{}: its progress is not where it was", session.label()).into(),
+                    format!("{}: untorn.progress has changed unexpectedly", session.label()).into(),
                 );
             }
             ReplicaError::Server(StatementError { failure, .. }) => {
-                (tablet_error(&failure, session.label(), session.role()), Some(failure))
+                (session.tablet_error(&failure), Some(failure))
             }
         };
         self.clear_table_cache();
@@ -48,8 +49,10 @@ impl<S: Store> PostgresReplica<S> {
                 self.describe_server_error(&mut session, &failure).await
             }
             (TabletError::Refused(problem), Some(failure), Some((info, values))) => {
-                let message =
-                    format!("a copy of table {} cannot be shown: {}", info.quoted, problem.message);
+                let message = format!(
+                    "a copy of table {} cannot be made visible: {}",
+                    info.quoted, problem.message
+                );
                 let problem = problem.with_message(message);
                 let session = session.current_session();
                 let advised = match is_missing_label(&failure) {
@@ -86,12 +89,12 @@ impl<S: Store> PostgresReplica<S> {
         failure: &Failure,
     ) -> TabletError {
         let mut failure = failure.clone();
-        if failure.code == "55P03"
+        if sql_state(&failure) == SqlState::LOCK_NOT_AVAILABLE
             && let Ok(holders) = session.lock_holders().await
         {
             failure.message = format!("{}; {holders}", failure.message);
         }
-        let error = tablet_error(&failure, session.label(), session.role());
+        let error = session.tablet_error(&failure);
         let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine)
         else {
             return error;

@@ -3,20 +3,19 @@
 //! none is committed.
 
 use super::group::{Group, GroupCommit};
-use super::run::Preparation;
+use super::run::{Preparation, PreparedRun};
 use crate::checks::remedy;
-use crate::error::{
-    NO_ROW, ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, tablet_error,
-};
+use crate::error::{ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, sql_state};
 use crate::rows::changes::{Changes, ColumnarRows};
 use crate::rows::coalesce::KeyWriters;
 use crate::rows::narrow_columns;
 use crate::sessions::all_servers::Sessions;
 use crate::state::{PostgresReplica, RefusedTransaction, ServerState};
 use crate::statements::change::PutMode;
-use crate::tables::types::is_missing_label;
+use crate::tables::types::{TypedValues, is_missing_label};
 use std::ops::Range;
 use std::sync::Arc;
+use tokio_postgres::error::SqlState;
 use untorn_api::tablet::{RefusedWrite, TabletError};
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::problem::{Details, Kind, Problem, command};
@@ -26,6 +25,22 @@ use untorn_store::store::Store;
 
 /// A stream's part of a table.
 type TablePart = (TableId, SourceTabletId);
+
+/// The first transaction of a batch that the server refuses.
+struct FirstRefused {
+    /// The index of its decision.
+    index: usize,
+    refused: RefusedWrite,
+    /// See [`RefusedRow::missing_from`].
+    missing_from: Option<TablePart>,
+}
+
+/// A run that the server refuses.
+struct RefusedRun {
+    start: Cursor,
+    key_count: usize,
+    refusal: StatementError,
+}
 
 /// A row that the server refuses.
 struct RefusedRow {
@@ -40,11 +55,11 @@ struct RefusedRow {
 
 impl RefusedRow {
     fn problem(&self, transaction: TransactionId) -> Problem {
-        let (Self { key, refusal: StatementError { failure, statement }, advice, .. }, id) =
-            (self, transaction.to_string());
+        let Self { key, refusal: StatementError { failure, statement }, advice, .. } = self;
+        let id = transaction.to_string();
         let skip = command("skip", &id);
         let row = if key.is_empty() { String::new() } else { format!(", row {key}") };
-        let summary = format!("it refuses transaction {id}{row}: {}", failure.message);
+        let summary = format!("the server rejected transaction {id}{row}: {}", failure.message);
         let details = Details { transaction: Some(id), ..advice.clone().into_details() };
         if failure.code == SHARED_TRUNCATE {
             let problem =
@@ -59,13 +74,13 @@ impl RefusedRow {
         let problem = Problem::from(Details { message, ..details });
         match (&advice.remedy, &advice.sql) {
             (Some(remedy), Some(_)) => {
-                problem.with_remedy(format!("`{skip}` would give the transaction up, but {remedy}"))
+                problem.with_remedy(format!("`{skip}` would discard the transaction, but {remedy}"))
             }
             (remedy, _) => {
                 let fix = remedy.as_deref().unwrap_or("fix the cause");
                 problem
                     .with_remedy(format!(
-                        "{fix} (`untorn retry` tries at once), or give the transaction up"
+                        "{fix} (`untorn retry` retries immediately), or skip the transaction"
                     ))
                     .with_command(skip)
             }
@@ -89,11 +104,11 @@ impl<S: Store> PostgresReplica<S> {
             Ok(found) => found,
             Err(ReplicaError::Tablet(error)) => return error,
             Err(ReplicaError::Server(refusal)) => {
-                return tablet_error(&refusal.failure, session.label(), session.role());
+                return session.tablet_error(&refusal.failure);
             }
             Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return batch_error,
         };
-        let Some((index, refused, missing_from)) = found else { return batch_error };
+        let Some(FirstRefused { index, refused, missing_from }) = found else { return batch_error };
         // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports
         // that.
         let before = work.partition_point(|decided| {
@@ -140,7 +155,7 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         from: usize,
-    ) -> Result<Option<(usize, RefusedWrite, Option<TablePart>)>, ReplicaError> {
+    ) -> Result<Option<FirstRefused>, ReplicaError> {
         session.run_on_all("BEGIN").await?;
         session.first().set_up_workers().await?;
         for index in from..work.len() {
@@ -150,42 +165,42 @@ impl<S: Store> PostgresReplica<S> {
                 continue;
             };
             session.run_on_all("SAVEPOINT whole").await?;
-            let Some((run, refusal)) = self.try_transaction(session, work, index).await? else {
+            let Some(run) = self.try_transaction(session, work, index).await? else {
                 session.run_on_all("RELEASE whole").await?;
                 continue;
             };
             session.run_on_all("ROLLBACK TO whole").await?;
-            let found = self.find_key(session, work, index, run).await?;
+            let found = self.find_key(session, work, index, &run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
             let row = found.unwrap_or(RefusedRow {
                 key: String::new(),
-                refusal,
+                refusal: run.refusal,
                 advice,
                 missing_from: None,
             });
-            let (problem, RefusedRow { key, missing_from, .. }) = (row.problem(*transaction), row);
+            let problem = row.problem(*transaction);
+            let RefusedRow { key, missing_from, .. } = row;
             let refused =
                 RefusedWrite { transaction: *transaction, position: *position, key, problem };
-            return Ok(Some((index, refused, missing_from)));
+            return Ok(Some(FirstRefused { index, refused, missing_from }));
         }
         Ok(None)
     }
 
-    /// Writes one transaction to the server. If it is refused, returns the refused run's cursor and
-    /// key count, and the error.
+    /// Writes one transaction to the server, and returns its first refused run, if any.
     async fn try_transaction(
         &self,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         index: usize,
-    ) -> Result<Option<((Cursor, usize), StatementError)>, ReplicaError> {
+    ) -> Result<Option<RefusedRun>, ReplicaError> {
         let (mut at, mut writers) = (Cursor::at(index), KeyWriters::default());
         while at.decision == index {
-            let (changes, next, next_writers) =
+            let PreparedRun { changes, next, writers: next_writers } =
                 self.run_at(session, work, at, index, writers, None).await?;
-            let keys = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
+            let key_count = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {
-                return Ok(Some(((at, keys), refusal)));
+                return Ok(Some(RefusedRun { start: at, key_count, refusal }));
             }
             (at, writers) = (next, next_writers);
         }
@@ -199,12 +214,12 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         index: usize,
-        (at, keys): (Cursor, usize),
+        &RefusedRun { start: at, key_count, .. }: &RefusedRun,
     ) -> Result<Option<RefusedRow>, ReplicaError> {
-        let (mut from, mut batch_size) = (0, keys.div_ceil(2));
-        while from < keys {
+        let (mut from, mut batch_size) = (0, key_count.div_ceil(2));
+        while from < key_count {
             let range = from..from + batch_size;
-            let (changes, ..) =
+            let PreparedRun { changes, .. } =
                 self.run_at(session, work, at, index, KeyWriters::default(), Some(range)).await?;
             let (first, values) =
                 (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
@@ -235,7 +250,8 @@ impl<S: Store> PostgresReplica<S> {
                         )
                         .await?;
                         // A trigger that suppressed the row would also suppress it in a copy.
-                        let copy_would_help = failure.code == NO_ROW && !info.may_suppress_rows;
+                        let copy_would_help =
+                            sql_state(failure) == SqlState::NO_DATA && !info.may_suppress_rows;
                         missing_from = stream
                             .filter(|_| copy_would_help)
                             .map(|stream| (info.schema.table, stream));
@@ -243,11 +259,11 @@ impl<S: Store> PostgresReplica<S> {
                     if let Some(values) = values.filter(|_| is_missing_label(failure)) {
                         advice = session.current_session().advise_labels(advice, values).await?;
                     }
-                    if narrow_columns::TOO_NARROW.contains(&&*failure.code)
+                    if narrow_columns::TOO_NARROW.contains(&sql_state(failure))
                         && !widening_sql.is_empty()
                     {
                         advice = advice
-                            .with_remedy("the source has more room for the value")
+                            .with_remedy("the column is wider at the source")
                             .with_sql(widening_sql);
                     }
                     return Ok(first.map(|key| RefusedRow { key, refusal, advice, missing_from }));
@@ -269,10 +285,10 @@ impl<S: Store> PostgresReplica<S> {
         index: usize,
         writers: KeyWriters,
         only: Option<Range<usize>>,
-    ) -> Result<(Changes, Cursor, KeyWriters), ReplicaError> {
+    ) -> Result<PreparedRun, ReplicaError> {
         loop {
             match self.build_run(work, at, index + 1, writers.clone(), only.clone()).await? {
-                Preparation::Ready(run) => return Ok((run.changes, run.next, run.writers)),
+                Preparation::Ready(run) => return Ok(run),
                 Preparation::UnknownTables(tables) => {
                     self.look_up_tables(session, &tables, self.options.missing).await?
                 }
@@ -303,7 +319,7 @@ impl Sessions {
 }
 
 /// Returns the types and values of a single-row run.
-fn typed_values(changes: &Changes) -> (Vec<String>, Vec<String>) {
+fn typed_values(changes: &Changes) -> TypedValues {
     let rows = changes
         .tables
         .iter()
@@ -315,12 +331,12 @@ fn typed_values(changes: &Changes) -> (Vec<String>, Vec<String>) {
             .zip(&rows.texts)
             .filter_map(|(index, texts)| Some((index, texts.get(0)?.to_vec())));
         let typed = |(index, text): (usize, Vec<u8>)| {
-            (rows.info.columns[index].1.clone(), String::from_utf8(text))
+            (rows.info.columns[index].type_name.clone(), String::from_utf8(text))
         };
         cells
             .map(typed)
             .filter_map(|(type_name, text)| Some((type_name, text.ok()?)))
             .collect::<Vec<_>>()
     };
-    rows.flat_map(values_of).unzip()
+    rows.flat_map(values_of).collect()
 }

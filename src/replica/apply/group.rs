@@ -5,43 +5,46 @@
 //! prepared on the storage thread.
 
 use super::run::{Preparation, PreparedRun};
-use crate::error::ReplicaError;
+use crate::error::{ReplicaError, sql_state};
 use crate::rows::coalesce::KeyWriters;
 use crate::sessions::all_servers::Sessions;
-use crate::sessions::take_over::{Owner, ProgressRow};
+use crate::sessions::take_over::{Owner, ProgressRow, to_bigint};
 use crate::state::group_size::GroupSize;
 use crate::state::large_transactions::{EarlyWrites, WrittenPrefix};
 use crate::state::table_parts::PartSwitch;
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::{PostgresReplica, ServerState, Skip};
 use crate::statements::change::PutMode;
 use futures::future::OptionFuture;
 use std::sync::Arc;
+use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
-use untorn_core::record::{LogPosition, TransactionId};
+use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
 use untorn_store::engine::Cursor;
 use untorn_store::store::Store;
 
+/// The `cause` of the rows in `untorn.skipped`.
+const SKIP_CAUSE: &str = "refused by the server, and skipped by an operator";
+
 impl<S: Store> PostgresReplica<S> {
-    /// Applies a group as one server transaction, which advances the server to `to`. `ready` is the
-    /// group's first run, if it is already prepared. Returns the number of changed rows, and the
-    /// first run of the next group, which was prepared in the meantime.
+    /// Applies a group as one server transaction, which advances the server to `to`. `prefetched`
+    /// is the group's first run, if it was prepared during the previous group.
     pub(crate) async fn commit_group(
         &self,
         session: &mut Sessions,
         Group { work, at, end, next_end, written }: Group<'_>,
-        mut ready: Option<PreparedRun>,
+        mut prefetched: Option<PreparedRun>,
         commit: GroupCommit,
         put_mode: PutMode,
-    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+    ) -> Result<AppliedGroup, ReplicaError> {
         if written.is_none() && session.have_triggers_changed().await? {
             // Tables with triggers are written differently.
             self.clear_table_cache();
-            ready = None;
+            prefetched = None;
         }
         let mut rows = 0;
-        let mut run = match ready {
+        let mut run = match prefetched {
             Some(run) => run,
             None => self.prepare_run(session, work, at, end, KeyWriters::default()).await?,
         };
@@ -54,19 +57,19 @@ impl<S: Store> PostgresReplica<S> {
         if let Some(written) = written {
             self.note_written_tables(session, written).await?;
         }
-        let ahead = loop {
+        let next_run = loop {
             let PreparedRun { changes, next, writers } = run;
             rows += changes.row_count();
             if next.decision >= end {
-                let next_end = next_end.map(|next_end| {
+                let prefetch = next_end.map(|next_end| {
                     self.build_run(work, Cursor::at(end), next_end, KeyWriters::default(), None)
                 });
-                let (changed, ahead) = tokio::join!(
+                let (changed, built) = tokio::join!(
                     session.apply_changes(changes, put_mode),
-                    OptionFuture::from(next_end)
+                    OptionFuture::from(prefetch)
                 );
                 changed?;
-                break match ahead {
+                break match built {
                     Some(Ok(Preparation::Ready(run))) => Some(run),
                     // Its missing table information, or its error, is handled when the next group
                     // starts.
@@ -91,14 +94,14 @@ impl<S: Store> PostgresReplica<S> {
             written.refuse_shared(session).await?;
         }
         self.swap_in_copies(session, parts, put_mode).await?;
-        for (position, transaction, cause) in skipped {
-            let position = i64::try_from(position.0).unwrap_or(i64::MAX);
-            let note =
+        for Skip { position, transaction } in skipped {
+            let (position, transaction) = (to_bigint(position.0), transaction.to_string());
+            let insert =
                 "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
-            session.first().execute(note, &[&position, &transaction.to_string(), &cause]).await?;
+            session.first().execute(insert, &[&position, &transaction, &SKIP_CAUSE]).await?;
         }
         session.commit(&owner, to).await?;
-        Ok((rows, ahead))
+        Ok(AppliedGroup { rows, next_run })
     }
 
     /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.
@@ -107,8 +110,8 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         group: Group<'_>,
         commit: GroupCommit,
-        result: Result<(u64, Option<PreparedRun>), ReplicaError>,
-    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+        result: Result<AppliedGroup, ReplicaError>,
+    ) -> Result<AppliedGroup, ReplicaError> {
         let failure = match &result {
             Err(ReplicaError::Server(refusal)) => Some(&refusal.failure),
             Err(ReplicaError::Copy(copy)) => Some(&copy.failure),
@@ -130,20 +133,27 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         mut batch: DecisionBatch<'_>,
     ) -> Result<(), ReplicaError> {
-        let (mut from, mut ready, mut next_end) = (0, None, None);
+        let mut from = 0;
+        let mut prefetch: Option<Prefetch> = None;
         loop {
-            // The run that was prepared ahead assumes this end.
-            let planned = next_end
-                .take()
-                .unwrap_or_else(|| batch.group_end(from, batch.parts, server.group_size));
-            let end = self.large_transactions.group_end(batch.work, from, planned);
+            let planned = prefetch.take().unwrap_or_else(|| Prefetch {
+                end: batch.group_end(from, batch.parts, server.group_size),
+                first_run: None,
+            });
+            // A transaction that is written early may shorten the group, and the prefetched run
+            // may extend beyond the new end.
+            let end = self.large_transactions.group_end(batch.work, from, planned.end);
+            let first_run = planned.first_run.filter(|_| end == planned.end);
+
             let next = batch.next_group(from, end, server.group_size);
-            let ready_now = ready.take().filter(|_| end == planned);
-            let (rows, ahead) = self.apply_group(server, session, &next, ready_now).await?;
-            server.group_size.learn(end - from, rows);
-            let has_changed = self.note_group(server, session, &next).await?;
-            (ready, next_end) = (ahead.filter(|_| !has_changed), next.group.next_end);
-            (from, batch.parts) = (end, next.later);
+            let applied = self.apply_group(server, session, &next, first_run).await?;
+            server.group_size.learn(end - from, applied.rows);
+            let have_tables_changed = self.note_group(server, session, &next).await?;
+
+            let first_run = applied.next_run.filter(|_| !have_tables_changed);
+            prefetch = next.group.next_end.map(|end| Prefetch { end, first_run });
+            from = end;
+            batch.parts = next.later;
             if from >= batch.work.len() && batch.parts.is_empty() {
                 return Ok(());
             }
@@ -157,20 +167,14 @@ impl<S: Store> PostgresReplica<S> {
         server: &mut ServerState,
         session: &mut Sessions,
         next: &NextGroup<'_>,
-        ready: Option<PreparedRun>,
-    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+        prefetched: Option<PreparedRun>,
+    ) -> Result<AppliedGroup, ReplicaError> {
         let NextGroup { group, to, switches, .. } = *next;
         let is_without_copies = switches.is_empty() && !server.is_copying;
         let done = match self.take_early_writes(is_without_copies, group.decisions()).await {
             None => {
-                self.commit_group(
-                    session,
-                    group,
-                    ready,
-                    GroupCommit::new(server, to, switches)?,
-                    PutMode::Merge,
-                )
-                .await
+                let commit = GroupCommit::new(server, to, switches)?;
+                self.commit_group(session, group, prefetched, commit, PutMode::Merge).await
             }
             Some(early) => self.finish_early_group(server, session, next, early).await,
         };
@@ -183,35 +187,21 @@ impl<S: Store> PostgresReplica<S> {
         session: &mut Sessions,
         next: &NextGroup<'_>,
         EarlyWrites { session: mut early, written }: EarlyWrites,
-    ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
+    ) -> Result<AppliedGroup, ReplicaError> {
         let NextGroup { group, to, switches, .. } = *next;
         let rest = Group {
             at: group.at.skipping(written.branch, written.last_chunk),
             written: Some(&written),
             ..group
         };
-        match self
-            .commit_group(
-                &mut early,
-                rest,
-                None,
-                GroupCommit::new(server, to, switches)?,
-                PutMode::Merge,
-            )
-            .await
-        {
+        let commit = GroupCommit::new(server, to, switches)?;
+        match self.commit_group(&mut early, rest, None, commit, PutMode::Merge).await {
             // Retry as if nothing had been written. The progress row shows whether the early
             // transaction really did not commit.
             Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
                 self.clear_table_cache();
-                self.commit_group(
-                    session,
-                    group,
-                    None,
-                    GroupCommit::new(server, to, switches)?,
-                    PutMode::Merge,
-                )
-                .await
+                let commit = GroupCommit::new(server, to, switches)?;
+                self.commit_group(session, group, None, commit, PutMode::Merge).await
             }
             // The early session may hold locks for a while. Reopening the owner's session
             // terminates it.
@@ -255,6 +245,22 @@ impl<S: Store> PostgresReplica<S> {
         self.incomplete.refresh_overlaps(session).await?;
         Ok(has_changed)
     }
+}
+
+/// The result of committing a group.
+pub(crate) struct AppliedGroup {
+    /// The number of changed rows.
+    rows: u64,
+    /// The next group's first run, prepared while the server executed this group's last run.
+    next_run: Option<PreparedRun>,
+}
+
+/// What was planned and prepared for a group while the server executed the previous one.
+struct Prefetch {
+    /// The index of the first decision after the group.
+    end: usize,
+    /// The group's first run. It is valid only if the group ends at `end`.
+    first_run: Option<PreparedRun>,
 }
 
 /// Decisions that are to be applied.
@@ -354,8 +360,8 @@ pub(crate) struct GroupCommit {
     pub(crate) to: LogPosition,
     /// The part switches that take effect with the group.
     pub(crate) parts: Vec<PartSwitch>,
-    /// The skips to record, as in [`ServerState`].
-    pub(crate) skipped: Vec<(LogPosition, TransactionId, String)>,
+    /// The skips to record.
+    pub(crate) skipped: Vec<Skip>,
 }
 
 impl GroupCommit {
@@ -364,8 +370,7 @@ impl GroupCommit {
         to: LogPosition,
         parts: &[PartSwitch],
     ) -> Result<Self, TabletError> {
-        let skipped =
-            server.skipped.iter().filter(|(position, ..)| *position <= to).cloned().collect();
+        let skipped = server.skipped.iter().filter(|skip| skip.position <= to).copied().collect();
         Ok(Self {
             owner: server.owner()?,
             from: server.progress,
@@ -379,5 +384,5 @@ impl GroupCommit {
 /// Whether a unique or exclusion constraint was violated, perhaps only because the conflicting row
 /// has not been updated yet.
 fn is_unique_violation(failure: &Failure) -> bool {
-    matches!(failure.code.as_str(), "23505" | "23P01")
+    matches!(sql_state(failure), SqlState::UNIQUE_VIOLATION | SqlState::EXCLUSION_VIOLATION)
 }

@@ -30,7 +30,9 @@ use crate::rows::coalesce::KeyWriters;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::Owner;
 use crate::state::PostgresReplica;
-use crate::state::large_transactions::{AbandonReason, EarlySession, EarlyWrites, WrittenPrefix};
+use crate::state::large_transactions::{
+    AbandonReason, EarlySession, EarlyTransaction, EarlyWrites, WrittenPrefix,
+};
 use crate::statements::change::PutMode;
 use crate::tables::find::MissingPolicy;
 use crate::tables::info::newest;
@@ -70,7 +72,9 @@ impl<S: Store> PostgresReplica<S> {
             }
             tokio::select! {
                 () = self.large_transactions.wake.notified() => {}
-                () = tokio::time::sleep(BLOCKING_POLL_INTERVAL), if open.is_some() => self.yield_to_waiting().await,
+                () = tokio::time::sleep(BLOCKING_POLL_INTERVAL), if open.is_some() => {
+                    self.yield_to_waiting().await;
+                }
             }
         }
     }
@@ -82,15 +86,18 @@ impl<S: Store> PostgresReplica<S> {
         streamed: StreamedTransaction,
         follows: OpId,
     ) -> Option<Owner> {
+        let (stream, ..) = streamed;
         while self.large_transactions.is_pending(streamed) {
-            let mut check = pin!(self.owner_once_applied(streamed.0, follows));
+            let mut check = pin!(self.owner_once_applied(stream, follows));
             // The task that applies decisions may be blocked by the early transaction while this
             // code waits for that task.
             let found = loop {
                 tokio::select! {
                     biased;
                     found = &mut check => break found,
-                    () = tokio::time::sleep(BLOCKING_POLL_INTERVAL) => self.yield_to_waiting().await,
+                    () = tokio::time::sleep(BLOCKING_POLL_INTERVAL) => {
+                        self.yield_to_waiting().await;
+                    }
                 }
             };
             if found.is_some() {
@@ -135,7 +142,7 @@ impl<S: Store> PostgresReplica<S> {
         } else {
             self.large_transactions.abandon(
                 open.streamed,
-                &AbandonReason::because("somebody waits for one of its locks, or it stands still"),
+                &AbandonReason::because("it blocks another session, or is idle"),
             );
             let _ = open.session.roll_back().await;
         }
@@ -174,9 +181,7 @@ impl<S: Store> PostgresReplica<S> {
             Sessions::open_early(&self.servers, owner, self.options.synchronous_commit).await?;
         let mut session = session.ok_or_else(taken_over)?;
         if untorn_pg_client::citus_version(&mut session.first().sql).await?.is_some() {
-            return Err(AbandonReason::because(
-                "it could not give way to those who wait at the workers of Citus",
-            ));
+            return Err(AbandonReason::because("lock waits on Citus workers cannot be detected"));
         }
         Ok(EarlySession {
             streamed,
@@ -204,7 +209,7 @@ impl<S: Store> PostgresReplica<S> {
             }
             if !changes.row_by_row.is_empty() {
                 return Err(AbandonReason::because(
-                    "triggers of a table are to see changes in their order",
+                    "a table's triggers require the changes in order",
                 ));
             }
             tables.extend(changes.tables.iter().map(|table| table.info.schema.table));
@@ -213,11 +218,12 @@ impl<S: Store> PostgresReplica<S> {
                 self.build_from_chunks(*streamed, written_after, newest)
             );
             changed?;
-            (*written, *last_write) = (written_after, Instant::now());
+            *written = written_after;
+            *last_write = Instant::now();
             // A run whose table information is not cached is prepared again.
             ready = ahead?.ok();
             if session.first().is_blocking_others().await? {
-                return Err(AbandonReason::because("somebody waits for one of its locks"));
+                return Err(AbandonReason::because("it blocks another session"));
             }
         }
         Ok(())
@@ -249,7 +255,7 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Result<(Changes, WrittenChunks), UncachedTables>, TabletError> {
         let (cache, hidden) = (self.table_cache(), self.incomplete.hidden());
         let build_run = move |staged: &[StagedWrites<'_>]| {
-            build_run(staged, &cache, (|_| false, &hidden), &mut KeyWriters::default(), None)
+            build_run(staged, &cache, |_| false, &hidden, &mut KeyWriters::default(), None)
         };
         let (built, written_after) = self
             .staging
@@ -268,7 +274,7 @@ impl<S: Store> PostgresReplica<S> {
             if let Some(info) = newest(&self.table_cache(), *table) {
                 session
                     .first()
-                    .note_writers(info, &BTreeSet::from([written.branch.stream]), false)
+                    .note_writers(info, &BTreeSet::from([written.branch.stream]))
                     .await?;
             }
         }
@@ -282,7 +288,8 @@ impl<S: Store> PostgresReplica<S> {
         is_without_copies: bool,
         work: &[Decided],
     ) -> Option<EarlyWrites> {
-        let (index, streamed, branch) = self.large_transactions.find_early(work)?;
+        let EarlyTransaction { index, streamed, branch } =
+            self.large_transactions.find_early(work)?;
         self.large_transactions
             .pending()
             .entry(streamed)

@@ -50,12 +50,13 @@ pub(crate) type UncachedTables = Vec<(TableId, u32)>;
 pub(crate) fn build_run(
     staged: &[StagedWrites<'_>],
     cache: &TableCache,
-    several_and_hidden: (impl Fn(usize) -> bool, &TableParts),
+    is_multi_stream: impl Fn(usize) -> bool,
+    hidden: &TableParts,
     writers: &mut KeyWriters,
     only: Option<&Range<usize>>,
 ) -> Result<Result<Changes, UncachedTables>, TabletError> {
     let changes =
-        NetEffect::from_writes(staged, cache, several_and_hidden, writers).and_then(|net| {
+        NetEffect::from_writes(staged, cache, is_multi_stream, hidden, writers).and_then(|net| {
             let unknown = net.unknown_tables(cache)?;
             if unknown.is_empty() {
                 Changes::from_net_effect(&net, cache, only)
@@ -94,7 +95,7 @@ impl<S: Store> PostgresReplica<S> {
             let is_multi_stream =
                 |decision: usize| decisions.get(decision).is_some_and(has_several_streams);
             let changes =
-                build_run(staged, &cache, (is_multi_stream, &hidden), &mut writers, only.as_ref())?;
+                build_run(staged, &cache, is_multi_stream, &hidden, &mut writers, only.as_ref())?;
             Ok(changes.map(|changes| (changes, writers)))
         };
         let (built, next) =

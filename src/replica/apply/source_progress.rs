@@ -8,6 +8,7 @@
 use crate::state::{PostgresReplica, StreamNames};
 use std::collections::BTreeMap;
 use untorn_core::coordinator::{Decided, Work};
+use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::SourceTabletId;
 use untorn_store::store::Store;
 
@@ -28,7 +29,6 @@ fn source_progress(names: &StreamNames, work: &[Decided]) -> String {
             *end = (*end).max(branch.opened.term);
         }
     }
-    let lsn = |end: u64| format!("{:X}/{:X}", end >> 32, end & 0xFFFF_FFFF);
     let advanced = ends
         .into_iter()
         .filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));

@@ -2,14 +2,17 @@
 //! the tables. They change nothing on the server.
 
 use super::{citus, onward_publication, remedy};
-use crate::error::tablet_error;
+use crate::error::{sql_state, tablet_error};
 use crate::sessions::take_over::{FORMAT, no_prepared_transactions};
 use crate::tables::catalog::{CatalogTable, read_table};
-use crate::tables::find::{Lineage, MissingPolicy, TableLookupError, find, mismatched_types};
+use crate::tables::find::{
+    Lineage, MissingPolicy, TableLookupError, TypeMismatch, find, mismatched_types,
+};
 use crate::tables::names::alter_type;
 use crate::tables::types::Types;
 use crate::tables::{create, names, partitions, types};
 use std::collections::BTreeSet;
+use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Finding, Sql, Target, quote};
@@ -55,10 +58,8 @@ pub async fn check(
     {
         checker.add_problem(&no_prepared_transactions(&label));
     }
-    for (is_error, text, fix) in
-        citus::findings(&mut sql, tables, has_several_servers).await.map_err(failed)?
-    {
-        checker.add_finding(is_error, &text, fix);
+    for finding in citus::findings(&mut sql, tables, has_several_servers).await.map_err(failed)? {
+        checker.add(finding);
     }
     let ServerCheck { findings, source_tablets, .. } = checker;
     Ok(ReplicaFindings { findings, summary, source_tablets })
@@ -72,12 +73,18 @@ struct ServerCheck<'a> {
 }
 
 impl ServerCheck<'_> {
-    fn add_finding(&mut self, is_error: bool, text: &str, sql: String) {
-        self.findings.push(Finding { is_error, text: format!("{}: {text}", self.server), sql });
+    /// Adds a finding, prefixed with the server's label.
+    fn add(&mut self, finding: Finding) {
+        let text = format!("{}: {}", self.server, finding.text);
+        self.findings.push(Finding { text, ..finding });
     }
 
-    fn add_error(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.add_finding(true, text.as_ref(), sql.into());
+    fn add_error(&mut self, text: impl Into<String>, sql: impl Into<String>) {
+        self.add(Finding { is_error: true, text: text.into(), sql: sql.into() });
+    }
+
+    fn add_warning(&mut self, text: String, sql: String) {
+        self.add(Finding { is_error: false, text, sql });
     }
 
     /// Compares the enum labels and composite attributes of the types that these tables use.
@@ -87,10 +94,10 @@ impl ServerCheck<'_> {
             .flat_map(|table| &table.columns)
             .map(|column| &*column.type_name)
             .collect();
-        for (text, sql, is_error) in
+        for finding in
             names.into_iter().filter_map(|name| types::missing_members(name, source, server))
         {
-            self.add_finding(is_error, &text, sql);
+            self.add(finding);
         }
     }
 
@@ -115,11 +122,11 @@ impl ServerCheck<'_> {
             .and_then(|text| text.parse().ok())
             .unwrap_or_default();
         if version < VERSION_MIN {
-            self.add_error("PostgreSQL 15 or newer is needed", "");
+            self.add_error("PostgreSQL 15 or newer is required", "");
             return Ok(format!("{}: a replica server of version {version}", self.server));
         }
         if sql.text("SELECT pg_catalog.pg_is_in_recovery()").await?.as_deref() == Some("t") {
-            self.add_error("the server is a standby; name the primary in the URL", "");
+            self.add_error("the server is a standby; specify the primary in the URL", "");
         } else if sql.text("SHOW transaction_read_only").await?.as_deref() == Some("on") {
             // Fix it for this role only: a read-only database or server is meant to restrict the
             // other roles.
@@ -136,13 +143,13 @@ impl ServerCheck<'_> {
         let set = sql.text("BEGIN; SET LOCAL session_replication_role = replica").await;
         sql.text("ROLLBACK").await?;
         if let Err(failure) = set {
-            if failure.code != "42501" {
+            if sql_state(&failure) != SqlState::INSUFFICIENT_PRIVILEGE {
                 return Err(failure);
             }
             let grant =
                 format!("GRANT SET ON PARAMETER session_replication_role TO {};", quote(self.role));
             self.add_error(
-                "the role may not set session_replication_role: triggers would act twice",
+                "the role may not set session_replication_role: triggers would fire twice",
                 grant,
             );
         }
@@ -157,7 +164,7 @@ impl ServerCheck<'_> {
         }
         sql.text("ROLLBACK").await?;
         let version = sql.text("SHOW server_version").await?.unwrap_or_default();
-        let progress = progress.unwrap_or_else(|| "nothing was replicated here yet".into());
+        let progress = progress.unwrap_or_else(|| "nothing has been replicated yet".into());
         Ok(format!(
             "{}: PostgreSQL {version}; {existing} of {} tables exist; {progress}",
             self.server,
@@ -183,7 +190,7 @@ impl ServerCheck<'_> {
             } else {
                 format!("CREATE SCHEMA untorn AUTHORIZATION {role};")
             };
-            self.add_error("the role may not keep its progress in schema untorn", fix);
+            self.add_error("the role may not store its progress in schema untorn", fix);
             return Ok(None);
         }
         if sql.text("SELECT pg_catalog.to_regclass('untorn.progress') IS NULL").await?.as_deref()
@@ -196,7 +203,7 @@ impl ServerCheck<'_> {
         let rows = sql.query(query, &[]).await;
         let rows = match rows {
             Ok(rows) => rows,
-            Err(failure) if failure.code == "42501" => {
+            Err(failure) if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE => {
                 let owner = format!("ALTER TABLE untorn.progress OWNER TO {};", quote(self.role));
                 self.add_error("the role may not read untorn.progress", owner);
                 return Ok(None);
@@ -209,16 +216,19 @@ impl ServerCheck<'_> {
         self.source_tablets = row.get(5);
         if format != FORMAT {
             self.add_error(
-                format!("untorn.progress is of format {format}, and this untorn reads {FORMAT}"),
+                format!(
+                    "untorn.progress has format {format}, but this version of untorn reads \
+                     format {FORMAT}"
+                ),
                 "",
             );
         }
         let visibility = if started {
-            format!("shows it up to {position}")
+            format!("is at position {position}")
         } else {
-            "shows nothing of it yet".into()
+            "has no visible data yet".into()
         };
-        Ok(Some(format!("it belongs to log {log}, epoch {epoch}, and {visibility}")))
+        Ok(Some(format!("it belongs to transaction log {log}, epoch {epoch}, and {visibility}")))
     }
 
     /// Checks one table, and returns whether it exists.
@@ -258,12 +268,10 @@ impl ServerCheck<'_> {
             self.check_columns(&quoted, table, &found);
         }
         let names: Vec<&str> = table.columns.iter().map(|column| &*column.name).collect();
-        self.check_privileges(sql, (&quoted, &relation), &names, is_new_replica).await?;
+        self.check_privileges(sql, &quoted, &relation, &names, is_new_replica).await?;
         self.check_sequences(sql, &quoted, &names).await?;
-        if let Some((is_error, text, fix)) =
-            onward_publication::check(sql, table, &quoted, &relation).await?
-        {
-            self.add_finding(is_error, &text, fix);
+        if let Some(finding) = onward_publication::check(sql, table, &quoted, &relation).await? {
+            self.add(finding);
         }
         Ok(true)
     }
@@ -300,10 +308,10 @@ impl ServerCheck<'_> {
         self.check_can_create(sql, namespace, quoted).await?;
         if let Some(parent) = partitions::find_possible_parent(sql, table).await? {
             let text = format!(
-                "table {quoted} will be created as one of its own; {}",
+                "table {quoted} will be created as a standalone table; {}",
                 partitions::partition_hint(quoted, &parent)
             );
-            self.add_finding(false, &text, String::new());
+            self.add_warning(text, String::new());
         }
         Ok(())
     }
@@ -341,7 +349,8 @@ impl ServerCheck<'_> {
     async fn check_privileges(
         &mut self,
         sql: &mut Sql,
-        (quoted, relation): (&str, &str),
+        quoted: &str,
+        relation: &str,
         names: &[&str],
         is_new_replica: bool,
     ) -> Result<(), Failure> {
@@ -372,13 +381,14 @@ impl ServerCheck<'_> {
     /// Checks an existing table for anything that may refuse or alter values, or lose rows in a
     /// crash.
     fn check_columns(&mut self, quoted: &str, table: &TableSchema, found: &CatalogTable) {
-        for (name, replica_type, source_type) in mismatched_types(table, found) {
+        for TypeMismatch { column: name, replica_type, source_type } in
+            mismatched_types(table, found)
+        {
             let sql_type = quote(&source_type);
-            self.add_finding(
-                false,
-                &format!(
+            self.add_warning(
+                format!(
                     "column {name} of table {quoted} is {replica_type} here and {source_type} at \
-                     the source: values may be changed or refused"
+                     the source: values may be changed or rejected"
                 ),
                 alter_type(quoted, (&name, &replica_type), &sql_type),
             );
@@ -395,7 +405,7 @@ impl ServerCheck<'_> {
         for name in required.iter().filter(|_| !found.may_suppress_rows) {
             self.add_error(
                 format!(
-                    "table {quoted} refuses rows without a value for column {name}, which the \
+                    "table {quoted} rejects rows without a value for column {name}, which the \
                      source does not have"
                 ),
                 format!("ALTER TABLE {quoted} ALTER COLUMN {name} DROP NOT NULL;"),
@@ -404,16 +414,16 @@ impl ServerCheck<'_> {
         for name in found.not_valid.iter().map(|name| quote(name)) {
             let text = format!(
                 "constraint {name} of table {quoted} is NOT VALID: old rows of the source may \
-                 violate it, and stop the copy"
+                 violate it and stop the copy"
             );
-            self.add_finding(false, &text, format!("ALTER TABLE {quoted} DROP CONSTRAINT {name};"));
+            self.add_warning(text, format!("ALTER TABLE {quoted} DROP CONSTRAINT {name};"));
         }
         if found.unlogged {
             let text = format!(
-                "table {quoted} is UNLOGGED: a crash of this server empties it, and it is copied \
-                 again then"
+                "table {quoted} is UNLOGGED: a crash of this server empties it, and it is then \
+                 copied again"
             );
-            self.add_finding(false, &text, format!("ALTER TABLE {quoted} SET LOGGED;"));
+            self.add_warning(text, format!("ALTER TABLE {quoted} SET LOGGED;"));
         }
     }
 
@@ -437,7 +447,7 @@ impl ServerCheck<'_> {
             let grant = format!("GRANT USAGE ON SEQUENCE {sequence} TO {};", quote(self.role));
             self.add_error(
                 format!(
-                    "the role may not use sequence {sequence}, which numbers rows of table \
+                    "the role may not use sequence {sequence}, which generates values for table \
                      {quoted}"
                 ),
                 grant,
@@ -468,7 +478,7 @@ impl ServerCheck<'_> {
                 "CREATE SCHEMA IF NOT EXISTS {namespace};\nGRANT USAGE, CREATE ON SCHEMA \
                  {namespace} TO {role};"
             );
-            let text = format!("the role may not create table {quoted}, which is missing");
+            let text = format!("the role may not create the missing table {quoted}");
             self.add_error(text, fix);
         }
         Ok(())

@@ -3,7 +3,7 @@
 use crate::sessions::citus::is_distributed;
 use crate::tables::names::quoted;
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Sql, citus_version};
+use untorn_pg_client::{Failure, Finding, Sql, citus_version};
 
 /// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its
 /// workers.
@@ -13,22 +13,19 @@ const MISSING_WORKER_GRANT: &str = "
     FROM pg_catalog.run_command_on_workers($$SELECT has_parameter_privilege('session_replication_role', 'SET')$$)
     WHERE result = 'f' LIMIT 1";
 
-/// Returns the findings, each as: whether it is an error, its text, and the SQL that fixes it.
+/// Checks the workers' privileges and the distributed tables. Finds nothing without Citus.
 pub(super) async fn findings(
     sql: &mut Sql,
     tables: &[TableSchema],
     has_several_servers: bool,
-) -> Result<Vec<(bool, String, String)>, Failure> {
+) -> Result<Vec<Finding>, Failure> {
     let mut found = Vec::new();
     if citus_version(sql).await?.is_none() {
         return Ok(found);
     }
     if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
-        found.push((
-            true,
-            "the role may not set session_replication_role at the Citus workers".to_owned(),
-            grant,
-        ));
+        let text = "the role may not set session_replication_role on the Citus workers".to_owned();
+        found.push(Finding { is_error: true, text, sql: grant });
     }
     for table in tables
         .iter()
@@ -43,11 +40,8 @@ pub(super) async fn findings(
                 }
                 false => "it has no key, so its first UPDATE or DELETE stops replication",
             };
-            found.push((
-                has_several_servers,
-                format!("table {name} is distributed: {cause}"),
-                String::new(),
-            ));
+            let text = format!("table {name} is distributed: {cause}");
+            found.push(Finding { is_error: has_several_servers, text, sql: String::new() });
         }
     }
     Ok(found)

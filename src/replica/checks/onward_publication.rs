@@ -1,11 +1,14 @@
 //! Cascading replication: a publication on the replica may forbid the changes that untorn applies.
 
+use crate::error::sql_state;
+use tokio_postgres::error::SqlState;
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Finding, Sql};
 
 /// The SQLSTATEs for a published table with an insufficient replica identity: it has none, or the
 /// publication's column list or row filter does not fit it.
-const REPLICA_IDENTITY_ERRORS: [&str; 2] = ["55000", "42P10"];
+const REPLICA_IDENTITY_ERRORS: [SqlState; 2] =
+    [SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE, SqlState::INVALID_COLUMN_REFERENCE];
 
 /// Returns the SQL that allows a statement which a publication on the server has forbidden.
 pub(crate) async fn remedy(
@@ -13,7 +16,7 @@ pub(crate) async fn remedy(
     failure: &Failure,
     quoted: &str,
 ) -> Result<Option<String>, Failure> {
-    if !REPLICA_IDENTITY_ERRORS.contains(&&*failure.code)
+    if !REPLICA_IDENTITY_ERRORS.contains(&sql_state(failure))
         || failure.origin.routine != "CheckCmdReplicaIdentity"
     {
         return Ok(None);
@@ -28,15 +31,14 @@ pub(crate) async fn remedy(
         .then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
 }
 
-/// Checks whether a publication on the server forbids changes to a table. Returns whether that is
-/// an error, its text, and the SQL that fixes it. Changes nothing, and does not abort the open
-/// transaction.
+/// Checks whether a publication on the server forbids changes to a table. Changes nothing, and does
+/// not abort the open transaction.
 pub(crate) async fn check(
     sql: &mut Sql,
     table: &TableSchema,
     quoted: &str,
     relation: &str,
-) -> Result<Option<(bool, String, String)>, Failure> {
+) -> Result<Option<Finding>, Failure> {
     // Rows of a table without a key are only inserted and deleted.
     let has_key = table.columns.iter().any(|column| column.key);
     let column = table
@@ -53,13 +55,14 @@ pub(crate) async fn check(
     let planned = sql.text(&format!("SAVEPOINT planned; EXPLAIN {change}")).await;
     sql.text("ROLLBACK TO planned").await?;
     let Err(failure) = planned else { return Ok(None) };
-    if !REPLICA_IDENTITY_ERRORS.contains(&&*failure.code) {
+    if !REPLICA_IDENTITY_ERRORS.contains(&sql_state(&failure)) {
         return Ok(None);
     }
-    let condition = if has_key { "" } else { ", if the source deletes or updates any" };
+    let condition = if has_key { "" } else { ", if the source deletes or updates any rows" };
     let text = format!(
-        "a publication here refuses changes of rows of table {quoted}{condition}: {}",
+        "a publication on this server forbids changes to table {quoted}{condition}: {}",
         failure.message
     );
-    Ok(Some((has_key, text, remedy(sql, &failure, quoted).await?.unwrap_or_default())))
+    let fix = remedy(sql, &failure, quoted).await?.unwrap_or_default();
+    Ok(Some(Finding { is_error: has_key, text, sql: fix }))
 }

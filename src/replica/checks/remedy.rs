@@ -2,14 +2,18 @@
 //! that refuses them on the replica does not exist on the source, or does not apply to them there.
 
 use super::onward_publication;
-use crate::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW};
+use crate::error::{DISTRIBUTED_WITHOUT_KEY, sql_state};
 use crate::tables::catalog::read_table;
-use crate::tables::find::mismatched_types;
+use crate::tables::find::{TypeMismatch, mismatched_types};
 use crate::tables::info::TableInfo;
 use crate::tables::names::{alter_type, quoted};
 use std::collections::BTreeSet;
+use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Details, Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
+
+/// The SQLSTATE class for values that a type does not accept.
+const DATA_EXCEPTION_CLASS: &str = "22";
 
 /// Looks up a constraint or unique index by table and name, or the one on a partitioned table that
 /// it is inherited from. Returns the statement that drops it, and its columns.
@@ -46,7 +50,9 @@ pub(crate) async fn advise(
     let (problem, table, origin) =
         (problem.with_table(&info.schema.name), &info.quoted, &failure.origin);
     if let Some(fix) = onward_publication::remedy(sql, failure, table).await? {
-        return Ok(problem.with_remedy("a publication of this server's asks for it").with_sql(fix));
+        return Ok(problem
+            .with_remedy("a publication on this server requires a replica identity")
+            .with_sql(fix));
     }
     if let Some(constrained) = failure.table().filter(|_| !origin.constraint.is_empty())
         && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
@@ -54,59 +60,66 @@ pub(crate) async fn advise(
         let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>(1).into_iter().collect();
         let key: BTreeSet<&str> =
             info.key.iter().map(|&index| &*info.schema.columns[index].name).collect();
-        return Ok(match &*failure.code {
-            "23505" if info.may_suppress_rows => problem.with_remedy(
-                "a trigger or rule here may have given the row another key, or another table",
+        return Ok(match sql_state(failure) {
+            SqlState::UNIQUE_VIOLATION if info.may_suppress_rows => problem.with_remedy(
+                "a trigger or rule on this server may have changed the row's key, or moved it to \
+                 another table",
             ),
-            "23505" if columns == key && !key.is_empty() => problem.with_remedy(
+            SqlState::UNIQUE_VIOLATION if columns == key && !key.is_empty() => problem.with_remedy(
                 "another source server has a row with the same key, or had one before it was \
-                 removed: delete one of the two at its source, or the old one here",
+                 removed: delete one of the two at its source, or the old one on the replica",
             ),
-            "23505" => problem
+            SqlState::UNIQUE_VIOLATION => problem
                 .with_remedy(
-                    "that is not the source's key (any more): drop it, unless the other row is \
-                     wrong",
+                    "this is not, or no longer, the source's key: drop it, unless the other row \
+                     is wrong",
                 )
                 .with_sql(row.get::<_, &str>(0)),
             _ => problem
-                .with_remedy("the source has accepted the row, so drop the constraint here")
+                .with_remedy(
+                    "the source has accepted the row, so drop the constraint on the replica",
+                )
                 .with_sql(row.get::<_, &str>(0)),
         });
     }
-    Ok(match &*failure.code {
-        "23502" if !origin.column.is_empty() => {
+    Ok(match sql_state(failure) {
+        SqlState::NOT_NULL_VIOLATION if !origin.column.is_empty() => {
             let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
             let fix =
                 format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(&origin.column));
             problem.with_remedy("the source has no value for that column").with_sql(fix)
         }
-        "23514" if info.partitioned && origin.constraint.is_empty() => {
+        SqlState::CHECK_VIOLATION if info.partitioned && origin.constraint.is_empty() => {
             let partition = quoted(&format!("{}_default", info.schema.name));
             let fix = format!("CREATE TABLE {partition} PARTITION OF {table} DEFAULT;");
-            problem.with_remedy("none of its partitions takes the row").with_sql(fix)
+            problem.with_remedy("none of its partitions accepts the row").with_sql(fix)
         }
-        "23514" if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
+        SqlState::CHECK_VIOLATION if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
             let fix =
                 format!("ALTER TABLE {} DETACH PARTITION {table};", quoted(&info.ancestors[0]));
             problem
-                .with_remedy("it is a partition with other bounds at the source, or none")
+                .with_remedy(
+                    "at the source, the table has different partition bounds or is not a partition",
+                )
                 .with_sql(fix)
         }
-        "22P02" if origin.routine == "record_in" => problem.with_remedy(
-            "a composite type has other attributes here; `untorn check --connect` prints the \
-             ALTER TYPE that it needs",
+        SqlState::INVALID_TEXT_REPRESENTATION if origin.routine == "record_in" => {
+            let remedy = "a composite type has different attributes on the replica; \
+                          `untorn check --connect` prints the required ALTER TYPE";
+            problem.with_remedy(remedy)
+        }
+        SqlState::UNTRANSLATABLE_CHARACTER => problem.with_remedy(
+            "the encoding of this database cannot represent a character; use a database with \
+             ENCODING 'UTF8'",
         ),
-        "22P05" => problem.with_remedy(
-            "the encoding of this database lacks a character; one with ENCODING 'UTF8' has all",
-        ),
-        code if code.starts_with("22") => {
+        _ if failure.code.starts_with(DATA_EXCEPTION_CLASS) => {
             let replica_table = read_table(sql, table).await?;
-            let alter = |(name, replica_type, source_type): (String, String, String)| {
-                alter_type(table, (&name, &replica_type), &quote(&source_type))
+            let alter = |TypeMismatch { column, replica_type, source_type }| {
+                alter_type(table, (&column, &replica_type), &quote(&source_type))
             };
             let fixes: Vec<String> = replica_table
                 .iter()
-                .flat_map(|held| mismatched_types(&info.schema, held))
+                .flat_map(|found| mismatched_types(&info.schema, found))
                 .map(alter)
                 .collect();
             if fixes.is_empty() {
@@ -115,13 +128,13 @@ pub(crate) async fn advise(
             let problem =
                 Problem::from(Details { kind: Kind::ColumnType, ..problem.into_details() });
             problem
-                .with_remedy("the source has sent it for a column of another type")
+                .with_remedy("the column has a different type at the source")
                 .with_sql(fixes.join("\n"))
         }
-        DISTRIBUTED_WITHOUT_KEY => {
+        _ if failure.code == DISTRIBUTED_WITHOUT_KEY => {
             problem.with_sql(format!("SELECT undistribute_table({});", literal(table)))
         }
-        NO_ROW => problem.with_remedy("put the row back"),
+        SqlState::NO_DATA => problem.with_remedy("restore the row"),
         _ => problem,
     })
 }
@@ -142,7 +155,7 @@ pub(crate) async fn not_empty(
         ),
     };
     let message =
-        format!("table {quoted} holds rows already, and the initial copy brings all of them");
+        format!("table {quoted} already contains rows, but must be empty for the initial copy");
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
 }
 

@@ -2,6 +2,7 @@
 //! even while nothing is being written.
 
 use super::remedy::advise_grants;
+use crate::error::sql_state;
 use crate::sessions::take_over::RESET;
 use crate::state::PostgresReplica;
 use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
@@ -12,6 +13,7 @@ use async_trait::async_trait;
 use std::collections::BTreeSet;
 use std::slice;
 use std::sync::Arc;
+use tokio_postgres::error::SqlState;
 use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, TableProblems};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
@@ -114,7 +116,8 @@ impl<S: Store> ReplicaSchema for PostgresReplica<S> {
                 false => (", with the views and foreign keys that depend on it", " CASCADE"),
             };
         let message = format!(
-            "table {name} was dropped or renamed at the source, and still has its old rows here"
+            "table {name} was dropped or renamed at the source, but still has its old rows on \
+             the replica"
         );
         let remedy = format!("keep it with `{}`, or drop it{with}", command("skip --table", table));
         let problem = catalog.target.label().problem(Kind::TableDropped, message).with_table(table);
@@ -189,7 +192,8 @@ impl<S: Store> PostgresReplica<S> {
             }
             // A lock wait timed out, or a concurrent write has added the column.
             Err(TableLookupError::Server(failure))
-                if ["55P03", "42701"].contains(&&*failure.code) =>
+                if [SqlState::LOCK_NOT_AVAILABLE, SqlState::DUPLICATE_COLUMN]
+                    .contains(&sql_state(&failure)) =>
             {
                 SchemaComparison::Unknown
             }
@@ -215,7 +219,7 @@ fn recopy_reason(table: &TableDefinition, before: &Layout, now: &Layout) -> Opti
         now.types.get(&defined.column.name) != before.types.get(&defined.column.name)
     };
     if rounded_columns(table, &before.types).any(is_retyped) {
-        return Some("a column that may have rounded values has another type now");
+        return Some("a column that may have rounded values has changed its type");
     }
     let is_replaced =
         table.logged_columns().any(|column| now.is_column_replaced(before, &column.name));
@@ -228,7 +232,7 @@ fn rounded_columns<'a>(
     types: &'a ColumnTypes,
 ) -> impl Iterator<Item = &'a ColumnDefinition> {
     table.columns.iter().filter(|defined| {
-        types.get(&defined.column.name).is_some_and(|held| held.may_round(&defined.exact))
+        types.get(&defined.column.name).is_some_and(|found| found.may_round(&defined.exact))
     })
 }
 
@@ -257,8 +261,8 @@ fn rounding_problem(
         {
             // The domain or composite type itself has to be changed.
             columns.push(format!(
-                "type {replica_type} of column {name} of table {altered} is defined otherwise at \
-                 the source"
+                "type {replica_type} of column {name} of table {altered} is defined differently \
+                 at the source"
             ));
         } else {
             columns.push(format!(
@@ -272,8 +276,8 @@ fn rounding_problem(
         .problem(Kind::ColumnType, format!("{}, so values may be rounded", columns.join("; ")));
     let problem = problem
         .with_remedy(
-            "give it the source's type (drop views that use it first), and the table is copied \
-             again",
+            "change it to the source's type (first drop any views that use it), and the table is \
+             then copied again",
         )
         .with_sql(sql.join("\n"));
     (!columns.is_empty()).then(|| problem.with_table(&table.name))
@@ -306,7 +310,7 @@ fn detached_problem(
     sql.push(format!("ALTER TABLE {parent_name} ATTACH PARTITION {name} {};", partition.bound));
     let sql = sql.join("\n");
     let message = format!(
-        "table {name} is a partition of {parent_name} at the source and not here, so \
+        "table {name} is a partition of {parent_name} at the source but not on the replica, so \
          {parent_name} lacks its rows"
     );
     Some(server.problem(Kind::PartitionDetached, message).with_table(&table.name).with_sql(sql))
@@ -328,7 +332,7 @@ fn attached_problem(
     }
     let (name, parent_name) = (quoted(table), quoted(parent));
     let message = format!(
-        "table {name} is a partition of {parent_name} here and not at the source, so \
+        "table {name} is a partition of {parent_name} on the replica but not at the source, so \
          {parent_name} has too many rows"
     );
     let sql = format!("ALTER TABLE {parent_name} DETACH PARTITION {name};");

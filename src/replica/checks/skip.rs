@@ -27,7 +27,8 @@ impl<S: Store> PostgresReplica<S> {
             server.refused.take_if(|refused| is_refused(refused))
         else {
             return Err(TabletError::Refused(
-                format!("transaction {transaction} is not refused right now").into(),
+                format!("transaction {transaction} is not currently rejected by the replica")
+                    .into(),
             ));
         };
         let rows: FxHashSet<Row> = self.written_rows(&work, index).await?.into_iter().collect();

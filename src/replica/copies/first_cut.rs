@@ -18,8 +18,8 @@ use crate::state::PostgresReplica;
 use crate::state::table_parts::visible_tables;
 use crate::statements::change::PutMode;
 use crate::tables::find::MissingPolicy;
-use crate::tables::info::{TableInfo, newest};
-use crate::tables::types::is_missing_label;
+use crate::tables::info::{ColumnInfo, TableInfo, newest};
+use crate::tables::types::{TypedValues, is_missing_label};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::limits::PAGE_BYTES;
@@ -36,7 +36,8 @@ impl<S: Store> PostgresReplica<S> {
     /// the server to that position.
     pub(crate) async fn first_cut(
         &self,
-        (owner, from): (Owner, ProgressRow),
+        owner: Owner,
+        from: ProgressRow,
         session: &mut Sessions,
         to: LogPosition,
         source_progress: &str,
@@ -127,7 +128,6 @@ impl<S: Store> PostgresReplica<S> {
                             .note_writers(
                                 &info,
                                 &version_rows().map(|(versioned, _)| versioned.stream).collect(),
-                                false,
                             )
                             .await?;
                     }
@@ -149,7 +149,7 @@ impl<S: Store> PostgresReplica<S> {
                             .filter(|_| is_missing_label(&failure));
                         let values = custom_type_values(&info, rows);
                         return Err(ReplicaError::Copy(Box::new(RefusedCopy {
-                            shape: info,
+                            info,
                             failure,
                             values,
                         })));
@@ -193,14 +193,16 @@ impl ReplicaSession {
         let fix: Vec<String> =
             self.sql.query(fix, &[]).await?.iter().map(|row| row.get(0)).collect();
         let message = format!(
-            "a trigger or rule here writes to table {} when rows of another table come, and the \
-             source sends what it holds, too",
+            "a trigger or rule on this server writes to table {} when another table is loaded, \
+             but the source also sends that table's rows",
             info.quoted
         );
-        let problem =
-            (self.label().problem(Kind::TableDefinition, message).with_table(&info.schema.name))
-                .with_remedy("let it fire for others only; it is one of these")
-                .with_sql(fix.join("\n"));
+        let problem = (self
+            .label()
+            .problem(Kind::TableDefinition, message)
+            .with_table(&info.schema.name))
+        .with_remedy("stop it from firing on replicated changes; it is one of these triggers")
+        .with_sql(fix.join("\n"));
         Ok(TabletError::Refused(problem).into())
     }
 
@@ -210,7 +212,7 @@ impl ReplicaSession {
         info: &TableInfo,
         rows: impl Iterator<Item = &'a Row>,
     ) -> Result<(), StatementError> {
-        let names: Vec<&str> = info.columns.iter().map(|(name, _)| name.as_str()).collect();
+        let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
         let statement = format!("COPY {} ({}) FROM STDIN", info.quoted, names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
         let (mut text, limits) =
@@ -231,18 +233,15 @@ impl ReplicaSession {
 }
 
 /// Returns the distinct values of the columns whose types are not built in, each with its type.
-fn custom_type_values<'a>(
-    info: &TableInfo,
-    rows: impl Iterator<Item = &'a Row>,
-) -> (Vec<String>, Vec<String>) {
+fn custom_type_values<'a>(info: &TableInfo, rows: impl Iterator<Item = &'a Row>) -> TypedValues {
     let cells = rows.flat_map(|row| info.columns.iter().zip(&row.cells));
-    let values = cells.filter_map(|((_, type_name), cell)| match cell {
+    let values = cells.filter_map(|(ColumnInfo { type_name, .. }, cell)| match cell {
         Cell::Text(text) if !type_name.starts_with("pg_catalog.") => {
             Some((type_name.clone(), String::from_utf8(text.to_vec()).ok()?))
         }
         _ => None,
     });
-    values.collect::<BTreeSet<_>>().into_iter().unzip()
+    values.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Appends a row in COPY's text format.

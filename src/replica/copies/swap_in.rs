@@ -10,9 +10,9 @@
 //! transaction that is torn by one.
 //!
 //! From the position at which a stream's part of a table is hidden
-//! ([`untorn_core::coordinator::TableSwitch::Hidden`]), the stream's writes to it are not applied to the
-//! server. Existing rows, including those of a removed source server, stay unchanged until a copy
-//! replaces them, because they cannot be hidden from readers.
+//! ([`untorn_core::coordinator::TableSwitch::Hidden`]), the stream's writes to it are not applied
+//! to the server. Existing rows, including those of a removed source server, stay unchanged until a
+//! copy replaces them, because they cannot be hidden from readers.
 //!
 //! The server does not record which rows came from which stream (`untorn.writers` only records
 //! which streams wrote to a table). A table's visible rows are therefore replaced all at once: the
@@ -145,7 +145,7 @@ impl<S: Store> PostgresReplica<S> {
                 emptied.map_err(|failure| StatementError { failure, statement })?;
                 replica.clear_writers_of(table).await?;
             }
-            replica.note_writers(info, &BTreeSet::from([stream]), false).await?;
+            replica.note_writers(info, &BTreeSet::from([stream])).await?;
         }
         // Everything that the same log entry decided, before or after the switch, becomes visible
         // with the copy.

@@ -114,7 +114,7 @@ impl ColumnarRows {
     /// Adds the binary format of the columns. Call it after all rows have been pushed.
     fn with_binary(mut self) -> Self {
         let types = self.column_indexes().map(|index| {
-            self.info.columns.get(index).and_then(|(_, type_name)| binary::type_of(type_name))
+            self.info.columns.get(index).and_then(|column| binary::type_of(&column.type_name))
         });
         self.binary_columns =
             self.texts.iter().zip(types).map(|(texts, ty)| texts.convert_to(ty?)).collect();
@@ -277,52 +277,70 @@ impl Changes {
         only: Option<&Range<usize>>,
     ) -> Result<Self, RunError> {
         let mut changes = Self::default();
-        let mut numbers = 0_usize..;
-        let mut is_selected =
-            || numbers.next().is_some_and(|number| only.is_none_or(|only| only.contains(&number)));
+        let mut selection = KeySelection { only, next: 0 };
         for (id, table) in net.in_order() {
-            changes.tables.extend(table_changes(
-                (id, table),
-                cache,
-                (&mut is_selected, only.is_none()),
-            )?);
+            changes.tables.extend(table_changes(id, table, cache, &mut selection)?);
         }
         for (id, table) in &net.row_by_row {
-            let single = table_changes((*id, table), cache, (&mut is_selected, only.is_none()))?;
+            let single = table_changes(*id, table, cache, &mut selection)?;
             changes.row_by_row.extend(single.into_iter().filter(|change| !change.is_empty()));
         }
         Ok(changes)
     }
 }
 
-/// Builds a table's changes for each server that stores rows of it. `all` is whether every key is
-/// selected.
+/// Numbers the keys of a run as they are visited, and selects all of them or a range.
+struct KeySelection<'a> {
+    only: Option<&'a Range<usize>>,
+    next: usize,
+}
+
+impl KeySelection<'_> {
+    /// Advances past the next key, and returns whether it is selected.
+    fn select_next(&mut self) -> bool {
+        let number = self.next;
+        self.next += 1;
+        self.only.is_none_or(|only| only.contains(&number))
+    }
+}
+
+/// The net effect on one key.
+struct KeyChange<'a> {
+    key: &'a [u8],
+    effect: &'a RowEffect<'a>,
+    /// Whether the key's first write in the run is an INSERT.
+    is_inserted: bool,
+}
+
+/// Builds a table's changes for each server that stores rows of it.
 fn table_changes(
-    (id, table): (TableId, &TableEffect<'_>),
+    id: TableId,
+    table: &TableEffect<'_>,
     cache: &TableCache,
-    (is_selected, all): (&mut impl FnMut() -> bool, bool),
+    selection: &mut KeySelection<'_>,
 ) -> Result<Vec<TableChanges>, RunError> {
     let info = newest(cache, id).ok_or_else(|| RunError::UnknownTables(vec![(id, 0)]))?;
-    let mut keys: Vec<_> = table.keys.iter().map(|(key, effect)| (*key, effect, false)).collect();
-    table.inserted.iter().for_each(|&index| keys[index].2 = true);
+    let keys = table.keys.iter().map(|(key, effect)| KeyChange { key, effect, is_inserted: false });
+    let mut keys: Vec<_> = keys.collect();
+    table.inserted.iter().for_each(|&index| keys[index].is_inserted = true);
     if info.integer_key {
         // Sort in the order of the server's index. Negative keys are out of order, but at least
         // grouped.
-        keys.sort_by(|(a, ..), (b, ..)| (a.len(), a).cmp(&(b.len(), b)));
+        keys.sort_by_key(|change| (change.key.len(), change.key));
     } else {
-        keys.sort_by_key(|(key, ..)| *key);
+        keys.sort_by_key(|change| change.key);
     }
     let mut shards: Vec<ChangesBuilder<'_>> =
         info.sharding.servers().iter().map(|_| ChangesBuilder::new(cache, id, info)).collect();
     for (content, bytes) in &table.removed {
-        if is_selected()
+        if selection.select_next()
             && let Some(builder) = shards.get_mut(info.sharding.shard_of_key(content))
         {
             builder.remove(&decode_row(bytes)?)?;
         }
     }
-    for (key, effect, is_inserted) in keys {
-        if !is_selected() {
+    for KeyChange { key, effect, is_inserted } in keys {
+        if !selection.select_next() {
             continue;
         }
         let Some(builder) = shards.get_mut(info.sharding.shard_of_key(key)) else { continue };
@@ -340,7 +358,7 @@ fn table_changes(
             server,
             info: Arc::clone(info),
             streams: table.streams.clone(),
-            truncated: table.truncated && all,
+            truncated: table.truncated && selection.only.is_none(),
             overlap: table.overlap.map(|key| Key(bytes::Bytes::copy_from_slice(key))),
             moved,
             deletes: deletes.map(ColumnarRows::with_binary),

@@ -124,8 +124,8 @@ impl<'a> TableEffect<'a> {
                 None => Err(RunError::UnknownTables(vec![(table, new.version)])),
                 Some(info) if info.may_lack_rows() => Ok(()),
                 Some(_) => Err(RunError::Tablet(TabletError::Refused(format!(
-                    "a write of stream {stream} to table {table} leaves cells unchanged, and the \
-                     row {:?} that they are to be taken from is gone",
+                    "a write of stream {stream} to table {table} leaves cells unchanged, but the \
+                     row {:?} that has their values no longer exists",
                     Key(bytes::Bytes::copy_from_slice(from))
                 ).into()))),
             };
@@ -249,7 +249,7 @@ pub enum RunError {
 }
 
 fn corrupt(cause: impl std::fmt::Display) -> RunError {
-    RunError::Tablet(TabletError::Poisoned(format!("a staged row is damaged: {cause}")))
+    RunError::Tablet(TabletError::Poisoned(format!("a staged row is corrupt: {cause}")))
 }
 
 /// Decodes a stored row.
@@ -313,14 +313,15 @@ impl<'a> NetEffect<'a> {
     pub fn from_writes(
         staged: &[StagedWrites<'a>],
         cache: &TableCache,
-        (is_multi_stream, hidden): (impl Fn(usize) -> bool, &BTreeSet<(TableId, SourceTabletId)>),
+        is_multi_stream: impl Fn(usize) -> bool,
+        hidden: &BTreeSet<(TableId, SourceTabletId)>,
         writers: &mut KeyWriters,
     ) -> Result<Self, RunError> {
         let mut net = Self::default();
         let order_sensitive: BTreeSet<TableId> = cache
             .values()
             .filter(|info| info.is_order_sensitive)
-            .map(|shape| shape.schema.table)
+            .map(|info| info.schema.table)
             .collect();
         for StagedWrites { decision, stream, writes } in staged {
             let (several, first) = (is_multi_stream(*decision), net.row_by_row.len());
@@ -432,6 +433,7 @@ mod tests {
     use super::*;
     use crate::rows::changes::Changes;
     use crate::servers::sharding::Sharding;
+    use crate::tables::info::ColumnInfo;
     use std::sync::Arc;
     use untorn_core::record::{Cell, Column, Row, TableSchema};
     use untorn_store::format::{Raw, encode_row};
@@ -442,36 +444,30 @@ mod tests {
         let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
         let columns = vec![column("id", true), column("a", false), column("b", false)];
         let schema = TableSchema { table: TABLE, name: "public.t".into(), version: 1, columns };
-        let columns =
-            ["id", "a", "b"].map(|name| (name.to_owned(), "pg_catalog.int8".to_owned())).into();
-        let (quoted, relation_expr) = ("t".to_owned(), "ONLY t".to_owned());
-        let (key, key_operators) = (vec![0], vec![(String::new(), "=".to_owned())]);
-        let (exact_types, sharding) = (vec!["bigint".to_owned(); 3], Sharding::default());
-        let (added, retyped) = (Vec::new(), Vec::new());
-        let (integer_key, has_other_unique) = (true, false);
-        let (is_order_sensitive, may_suppress_rows, unlogged) = (false, false, false);
+        let column =
+            |name: &str| ColumnInfo { name: name.into(), type_name: "pg_catalog.int8".into() };
         let info = TableInfo {
-            has_check_functions: false,
             schema,
-            quoted,
-            relation_expr,
-            key,
-            key_operators,
-            columns,
-            exact_types,
-            added,
-            retyped,
+            quoted: "t".into(),
+            relation_expr: "ONLY t".into(),
+            key: vec![0],
+            key_operators: vec![(String::new(), "=".into())],
+            columns: ["id", "a", "b"].map(column).into(),
+            exact_types: vec!["bigint".into(); 3],
+            added: Vec::new(),
+            retyped: Vec::new(),
             ambiguous_keys: Vec::new(),
-            integer_key,
-            has_other_unique,
+            integer_key: true,
+            has_other_unique: false,
             partitioned: false,
-            is_order_sensitive,
-            may_suppress_rows,
+            is_order_sensitive: false,
+            may_suppress_rows: false,
+            has_check_functions: false,
             awaits_copy: false,
-            unlogged,
+            unlogged: false,
             ancestors: Vec::new(),
             has_citus: false,
-            sharding,
+            sharding: Sharding::default(),
         };
         Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))
     }
@@ -516,7 +512,8 @@ mod tests {
         let net = NetEffect::from_writes(
             &staged,
             &cache,
-            (|_| several, &BTreeSet::new()),
+            |_| several,
+            &BTreeSet::new(),
             &mut KeyWriters::default(),
         )
         .unwrap();
@@ -624,7 +621,8 @@ mod tests {
             let net = NetEffect::from_writes(
                 &staged,
                 &table_cache(),
-                (|_| several, &BTreeSet::new()),
+                |_| several,
+                &BTreeSet::new(),
                 &mut KeyWriters::default(),
             )
             .unwrap();
@@ -669,7 +667,8 @@ mod tests {
         let net = NetEffect::from_writes(
             &staged,
             &cache,
-            (|_| false, &BTreeSet::new()),
+            |_| false,
+            &BTreeSet::new(),
             &mut KeyWriters::default(),
         )
         .unwrap();

@@ -4,10 +4,12 @@
 use crate::rows::array::Array;
 use crate::rows::changes::{Changes, ColumnarRows};
 use crate::tables::info::TableInfo;
+use tokio_postgres::error::SqlState;
 use untorn_pg_client::Failure;
 
 /// The SQLSTATEs for a string that is too long and for a number that is out of range.
-pub(crate) const TOO_NARROW: [&str; 2] = ["22001", "22003"];
+pub(crate) const TOO_NARROW: [SqlState; 2] =
+    [SqlState::STRING_DATA_RIGHT_TRUNCATION, SqlState::NUMERIC_VALUE_OUT_OF_RANGE];
 
 /// Returns the SQL that widens the columns which cannot store this run's values.
 pub(crate) fn widening_sql(changes: &Changes) -> String {
@@ -45,10 +47,10 @@ pub(crate) fn check_length(
         return Ok(());
     }
     Err(Failure::new(
-        "22001",
+        SqlState::STRING_DATA_RIGHT_TRUNCATION.code(),
         format!(
             "value too long for column {} of type {}",
-            info.columns[index].0, info.exact_types[index]
+            info.columns[index].name, info.exact_types[index]
         ),
     ))
 }
@@ -77,7 +79,7 @@ fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
             .find_map(|text| wider_type(exact, std::str::from_utf8(text).ok()?))?;
         Some(format!(
             "ALTER TABLE {} ALTER COLUMN {} TYPE {wider};",
-            info.quoted, info.columns[index].0
+            info.quoted, info.columns[index].name
         ))
     };
     rows.column_indexes().zip(&rows.texts).filter_map(widen_column)

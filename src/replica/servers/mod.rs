@@ -57,7 +57,10 @@ impl Placement {
         let table = &schema.name;
         let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
         for name in std::iter::once(table).chain(&wildcard) {
-            let lists_table = |(_, tables): &(String, ServerTables)| matches!(tables, ServerTables::Named(list) if list.contains(name));
+            let lists_table = |(_, tables): &(String, ServerTables)| match tables {
+                ServerTables::Named(list) => list.contains(name),
+                ServerTables::Rest => false,
+            };
             if let Some(server) = self.servers.iter().position(lists_table) {
                 return Ok(Sharding::unsharded(server));
             }
@@ -70,10 +73,10 @@ impl Placement {
         let rest = self.servers.iter().position(|(_, tables)| *tables == ServerTables::Rest);
         rest.map(Sharding::unsharded).ok_or_else(|| PlacementError {
             key: self.key.clone(),
-            what: format!("table {table} is placed on no server"),
+            what: format!("table {table} is not placed on any server"),
             remedy:
-                "name it in tables of one server, or leave that key out of one, which then has \
-                 every other table"
+                "list it in `tables` of one server, or omit that key on one server, which then \
+                 stores all remaining tables"
                     .into(),
         })
     }

@@ -61,9 +61,8 @@ impl Sharding {
     ) -> Result<Self, (String, &'static str)> {
         let name = &schema.name;
         let Some(column) = schema.columns.iter().find(|column| column.key) else {
-            let message =
-                format!("table {name} has no primary key, by which its rows could be sharded");
-            return Err((message, "name it in tables of one server"));
+            let message = format!("table {name} has no primary key, so its rows cannot be sharded");
+            return Err((message, "list it in `tables` of one server"));
         };
         let (key, type_name) = (&column.name, column.type_name.as_str());
         let by = if from_keys.is_empty() {
@@ -72,17 +71,19 @@ impl Sharding {
             let numbers: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
             ShardRule::IntegerRanges(numbers.map_err(|_| {
                 let message = format!(
-                    "{from_keys:?} are not all whole numbers, as {key} ({type_name}) of \
-                         table {name} is"
+                    "{from_keys:?} are not all integers, as column {key} ({type_name}) of table \
+                     {name} requires"
                 );
-                (message, "write values of that column")
+                (message, "specify values of that column")
             })?)
         } else if TEXT_ORDERED_TYPES.contains(&type_name) {
             ShardRule::TextRanges(from_keys.to_vec())
         } else {
-            let message =
-                format!("{key} of table {name} is of type {type_name}, which is not cut by ranges");
-            return Err((message, "leave from_keys out: it is sharded by hash then"));
+            let message = format!(
+                "column {key} of table {name} has type {type_name}, which cannot be sharded by \
+                 range"
+            );
+            return Err((message, "omit from_keys to shard it by hash"));
         };
         let is_ascending = match &by {
             ShardRule::IntegerRanges(from) => from.is_sorted_by(|a, b| a < b),
@@ -91,11 +92,12 @@ impl Sharding {
         };
         if !is_ascending {
             let message = format!(
-                "{from_keys:?} do not rise as values of {key} ({type_name}) of table {name}"
+                "{from_keys:?} are not ascending values of column {key} ({type_name}) of table \
+                 {name}"
             );
             return Err((
                 message,
-                "order them; texts compare byte by byte, as under COLLATE \"C\"",
+                "sort them; text is compared byte by byte, as under COLLATE \"C\"",
             ));
         }
         let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
@@ -203,7 +205,7 @@ mod tests {
         assert_eq!(
             found,
             GOLDEN.map(|shard| [2, 0, 1][shard]),
-            "the rule stands in the documentation, and rows are where it says"
+            "the rule is documented, and stored rows depend on it"
         );
         assert_eq!(sharding.rule(), Some("by hash over east, west, north"));
     }
@@ -230,9 +232,9 @@ mod tests {
     #[test]
     fn invalid_sharding_is_reported() {
         let error = |sharding: Result<Sharding, String>| sharding.unwrap_err();
-        assert!(error(sharded("int4", &["m"])).contains("not all whole numbers"));
-        assert!(error(sharded("text", &["9", "100"])).contains("do not rise"));
-        assert!(error(sharded("jsonb", &["9"])).contains("is not cut by ranges"));
+        assert!(error(sharded("int4", &["m"])).contains("not all integers"));
+        assert!(error(sharded("text", &["9", "100"])).contains("are not ascending"));
+        assert!(error(sharded("jsonb", &["9"])).contains("cannot be sharded by range"));
         let keyless = Sharding::sharded(&schema("int4", false), &[(0, "east"), (1, "west")], &[]);
         assert!(keyless.unwrap_err().0.contains("has no primary key"));
     }

@@ -3,7 +3,7 @@
 use super::joint_commit::{JointCommitState, JointCommitStep, gid};
 use super::session::ReplicaSession;
 use super::take_over::{Leftovers, Owner, ProgressRow};
-use crate::error::{ReplicaError, StatementError};
+use crate::error::{ReplicaError, StatementError, tablet_error};
 use crate::servers::Servers;
 use crate::servers::sharding::Sharding;
 use std::sync::Arc;
@@ -60,8 +60,9 @@ impl Sessions {
                 return Err(TabletError::Refused(Problem::new(
                     Kind::ReplicaLost,
                     format!(
-                        "{}: it shows the log up to {}, and {} up to {}: one of them lost what \
-                         it had committed, perhaps by being restored",
+                        "{}: the server is at transaction log position {}, but {} is at {}: one \
+                         of them lost committed transactions, perhaps because it was restored \
+                         from a backup",
                         session.label(),
                         progress.position,
                         all[0].label(),
@@ -104,10 +105,11 @@ impl Sessions {
         self.all[self.current].label()
     }
 
-    /// The role on the most recently used server.
+    /// Converts an error of the most recently used server to the error that the tablet returns.
     #[must_use]
-    pub fn role(&self) -> &str {
-        self.all[self.current].role()
+    pub fn tablet_error(&self, failure: &Failure) -> TabletError {
+        let session = &self.all[self.current];
+        tablet_error(failure, session.label(), session.role())
     }
 
     /// Returns where a table's rows belong.
@@ -250,11 +252,12 @@ impl Sessions {
     /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must
     /// then be reopened.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
-        if let Some((id, state)) = self.joint_commit.filter(|(_, release)| release.next().is_some())
-        {
+        if let Some((id, state)) = self.joint_commit.filter(|(_, state)| state.next().is_some()) {
             let prepared = state.servers_to_roll_back();
             let prepared = prepared.ok_or_else(|| {
-                Failure::connection("the log has to say what became of the release")
+                Failure::connection(
+                    "the outcome of the joint commit must be read from the transaction log",
+                )
             })?;
             for index in prepared {
                 self.all[index].roll_back_prepared(id).await?;

@@ -5,6 +5,7 @@
 //! that readers can take in shared mode. Nothing is written while a worker has not committed its
 //! part, because a DELETE would miss the rows that are only prepared there.
 
+use tokio_postgres::error::SqlState;
 use untorn_pg_client::{Failure, Sql, citus_version};
 
 /// Citus holds a transaction's locks until its workers have acknowledged the commit.
@@ -74,8 +75,10 @@ pub async fn block_commits(sql: &mut Sql) -> Result<(), Failure> {
 }
 
 async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
-    // 55006 (object in use) is treated as transient.
-    sql.text(UNFINISHED).await?.map_or(Ok(()), |message| Err(Failure::new("55006", message)))
+    // This SQLSTATE is treated as transient.
+    sql.text(UNFINISHED)
+        .await?
+        .map_or(Ok(()), |message| Err(Failure::new(SqlState::OBJECT_IN_USE.code(), message)))
 }
 
 /// Whether Citus manages the table with this quoted name.

@@ -228,7 +228,7 @@ mod tests {
                 state.begin_step();
                 match state.servers_to_roll_back() {
                     Some(prepared) => {
-                        assert!(at < servers, "rolled back although the decision was asked for");
+                        assert!(at < servers, "rolled back although the decision was requested");
                         world.parts[prepared]
                             .iter_mut()
                             .for_each(|part| *part = ServerPart::Before);

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use untorn_api::tablet::positions::PositionTable;
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql, Target, literal};
 
@@ -59,7 +60,7 @@ impl PositionSessions {
         try_join_all(self.sessions.iter_mut().map(|(label, sql)| async move {
             let result = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(query)).await;
             let result =
-                result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+                result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
             Ok(result.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref()
                 == Some("t"))
         }))
@@ -78,9 +79,7 @@ impl PositionTable for PositionSessions {
     }
 
     async fn write(&mut self, positions: &SourcePositions) -> Result<(), String> {
-        let servers = positions
-            .iter()
-            .map(|(name, at)| (name.clone(), format!("{:X}/{:X}", at >> 32, at & 0xFFFF_FFFF)));
+        let servers = positions.iter().map(|(name, at)| (name.clone(), lsn(*at)));
         let servers = literal(&serde_json::Value::from_iter(servers).to_string());
         let write = format!(
             "WITH owned AS ({}),

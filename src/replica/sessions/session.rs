@@ -74,9 +74,9 @@ impl ReplicaSession {
         let progress = taken.map_err(|error| match error {
             ReplicaError::Tablet(error) => error,
             ReplicaError::Server(refusal) => to_error(refusal.failure),
-            ReplicaError::ProgressMoved | ReplicaError::Copy(..) => {
-                TabletError::Indeterminate(format!("{label}: another owner was quicker").into())
-            }
+            ReplicaError::ProgressMoved | ReplicaError::Copy(..) => TabletError::Indeterminate(
+                format!("{label}: another owner took the server over first").into(),
+            ),
         })?;
         let synchronous = if durable { "on" } else { "off" };
         let settings = format!("SET synchronous_commit = {synchronous}");
@@ -212,8 +212,8 @@ impl ReplicaSession {
 
     /// Makes all earlier commits durable. Needed when commits are asynchronous.
     pub async fn sync(&mut self) -> Result<(), Failure> {
-        let statement = "BEGIN; SET LOCAL synchronous_commit = on; UPDATE untorn.progress SET position = \
-             position; COMMIT";
+        let statement = "BEGIN; SET LOCAL synchronous_commit = on; \
+                         UPDATE untorn.progress SET position = position; COMMIT";
         self.sql.text(statement).await.map(|_| ())
     }
 

@@ -117,7 +117,7 @@ pub(crate) async fn take_over(
     sql.text(&settings(LOCK_TIMEOUT, true)).await?;
     create_tables(sql).await?;
     let Some(row) = progress_row(sql, owner).await? else {
-        let empty = format!("{label}: untorn.progress is empty although a row was just put there");
+        let empty = format!("{label}: untorn.progress is empty although a row was just inserted");
         return Err(TabletError::Refused(empty.into()).into());
     };
     check_owner(sql, owner, label, &row).await?;
@@ -125,7 +125,7 @@ pub(crate) async fn take_over(
         && !terminate_backend(sql, backend, started).await?
     {
         let text = format!(
-            "{label}: the session of the owner before this one, process {backend}, does not end"
+            "{label}: could not terminate the previous owner's session (process {backend})"
         );
         return Err(TabletError::Indeterminate(text.into()).into());
     }
@@ -147,7 +147,7 @@ pub(crate) async fn take_over(
             tracing::warn!(
                 server = %label,
                 cause = message,
-                "untorn.wait_for cannot be created; fix the cause, and restart untorn"
+                "could not create untorn.wait_for; fix the cause and restart untorn"
             );
         }
         created => created?,
@@ -208,22 +208,22 @@ async fn check_owner(
         (row.get(0), row.get(1), row.get(2), row.get(3));
     if format > FORMAT {
         let newer = format!(
-            "{label}: untorn.progress has format {format}, this untorn reads {FORMAT}; run the \
-             newer one"
+            "{label}: untorn.progress has format {format}, but this version of untorn reads \
+             format {FORMAT}; run a newer version"
         );
         return Err(TabletError::Refused(newer.into()).into());
     }
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
         let rollback_sql = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
         let message = format!(
-            "the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, \
-             this one's log is {} and its tablet {}",
+            "the database belongs to another untorn: it is bound to transaction log {log_id} as \
+             r{tablet}, but this process uses transaction log {} and tablet {}",
             owner.log_id, owner.tablet
         );
         let other = (label.problem(Kind::ReplicaForeign, message))
             .with_remedy(
-                "start that one with its data folder; or stop it, and begin again with a new \
-                 copy, which empties the replicated tables",
+                "start that untorn with its data directory; or stop it, and reinitialize with a \
+                 new copy, which empties the replicated tables",
             )
             .with_sql(format!("{rollback_sql}{RESET}"));
         return Err(TabletError::Refused(other).into());
@@ -238,7 +238,7 @@ async fn check_owner(
 pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
     (server.problem(
         Kind::Other,
-        "the replica has several servers, and max_prepared_transactions is 0 at this one",
+        "the replica has several servers, but max_prepared_transactions is 0 on this one",
     ))
     .with_remedy("change it, and restart the server")
     .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")

@@ -1,4 +1,4 @@
--- Unlogged: no publication takes it, and a crash that takes back the last commits empties it.
+-- Unlogged, so that no publication includes it, and a crash that loses commits also empties it.
 CREATE UNLOGGED TABLE IF NOT EXISTS untorn.positions (servers jsonb NOT NULL);
 GRANT SELECT ON untorn.positions TO PUBLIC;
 

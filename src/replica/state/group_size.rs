@@ -87,8 +87,8 @@ mod tests {
         }
         assert!((4_000..=4_096).contains(&end(size, 0)));
         size.learn(1, 1);
-        assert!((4_000..5_000).contains(&end(size, 0)), "one small one says little");
-        assert_eq!(end(size, 95_000), 100_000, "a few that are left go along");
+        assert!((4_000..5_000).contains(&end(size, 0)), "one small group has little weight");
+        assert_eq!(end(size, 95_000), 100_000, "a small remainder joins the group");
         size.learn(256, 0);
         assert_eq!(end(size, 0), REPLICA_GROUP_DECISIONS, "all of it was overwritten");
     }

@@ -61,6 +61,14 @@ pub(crate) struct EarlySession {
     pub(crate) last_write: Instant,
 }
 
+/// A decided transaction that is being written early.
+pub(crate) struct EarlyTransaction {
+    /// The index of its decision.
+    pub(crate) index: usize,
+    pub(crate) streamed: StreamedTransaction,
+    pub(crate) branch: BranchId,
+}
+
 /// A session that has written the beginning of a decided transaction.
 pub(crate) struct EarlyWrites {
     pub(crate) session: Sessions,
@@ -129,8 +137,9 @@ impl LargeTransactions {
         if number == 1 {
             // Chunks from the stream's other connections that no branch adopted have been
             // discarded.
-            pending.retain(|other, large| {
-                other.0 != streamed.0 || other.1 == streamed.1 || large.branch.is_some()
+            let (stream, connection, _) = streamed;
+            pending.retain(|&(other_stream, other_connection, _), large| {
+                other_stream != stream || other_connection == connection || large.branch.is_some()
             });
             pending.insert(
                 streamed,
@@ -144,7 +153,8 @@ impl LargeTransactions {
                 },
             );
         } else if let Some(known) = pending.get_mut(&streamed) {
-            (known.newest, known.follows) = (number, follows);
+            known.newest = number;
+            known.follows = follows;
             known.writes += writes;
         }
         if pending.get(&streamed).is_some_and(LargeTransaction::is_large) {
@@ -174,7 +184,7 @@ impl LargeTransactions {
 
     /// Records that a stream's puller has restarted, which discards its unadopted chunks.
     pub(crate) fn puller_restarted(&self, stream: SourceTabletId) {
-        self.pending().retain(|streamed, large| streamed.0 != stream || large.branch.is_some());
+        self.pending().retain(|&(other, ..), large| other != stream || large.branch.is_some());
     }
 
     /// Abandons all early writes, because their basis has changed: the owner has a new session, or
@@ -186,7 +196,12 @@ impl LargeTransactions {
     pub(crate) fn abandon(&self, streamed: StreamedTransaction, why: &AbandonReason) {
         let (stream, _, xid) = streamed;
         if self.pending().remove(&streamed).is_some() {
-            debug!(%stream, xid, why = why.0, "a large transaction is written once it is decided, not before");
+            debug!(
+                %stream,
+                xid,
+                why = why.0,
+                "abandoned the early write of a large transaction; it is written once it is decided"
+            );
         }
     }
 
@@ -216,30 +231,28 @@ impl LargeTransactions {
     /// Marks a transaction as partly written, and returns whether to continue writing it.
     pub(crate) fn start_writing(&self, streamed: StreamedTransaction) -> bool {
         let mut pending = self.pending();
-        let large = pending.get_mut(&streamed).filter(|is| !is.is_due);
-        large.map(|is| is.has_started = true).is_some()
+        let large = pending.get_mut(&streamed).filter(|large| !large.is_due);
+        large.map(|large| large.has_started = true).is_some()
     }
 
-    /// Finds the transaction that is being written early among these decisions. Returns its index,
-    /// its ID and its branch.
-    pub(crate) fn find_early(
-        &self,
-        work: &[Decided],
-    ) -> Option<(usize, StreamedTransaction, BranchId)> {
+    /// Finds the transaction that is being written early among these decisions.
+    pub(crate) fn find_early(&self, work: &[Decided]) -> Option<EarlyTransaction> {
         let pending = self.pending();
         let started = pending
             .iter()
             .filter(|(_, large)| large.has_started)
-            .find_map(|(streamed, is)| Some((*streamed, is.branch?)));
+            .find_map(|(streamed, large)| Some((*streamed, large.branch?)));
         let (streamed, branch) = started?;
         let index = work.iter().position(|decided| decided.work.branches().contains(&branch))?;
-        Some((index, streamed, branch))
+        Some(EarlyTransaction { index, streamed, branch })
     }
 
     /// Adjusts the end of a group so that a transaction that is written early starts a group of its
     /// own: earlier writes of other streams must be committed first.
     pub(crate) fn group_end(&self, work: &[Decided], from: usize, end: usize) -> usize {
-        let Some((index, ..)) = self.find_early(work.get(from..end).unwrap_or_default()) else {
+        let Some(EarlyTransaction { index, .. }) =
+            self.find_early(work.get(from..end).unwrap_or_default())
+        else {
             return end;
         };
         let position = work[from + index].position;

@@ -7,7 +7,6 @@ pub mod large_transactions;
 pub mod table_cache;
 pub mod table_parts;
 
-use crate::error::tablet_error;
 use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::{Owner, ProgressRow};
@@ -107,8 +106,15 @@ pub struct ServerState {
     pub(crate) refused: Option<RefusedTransaction>,
     /// The refused transactions that an operator chose to skip. One position may have several.
     pub(crate) to_skip: BTreeSet<TransactionId>,
-    /// The skips that are not yet recorded on the server: position, transaction and cause.
-    pub(crate) skipped: Vec<(LogPosition, TransactionId, String)>,
+    /// The skips that are not yet recorded on the server.
+    pub(crate) skipped: Vec<Skip>,
+}
+
+/// A transaction that an operator has skipped.
+#[derive(Clone, Copy)]
+pub(crate) struct Skip {
+    pub(crate) position: LogPosition,
+    pub(crate) transaction: TransactionId,
 }
 
 /// The refused transaction, as an index into the decisions that it was delivered with.
@@ -117,11 +123,13 @@ pub(crate) struct RefusedTransaction {
     pub(crate) work: Arc<[Decided]>,
 }
 
+fn not_announced() -> TabletError {
+    TabletError::Indeterminate("no owner has announced itself yet".into())
+}
+
 impl ServerState {
     pub(crate) fn owner(&self) -> Result<Owner, TabletError> {
-        let unknown =
-            || TabletError::Indeterminate("its owner has not announced itself yet".into());
-        self.owner.clone().ok_or_else(unknown)
+        self.owner.clone().ok_or_else(not_announced)
     }
 
     /// Records that everything applied so far is durable on the server.
@@ -134,10 +142,8 @@ impl ServerState {
 
     /// Removes the skips up to `recorded`, which are now recorded on the server.
     pub(crate) fn remove_recorded_skips(&mut self, recorded: LogPosition) {
-        for (_, transaction, _) in
-            self.skipped.extract_if(.., |(position, ..)| *position <= recorded)
-        {
-            self.to_skip.remove(&transaction);
+        for skip in self.skipped.extract_if(.., |skip| skip.position <= recorded) {
+            self.to_skip.remove(&skip.transaction);
         }
     }
 
@@ -145,9 +151,7 @@ impl ServerState {
         let epoch = self.owner()?.epoch;
         match owner {
             owner if owner < epoch => Err(TabletError::Fenced { epoch }),
-            owner if owner > epoch => {
-                Err(TabletError::Indeterminate("its owner has not announced itself yet".into()))
-            }
+            owner if owner > epoch => Err(not_announced()),
             _ => Ok(()),
         }
     }
@@ -192,7 +196,9 @@ impl<S: Store> PostgresReplica<S> {
         }
         let commit_log = self.commit_log.lock().clone();
         let not_set = || {
-            TabletError::Indeterminate("its owner has not said where releases are decided".into())
+            TabletError::Indeterminate(
+                "the owner has not set the transaction log for joint commits".into(),
+            )
         };
         commit_log.map(Some).ok_or_else(not_set)
     }
@@ -219,8 +225,8 @@ impl<S: Store> PostgresReplica<S> {
         self.clear_table_cache();
         if progress.position < server.progress.position {
             let lost = format!(
-                "it has applied the log up to {} only, but had up to {}: it lost what it had \
-                 committed",
+                "the server is at transaction log position {}, but had reached {}: it lost \
+                 committed transactions",
                 progress.position, server.progress.position
             );
             if self.options.synchronous_commit {
@@ -235,10 +241,10 @@ impl<S: Store> PostgresReplica<S> {
         server.progress = progress;
         if progress.started {
             let result = self.incomplete.refresh_emptied(&self.staging, &mut session).await?;
-            result.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+            result.map_err(|failure| session.tablet_error(&failure))?;
         }
         let result = self.incomplete.refresh_overlaps(&mut session).await;
-        result.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+        result.map_err(|failure| session.tablet_error(&failure))?;
         Ok(session)
     }
 

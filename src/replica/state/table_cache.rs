@@ -45,7 +45,8 @@ impl<S: Store> PostgresReplica<S> {
                 schemas.iter().filter(is_requested).max_by_key(|schema| schema.version)
             else {
                 let message = format!(
-                    "a staged row is of table {table} version {version}, whose shape is not known"
+                    "a staged row belongs to table {table} version {version}, whose schema is \
+                     unknown"
                 );
                 return Err(TabletError::Poisoned(message).into());
             };
@@ -84,7 +85,9 @@ impl<S: Store> PostgresReplica<S> {
         let cache = self.table_cache();
         let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));
         let not_found = || {
-            TabletError::Poisoned(format!("the shape of table {table} version {version} is gone"))
+            TabletError::Poisoned(format!(
+                "the schema of table {table} version {version} is missing"
+            ))
         };
         Ok(Arc::clone(found.ok_or_else(not_found)?))
     }

@@ -1,7 +1,7 @@
 //! Applies a run to the servers.
 
 use super::sql::{delete, insert, parameters, select, update};
-use crate::error::{NO_ROW, SHARED_TRUNCATE, StatementError};
+use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
 use crate::rows::narrow_columns::check_lengths;
 use crate::sessions::all_servers::Sessions;
@@ -9,6 +9,7 @@ use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
 use futures::future::join_all;
 use std::collections::BTreeSet;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::Failure;
@@ -90,7 +91,7 @@ impl ReplicaSession {
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
         let TableChanges {
-            info: shape,
+            info,
             streams,
             truncated,
             overlap,
@@ -101,10 +102,10 @@ impl ReplicaSession {
             mut patches,
             ..
         } = table;
-        let table = shape.schema.table;
+        let table = info.schema.table;
         // Without another unique constraint nothing can conflict, and merging preserves the values
         // of replica-only columns.
-        let put_mode = if shape.has_other_unique { put_mode } else { PutMode::Merge };
+        let put_mode = if info.has_other_unique { put_mode } else { PutMode::Merge };
         let is_shared = if self.is_early {
             // Writers are recorded only at the end, because another session may need to insert the
             // same row.
@@ -115,7 +116,10 @@ impl ReplicaSession {
             })?;
             self.writer_count(table) > 1
         } else {
-            self.note_writers(&shape, &streams, truncated).await?;
+            self.note_writers(&info, &streams).await?;
+            if truncated {
+                self.refuse_shared_truncate(&info)?;
+            }
             false
         };
         // Process one schema version at a time, because versions have different columns.
@@ -130,10 +134,10 @@ impl ReplicaSession {
         if truncated {
             // TRUNCATE would also empty the table for readers with an older snapshot, and the
             // server refuses it for a table that a foreign key references.
-            self.run(&format!("DELETE FROM {}", shape.relation_expr), &[]).await?;
+            self.run(&format!("DELETE FROM {}", info.relation_expr), &[]).await?;
         }
         if let Some(key) = &overlap {
-            self.note_overlap(&shape, key).await?;
+            self.note_overlap(&info, key).await?;
         }
         if put_mode == PutMode::Replace {
             let mut completed = Vec::with_capacity(patches.len());
@@ -162,7 +166,7 @@ impl ReplicaSession {
             let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
             // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
             // their own shards with COPY.
-            if put_mode == PutMode::Merge && !shape.has_citus {
+            if put_mode == PutMode::Merge && !info.has_citus {
                 // A successful COPY proves that none of the keys existed.
                 if self.try_copy(rows).await? {
                     continue;
@@ -188,14 +192,11 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Records which streams write to a table, and refuses a TRUNCATE if there are several: it
-    /// applies only to its own source server's rows, and the replica's rows do not record their
-    /// origin.
+    /// Records which streams write to a table.
     pub(crate) async fn note_writers(
         &mut self,
         info: &TableInfo,
         streams: &BTreeSet<SourceTabletId>,
-        truncated: bool,
     ) -> Result<(), StatementError> {
         let table = info.schema.table;
         let refused = |failure| StatementError { failure, statement: "untorn.writers".to_owned() };
@@ -212,9 +213,16 @@ impl ReplicaSession {
                 self.note_unlogged(table).await.map_err(refused)?;
             }
         }
-        if truncated && self.writer_count(table) > 1 {
+        Ok(())
+    }
+
+    /// Refuses a TRUNCATE of a table that several streams write to: it applies only to its own
+    /// source server's rows, and the replica's rows do not record their origin. Call
+    /// [`Self::note_writers`] first.
+    pub(crate) fn refuse_shared_truncate(&self, info: &TableInfo) -> Result<(), StatementError> {
+        if self.writer_count(info.schema.table) > 1 {
             let message = format!(
-                "several source servers write to table {}, and one of them emptied it. The \
+                "several source servers write to table {}, and one of them truncated it; the \
                  replica cannot tell which rows came from that server",
                 info.quoted
             );
@@ -313,16 +321,16 @@ impl ReplicaSession {
 /// if other streams also write to the table.
 pub(super) fn not_locked(statement: String) -> StatementError {
     let message = "a key that is written early cannot be locked";
-    StatementError { failure: Failure::new(NO_ROW, message), statement }
+    StatementError { failure: Failure::new(SqlState::NO_DATA.code(), message), statement }
 }
 
 /// The error for an update with unchanged cells whose row does not exist. It has PostgreSQL's
 /// SQLSTATE for "no data".
 fn no_row(info: &TableInfo, key: &str) -> Failure {
     Failure::new(
-        NO_ROW,
+        SqlState::NO_DATA.code(),
         format!(
-            "the row ({key}) of {} is not there, and its unchanged cells were not sent",
+            "the row ({key}) of {} does not exist, and its unchanged cells were not sent",
             info.quoted
         ),
     )

@@ -101,7 +101,8 @@ impl ReplicaSession {
     ) -> Result<(), StatementError> {
         for change in &mut changes {
             if change.truncated {
-                self.note_writers(&change.info, &BTreeSet::new(), true).await?;
+                self.note_writers(&change.info, &BTreeSet::new()).await?;
+                self.refuse_shared_truncate(&change.info)?;
                 self.run(&format!("DELETE FROM {}", change.info.relation_expr), &[]).await?;
             }
             for rows in &change.removes {

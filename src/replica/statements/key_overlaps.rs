@@ -109,8 +109,8 @@ fn problem(table: &str, key: &str) -> Problem {
     );
     Problem::new(Kind::KeyOverlap, message)
         .with_remedy(
-            "first see that each key is on one server only, or exclude the table on all servers \
-             but one; then copy it again",
+            "first make sure that each key is on only one server, or exclude the table on all \
+             servers but one; then copy it again",
         )
         .with_recopy(table)
 }

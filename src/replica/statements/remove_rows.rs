@@ -10,11 +10,12 @@
 //! NULL or equal.
 
 use super::sql::{Unnested, parameters, unnested};
-use crate::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW, StatementError};
+use crate::error::{DISTRIBUTED_WITHOUT_KEY, StatementError};
 use crate::rows::array::Array;
 use crate::rows::changes::ColumnarRows;
 use crate::sessions::citus;
 use crate::sessions::session::ReplicaSession;
+use tokio_postgres::error::SqlState;
 use untorn_pg_client::Failure;
 
 /// Types whose values are compared with `=`, which can use an index.
@@ -54,16 +55,16 @@ impl ReplicaSession {
             return Ok(());
         }
         let trigger = if info.may_suppress_rows {
-            " (a trigger or rule here may have changed it, or left it out)"
+            " (a trigger or rule on this server may have changed or suppressed it)"
         } else {
             ""
         };
         let message = format!(
-            "a row of {}, which has no primary key, was updated or deleted at its source, and no \
-             row here has its old values{trigger}",
+            "a row of {}, which has no primary key, was updated or deleted at its source, but no \
+             row on the replica has its old values{trigger}",
             rows.info.quoted
         );
-        Err(StatementError { failure: Failure::new(NO_ROW, message), statement })
+        Err(StatementError { failure: Failure::new(SqlState::NO_DATA.code(), message), statement })
     }
 
     /// Refuses a distributed table: rows are deleted by `ctid`, which identifies a different row on
@@ -74,7 +75,7 @@ impl ReplicaSession {
             return Ok(());
         }
         let message = format!(
-            "Citus cannot update or delete one of the equal rows of {table}, which has no \
+            "Citus cannot update or delete one of the identical rows of {table}, which has no \
              primary key"
         );
         Err(Failure::new(DISTRIBUTED_WITHOUT_KEY, message))
@@ -128,12 +129,12 @@ fn statement(rows: &ColumnarRows, columns: &[usize]) -> String {
         format!("u.c{index}::{} AS c{index}", info.exact_types[index])
     });
     let (stored_column, given_column) =
-        (|index: usize| format!("h.{}", info.columns[index].0), |place| format!("c{place}"));
+        (|index: usize| format!("h.{}", info.columns[index].name), |place| format!("c{place}"));
     let (stored_list, given_list) =
         (column_list(columns, stored_column), column_list(columns, given_column));
     let is_compared = |index: &usize| {
         let has_null = rows.texts.get(*index).is_none_or(Array::has_null);
-        COMPARABLE_TYPES.contains(&info.columns[*index].1.as_str()) && !has_null
+        COMPARABLE_TYPES.contains(&info.columns[*index].type_name.as_str()) && !has_null
     };
     let compared: Vec<usize> = columns.iter().copied().filter(is_compared).collect();
     let candidates = if compared.is_empty() {
@@ -147,7 +148,7 @@ fn statement(rows: &ColumnarRows, columns: &[usize]) -> String {
     };
     let added = info.added.iter().filter(|index| !columns.contains(index));
     let added_condition = |&index: &usize| {
-        let name = &info.columns[index].0;
+        let name = &info.columns[index].name;
         format!(" AND (h.{name} IS NULL OR h.{name}::text IN (SELECT c{index}::text FROM gone))")
     };
     let added_conditions: String = added.map(added_condition).collect();

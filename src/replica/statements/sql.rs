@@ -2,7 +2,7 @@
 
 use crate::rows::array::Array;
 use crate::rows::changes::ColumnarRows;
-use crate::tables::info::TableInfo;
+use crate::tables::info::{ColumnInfo, TableInfo};
 use tokio_postgres::types::ToSql;
 
 /// Returns these columns as parameters, in the order in which [`unnested`] numbers them.
@@ -38,7 +38,7 @@ impl Unnested {
         let column = |(array, (index, _)): (&String, &(usize, String))| match info.has_citus {
             // Citus refuses to run a cast on its workers if it may depend on settings, so this one
             // runs on the coordinator.
-            true => format!("unnest({array})::{} AS c{index}", info.columns[*index].1),
+            true => format!("unnest({array})::{} AS c{index}", info.columns[*index].type_name),
             false => format!("unnest({array}) AS c{index}"),
         };
         let columns: Vec<String> = self.arrays.iter().zip(&self.columns).map(column).collect();
@@ -56,7 +56,7 @@ pub(crate) fn unnested(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>
     let placeholders: Vec<String> = (1..).zip(&sent).map(array).collect();
     let value = |((index, _), placeholder): (&(usize, &Array), &String)| {
         let value = if is_single_row { placeholder.clone() } else { format!("u.c{index}") };
-        (*index, format!("{value}::{}", rows.info.columns[*index].1))
+        (*index, format!("{value}::{}", rows.info.columns[*index].type_name))
     };
     let columns: Vec<(usize, String)> = sent.iter().zip(&placeholders).map(value).collect();
     let arrays = placeholders.into_iter().map(|given| given + "[]").collect();
@@ -68,7 +68,7 @@ fn key_condition(info: &TableInfo, columns: &[(usize, String)]) -> String {
     let equal = |(index, value): &(usize, String)| {
         let nth = info.key.iter().position(|key| key == index)?;
         let (cast, operator) = &info.key_operators[nth];
-        Some(format!("t.{}{cast} {operator} {value}{cast}", info.columns[*index].0))
+        Some(format!("t.{}{cast} {operator} {value}{cast}", info.columns[*index].name))
     };
     columns.iter().filter_map(equal).collect::<Vec<_>>().join(" AND ")
 }
@@ -90,8 +90,9 @@ pub(crate) fn same_key(info: &TableInfo) -> String {
     let key_len = info.key.len();
     let equal = (1..).zip(&info.key).zip(&info.key_operators).map(
         |((number, &index), (cast, operator))| {
-            let value =
-                |number| format!("${number}::pg_catalog.text::{}{cast}", info.columns[index].1);
+            let value = |number| {
+                format!("${number}::pg_catalog.text::{}{cast}", info.columns[index].type_name)
+            };
             format!("{} {operator} {}", value(number), value(number + key_len))
         },
     );
@@ -122,7 +123,7 @@ pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
     let (from, columns) = (unnested.table_expression(info), &unnested.columns);
-    let names: Vec<&str> = info.columns.iter().map(|(name, _)| name.as_str()).collect();
+    let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
     let values: Vec<&str> = columns.iter().map(|(_, value)| value.as_str()).collect();
     let conflict = if merge {
         let key: Vec<&str> = info.key.iter().map(|&index| names[index]).collect();
@@ -157,13 +158,13 @@ pub(crate) fn update(rows: &ColumnarRows) -> String {
             !info.key.contains(index)
                 || (info.is_order_sensitive && info.ambiguous_keys.contains(index))
         })
-        .map(|(index, value)| format!("{} = {value}", info.columns[*index].0))
+        .map(|(index, value)| format!("{} = {value}", info.columns[*index].name))
         .collect();
     // Even an empty patch must verify that the row exists. Prefer a non-key column, because the
     // server may refuse an update of the key.
     let set = if set.is_empty() {
         let other = (0..info.columns.len()).find(|index| !info.key.contains(index));
-        let name = &info.columns[other.unwrap_or(info.key[0])].0;
+        let name = &info.columns[other.unwrap_or(info.key[0])].name;
         format!("{name} = t.{name}")
     } else {
         set.join(", ")
@@ -178,11 +179,11 @@ pub(crate) fn update(rows: &ColumnarRows) -> String {
 /// Builds a query for one row's columns as text, by key.
 pub(crate) fn select(info: &TableInfo) -> String {
     let columns: Vec<String> =
-        info.columns.iter().map(|(name, _)| format!("t.{name}::text")).collect();
+        info.columns.iter().map(|column| format!("t.{}::text", column.name)).collect();
     let key = info.key.iter().enumerate().map(|(nth, &index)| {
-        let (name, as_type) = &info.columns[index];
+        let ColumnInfo { name, type_name } = &info.columns[index];
         let (cast, operator) = &info.key_operators[nth];
-        format!("t.{name}{cast} {operator} ${}::pg_catalog.text::{as_type}{cast}", nth + 1)
+        format!("t.{name}{cast} {operator} ${}::pg_catalog.text::{type_name}{cast}", nth + 1)
     });
     format!(
         "SELECT {} FROM {} AS t WHERE {}",

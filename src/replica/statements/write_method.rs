@@ -10,7 +10,7 @@ use crate::rows::changes::ColumnarRows;
 use crate::rows::{binary, copy_format};
 use crate::sessions::method_trial::{Trial, WriteMethod};
 use crate::sessions::session::ReplicaSession;
-use crate::tables::info::TableInfo;
+use crate::tables::info::{ColumnInfo, TableInfo};
 use bytes::Bytes;
 use tokio_postgres::types::Type;
 use untorn_pg_client::literal;
@@ -53,7 +53,8 @@ impl ReplicaSession {
             return Ok(false);
         }
         let has_succeeded = trial.succeeded;
-        let names: Vec<&str> = rows.info.columns.iter().map(|(name, _)| name.as_str()).collect();
+        let names: Vec<&str> =
+            rows.info.columns.iter().map(|column| column.name.as_str()).collect();
         let text_copy = format!("COPY {} ({}) FROM STDIN", rows.info.quoted, names.join(", "));
         let refused = |failure| StatementError { failure, statement: text_copy.clone() };
         // An early transaction stays open for a long time, and many savepoints in it slow down
@@ -114,7 +115,7 @@ impl ReplicaSession {
 
 /// Returns all columns in binary format, or `None` if any is available only as text.
 fn binary_columns(rows: &ColumnarRows) -> Option<Vec<&Array>> {
-    let value = |(index, (_, type_name)): (usize, &(String, String))| {
+    let value = |(index, ColumnInfo { type_name, .. }): (usize, &ColumnInfo)| {
         let column = rows.parameter(index)?;
         (*column.element_type() != Type::TEXT || binary::is_text(type_name)).then_some(column)
     };
@@ -126,7 +127,7 @@ fn binary_columns(rows: &ColumnarRows) -> Option<Vec<&Array>> {
 /// indistinguishable from a timestamp. It takes the lock mode of a write: with a weaker lock first,
 /// an ALTER queued behind a CREATE INDEX could deadlock with this session.
 fn type_check_sql(info: &TableInfo) -> String {
-    let has_type = |(name, type_name): &(String, String)| {
+    let has_type = |ColumnInfo { name, type_name }: &ColumnInfo| {
         format!("pg_typeof(h.{name}) = {}::regtype", literal(type_name))
     };
     let conditions: Vec<String> = info.columns.iter().map(has_type).collect();

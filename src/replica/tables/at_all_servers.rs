@@ -34,11 +34,12 @@ impl Sessions {
                 continue;
             }
             let remedy = match rule {
-                None => "place it there again".to_owned(),
-                Some(rule) => format!("it is sharded {rule}: write that in replica.sharded again"),
+                None => "place it on this server again".to_owned(),
+                Some(rule) => format!("it is sharded {rule}: restore that in replica.sharded"),
             };
             let message = format!(
-                "table {} is kept there already, and the configuration places it elsewhere now",
+                "table {} is already stored on this server, but the configuration now places it \
+                 elsewhere",
                 schema.name
             );
             let problem =
@@ -99,11 +100,12 @@ impl Sessions {
             };
             let differs =
                 info.columns.iter().zip(&found.columns).find(|(there, here)| there != here);
-            if let Some(((name, there), (_, here))) = differs {
+            if let Some((there, here)) = differs {
+                let (name, there, here) = (&there.name, &there.type_name, &here.type_name);
                 let table = &info.quoted;
                 let message = format!(
-                    "column {name} of table {table} is of type {here}, and of type {there} at \
-                     {other}: a sharded table has the same types at each server"
+                    "column {name} of table {table} has type {here}, but type {there} on \
+                     {other}: a sharded table must have the same types on every server"
                 );
                 let sql = alter_type(table, (name, here), there);
                 return Err(TableLookupError::Mismatch(
@@ -123,7 +125,7 @@ impl Sessions {
         }
         let not_placed = || {
             TableLookupError::Mismatch(
-                format!("table {} is placed on no server", schema.name).into(),
+                format!("table {} is not placed on any server", schema.name).into(),
             )
         };
         first.map(|(info, _)| info).ok_or_else(not_placed)

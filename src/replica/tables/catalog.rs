@@ -163,7 +163,7 @@ pub(crate) async fn read_table(
         "r" | "p" => None,
         "f" => Some("a foreign table"),
         "v" | "m" => Some("a view"),
-        _ => Some("no table"),
+        _ => Some("not a table"),
     };
     let to_column = |row: &tokio_postgres::Row| CatalogColumn {
         type_name: row.get(1),

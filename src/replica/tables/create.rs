@@ -5,7 +5,9 @@ use super::catalog::CatalogTable;
 use super::find::{Lineage, MissingPolicy, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
+use crate::error::sql_state;
 use std::collections::BTreeMap;
+use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::{Failure, Sql, quote};
@@ -110,7 +112,8 @@ pub(super) async fn table(
     };
     if missing.has_rows {
         return Err(TableLookupError::Mismatch(
-            absent("was replicated here, and is gone with its rows").with_recopy(&schema.name),
+            absent("was replicated, but has been dropped on the replica with its rows")
+                .with_recopy(&schema.name),
         ));
     }
     if !missing.create_tables {
@@ -162,7 +165,10 @@ pub(super) async fn alter(
         {
             let problem = Problem::new(
                 Kind::ColumnMissing,
-                format!("table {name} had columns that are gone with what they held"),
+                format!(
+                    "table {name} had replicated columns that have been dropped on the replica \
+                     with their values"
+                ),
             );
             return Err(TableLookupError::Mismatch(
                 problem.with_sql(statements.join("\n")).with_recopy(&schema.name),
@@ -237,7 +243,7 @@ pub(super) async fn alter(
 
 /// Returns `manual_fix` if the role lacks the privilege, because a user must then run the SQL.
 fn ddl_error(failure: Failure, manual_fix: Problem) -> TableLookupError {
-    if failure.code == "42501" {
+    if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE {
         TableLookupError::Mismatch(manual_fix)
     } else {
         TableLookupError::Server(failure)

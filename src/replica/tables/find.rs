@@ -2,7 +2,7 @@
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
 use super::create;
-use super::info::TableInfo;
+use super::info::{ColumnInfo, TableInfo};
 use super::names::{alter_type, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use super::renamed::current_name;
@@ -114,7 +114,7 @@ pub async fn find(
             format!("table {quoted} has no columns at the source, so there is nothing to write"),
         );
         return Err(TableLookupError::Mismatch(
-            problem.with_remedy(format!("leave it out: exclude = [\"{}\"]", schema.name)),
+            problem.with_remedy(format!("exclude it: exclude = [\"{}\"]", schema.name)),
         ));
     }
     let mut found = read_table(sql, &quoted).await?;
@@ -135,10 +135,10 @@ pub async fn find(
     if let Some(other) = table.non_table_kind {
         let problem = Problem::new(
             Kind::TableDefinition,
-            format!("{quoted} is {other} here, and rows are written to tables only"),
+            format!("{quoted} is {other} on the replica, but rows can only be written to tables"),
         );
         return Err(TableLookupError::Mismatch(
-            problem.with_remedy("give it another name, and create the table"),
+            problem.with_remedy("rename it, and create the table"),
         ));
     }
     if create::alter(sql, schema, &quoted, &table, missing, lineage).await? {
@@ -147,16 +147,24 @@ pub async fn find(
     table_info(schema, quoted, &table)
 }
 
-/// Returns the non-key columns whose type on the server may alter or refuse the source's values:
-/// the quoted name, the replica's type and the source's type.
-pub(crate) fn mismatched_types(
-    schema: &TableSchema,
-    table: &CatalogTable,
-) -> Vec<(String, String, String)> {
+/// A column whose type on the replica may alter or refuse the source's values.
+pub(crate) struct TypeMismatch {
+    /// The quoted column name.
+    pub(crate) column: String,
+    pub(crate) replica_type: String,
+    pub(crate) source_type: String,
+}
+
+/// Returns the non-key columns whose types do not match the source's.
+pub(crate) fn mismatched_types(schema: &TableSchema, table: &CatalogTable) -> Vec<TypeMismatch> {
     let mismatched = |column: &Column| {
         let replica_type = &table.columns.get(&column.name)?.base_type;
         let differs = !column.key && !stays_distinct(&column.type_name, replica_type);
-        differs.then(|| (quote(&column.name), replica_type.clone(), column.type_name.clone()))
+        differs.then(|| TypeMismatch {
+            column: quote(&column.name),
+            replica_type: replica_type.clone(),
+            source_type: column.type_name.clone(),
+        })
     };
     schema.columns.iter().filter_map(mismatched).collect()
 }
@@ -167,15 +175,16 @@ fn table_info(
     table: &CatalogTable,
 ) -> Result<TableInfo, TableLookupError> {
     let written = written_columns(schema, &quoted, table)?;
-    let typed = |(column, stored): (&Column, &&CatalogColumn)| {
-        (quote(&column.name), stored.type_name.clone())
+    let typed = |(column, stored): (&Column, &&CatalogColumn)| ColumnInfo {
+        name: quote(&column.name),
+        type_name: stored.type_name.clone(),
     };
     let columns = schema.columns.iter().zip(&written).map(typed).collect();
-    let exact_types = written.iter().map(|held| held.exact_type.clone()).collect();
+    let exact_types = written.iter().map(|stored| stored.exact_type.clone()).collect();
     if let Some(fix) = &table.foreign_key_fix {
         let message = format!(
-            "foreign keys of table {quoted} act on what is replicated, too, and could delete \
-             what the source keeps; it has checked them"
+            "foreign keys of table {quoted} also fire on replicated changes, and could delete \
+             rows that the source keeps; the source has already checked them"
         );
         return Err(mismatch(Kind::TableDefinition, message, fix));
     }
@@ -206,33 +215,28 @@ fn table_info(
         .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
     let has_other_unique =
         table.partitioned || table.uniques.iter().any(|unique| *unique != numbers);
-    let (added, retyped, sharding) = (Vec::new(), Vec::new(), Sharding::default());
-    let (schema, ancestors, relation) =
-        (schema.clone(), table.ancestors.clone(), relation_expr(&quoted, table.partitioned));
-    let (is_order_sensitive, may_suppress_rows, unlogged) =
-        (table.is_order_sensitive, table.may_suppress_rows, table.unlogged);
     Ok(TableInfo {
-        schema,
+        schema: schema.clone(),
+        relation_expr: relation_expr(&quoted, table.partitioned),
         quoted,
-        relation_expr: relation,
         key,
         key_operators,
         columns,
         exact_types,
-        added,
-        retyped,
+        added: Vec::new(),
+        retyped: Vec::new(),
         ambiguous_keys,
         integer_key,
         has_other_unique,
         partitioned: table.partitioned,
-        is_order_sensitive,
-        may_suppress_rows,
+        is_order_sensitive: table.is_order_sensitive,
+        may_suppress_rows: table.may_suppress_rows,
         has_check_functions: table.has_check_functions,
         awaits_copy: false,
-        unlogged,
-        ancestors,
+        unlogged: table.unlogged,
+        ancestors: table.ancestors.clone(),
         has_citus: table.has_citus,
-        sharding,
+        sharding: Sharding::default(),
     })
 }
 
@@ -255,8 +259,8 @@ fn written_columns<'a>(
             Some(fix) => Err(mismatch(
                 Kind::TableDefinition,
                 format!(
-                    "table {quoted} takes no values of the source for column {name}, because it \
-                     is GENERATED ALWAYS"
+                    "table {quoted} does not accept the source's values for column {name}, \
+                     because it is GENERATED ALWAYS"
                 ),
                 format!("ALTER TABLE {quoted} {fix};"),
             )),
@@ -275,8 +279,8 @@ fn check_key_column(
     if table.columns.get(&column.name).is_some_and(|found| found.is_nondeterministic) {
         let name = quote(&column.name);
         let message = format!(
-            "table {quoted} has a collation at its key column {name} that takes different texts \
-             for equal, so rows of the source could become one"
+            "table {quoted} has a nondeterministic collation on key column {name}, so distinct \
+             source rows could be merged"
         );
         let sql = format!(
             "ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {} COLLATE \"C\";",
@@ -287,8 +291,8 @@ fn check_key_column(
     if !stays_distinct(&column.type_name, replica_type) {
         let (name, source_type) = (quote(&column.name), type_in_sql(&column.type_name));
         let message = format!(
-            "table {quoted} has {replica_type} in its key column {name} and the source has {}, \
-             whose values it may not keep apart",
+            "table {quoted} has type {replica_type} in key column {name}, but the source has {}, \
+             so distinct values may become equal",
             column.type_name
         );
         let sql = alter_type(quoted, (&name, replica_type), &source_type);
@@ -318,7 +322,7 @@ fn arbiter<'a>(
         let sql = format!("CREATE UNIQUE INDEX ON {quoted} ({});", names.join(", "));
         return Err(mismatch(
             Kind::KeyMissing,
-            format!("table {quoted} has no unique index over its key"),
+            format!("table {quoted} has no unique index on its key"),
             sql,
         ));
     }

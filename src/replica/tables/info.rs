@@ -7,6 +7,15 @@ use std::sync::Arc;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{TableId, TableSchema};
 
+/// A column, as statements refer to it.
+#[derive(PartialEq, Eq, Debug)]
+pub struct ColumnInfo {
+    /// The quoted name.
+    pub name: String,
+    /// The quoted type that the column's text is cast to.
+    pub type_name: String,
+}
+
 /// A replica table, as seen through one schema version of the source's table.
 #[derive(Debug)]
 pub struct TableInfo {
@@ -20,8 +29,7 @@ pub struct TableInfo {
     /// How to compare each key column for equality: a cast for both sides, if any, and the
     /// schema-qualified operator of the key's index.
     pub key_operators: Vec<(String, String)>,
-    /// Each column's quoted name, and the type that its text is cast to.
-    pub columns: Vec<(String, String)>,
+    pub columns: Vec<ColumnInfo>,
     /// Each column's type on the server, with its precision or length.
     pub exact_types: Vec<String>,
     /// The columns that some version of the source's table lacks. They are NULL in rows that
@@ -72,8 +80,8 @@ impl TableInfo {
         };
         let (partition, parent) = (&self.quoted, quoted(&parent.name));
         let message = format!(
-            "table {partition} is a partition of {parent} here, and a table of its own at the \
-             source"
+            "table {partition} is a partition of {parent} on the replica, but a standalone table \
+             at the source"
         );
         Err(Problem::new(Kind::TableDefinition, message)
             .with_sql(format!("ALTER TABLE {parent} DETACH PARTITION {partition};")))

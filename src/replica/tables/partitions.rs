@@ -26,9 +26,9 @@ pub(crate) async fn find_possible_parent(
 /// Returns the hint for a missing table that may be a partition of `parent`.
 pub(crate) fn partition_hint(quoted: &str, parent: &str) -> String {
     format!(
-        "{parent}, which is partitioned here, has the same columns: where the table is a \
-         partition at the source, create it as one (CREATE TABLE {quoted} PARTITION OF {parent} \
-         FOR VALUES …), with the bounds that it has there"
+        "the partitioned table {parent} has the same columns: if the table is a partition at the \
+         source, create it as one (CREATE TABLE {quoted} PARTITION OF {parent} FOR VALUES …), \
+         with the same bounds"
     )
 }
 
@@ -39,8 +39,8 @@ pub(crate) fn partition_key_problem(schema: &TableSchema, quoted: &str, by: &str
     let key: Vec<String> = key.map(|column| quote(&column.name)).chain([by.clone()]).collect();
     let (index, key) = (quote(&format!("{}_parted", parts(&schema.name).1)), key.join(", "));
     let message = format!(
-        "table {quoted} is partitioned by {by} here, which is not of the source's key, so \
-         nothing can tell its rows apart"
+        "table {quoted} is partitioned by {by} on the replica, which is not part of the source's \
+         key, so it cannot have a unique index on that key"
     );
     // The steps involve two servers and change the source's table, so they are not offered as
     // ready-to-run SQL.

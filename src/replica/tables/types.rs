@@ -5,7 +5,7 @@ use crate::error::tablet_error;
 use crate::sessions::session::ReplicaSession;
 use std::collections::BTreeMap;
 use untorn_core::problem::Problem;
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{Failure, Finding, Sql, Target};
 
 /// An enum or composite type as one server defines it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -58,13 +58,9 @@ pub async fn types(target: &Target) -> Result<Types, String> {
     read_types(&mut sql).await.map_err(failed)
 }
 
-/// Reports what the server's version of a type lacks: the message, the SQL that fixes it, and
-/// whether all values are refused until then.
-pub(crate) fn missing_members(
-    type_name: &str,
-    source: &Types,
-    server: &Types,
-) -> Option<(String, String, bool)> {
+/// Reports what the server's version of a type lacks. It is an error if all values are refused
+/// until that is fixed.
+pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -> Option<Finding> {
     let find = |types: &'_ Types| {
         types.get(type_name).or_else(|| types.get(type_name.strip_prefix('_')?)).cloned()
     };
@@ -78,11 +74,29 @@ pub(crate) fn missing_members(
     let kind = if expected.composite { "attributes" } else { "labels" };
     let text = format!(
         "type {} lacks {kind} that the source has (if it renamed them, rename them here, too), \
-         and rows with them are refused: {}",
+         and rows with them are rejected: {}",
         actual.quoted,
         names.join(", ")
     );
-    (!missing.is_empty()).then(|| (text, sql.join("\n"), expected.composite))
+    (!missing.is_empty()).then(|| Finding {
+        is_error: expected.composite,
+        text,
+        sql: sql.join("\n"),
+    })
+}
+
+/// Values in text form, and the type of each, as two parallel arrays.
+#[derive(Debug)]
+pub(crate) struct TypedValues {
+    types: Vec<String>,
+    texts: Vec<String>,
+}
+
+impl FromIterator<(String, String)> for TypedValues {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(values: I) -> Self {
+        let (types, texts) = values.into_iter().unzip();
+        Self { types, texts }
+    }
 }
 
 pub(crate) fn is_missing_label(failure: &Failure) -> bool {
@@ -95,7 +109,7 @@ impl ReplicaSession {
     pub(crate) async fn advise_labels(
         &mut self,
         problem: Problem,
-        (types, texts): (Vec<String>, Vec<String>),
+        TypedValues { types, texts }: TypedValues,
     ) -> Result<Problem, Failure> {
         let query = "SELECT DISTINCT pg_catalog.format('ALTER TYPE %s ADD VALUE %L;', v.type, v.text)
                      FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[])) AS v (type, text)
@@ -103,8 +117,8 @@ impl ReplicaSession {
                      WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_enum e WHERE e.enumtypid = t.oid AND e.enumlabel = v.text)
                      ORDER BY 1";
         let found = self.query(query, &[&types, &texts]).await?;
-        let remedy = "the source's type has labels that are missing here (if it renamed them, rename them \
-             here, too)";
+        let remedy = "the source's type has labels that are missing here (if it renamed them, \
+                      rename them here, too)";
         Ok(problem
             .with_remedy(remedy)
             .with_sql(found.iter().map(|row| row.get(0)).collect::<Vec<&str>>().join("\n")))
@@ -129,15 +143,13 @@ mod tests {
         };
         let (ok, new) = (("ok", "ADD VALUE 'ok'"), ("new", "ADD VALUE 'new' AFTER 'ok'"));
         let (source, server) = (mood_type(false, &[ok, new]), mood_type(false, &[ok]));
-        let (text, sql, is_error) = missing_members("_mood", &source, &server).unwrap();
+        let Finding { is_error, text, sql } = missing_members("_mood", &source, &server).unwrap();
         assert!(
             text.contains("public.mood lacks labels") && text.ends_with(": new") && !is_error,
             "{text}"
         );
         assert_eq!(sql, "ALTER TYPE public.mood ADD VALUE 'new' AFTER 'ok';");
-        assert_eq!(
-            (missing_members("mood", &server, &source), missing_members("text", &source, &server)),
-            (None, None)
-        );
+        assert!(missing_members("mood", &server, &source).is_none());
+        assert!(missing_members("text", &source, &server).is_none());
     }
 }
