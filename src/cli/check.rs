@@ -60,7 +60,11 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
             summary = Some(match &configuration {
                 Configuration::Daemon(config) => self::summary(config),
                 Configuration::TabletServer(config) => {
-                    format!("a tablet server of {} on {}", config.names.join(", "), config.listen)
+                    format!(
+                        "tablet server for {}, listening on {}",
+                        config.names.join(", "),
+                        config.listen
+                    )
                 }
             });
             if let Configuration::Daemon(config) = &configuration
@@ -73,26 +77,25 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
                 servers = summaries;
             }
         }
-        Err(faults) => findings.errors = faults,
+        Err(errors) => findings.errors = errors,
     }
-    let CheckFindings { errors: faults, warnings, running_daemon: runs, .. } = findings;
-    let ok = faults.list().is_empty();
+    let CheckFindings { errors, warnings, running_daemon, .. } = findings;
+    let ok = errors.list().is_empty();
     match args.format {
         Format::Json => {
-            let (runs, summary) = (runs.as_deref(), summary.as_deref());
             let report = CheckReport {
                 ok,
-                faults: &faults,
+                faults: &errors,
                 warnings: &warnings,
                 servers: &servers,
-                runs,
-                summary,
+                runs: running_daemon.as_deref(),
+                summary: summary.as_deref(),
             };
             writeln!(out, "{}", serde_json::to_string(&report)?)?;
         }
         Format::Text => {
             warnings.list().iter().for_each(|warning| eprintln!("warning: {warning}"));
-            for line in servers.iter().chain(&runs) {
+            for line in servers.iter().chain(&running_daemon) {
                 writeln!(out, "{line}")?;
             }
             if let Some(summary) = summary.filter(|_| ok) {
@@ -101,7 +104,7 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
         }
     }
     out.flush()?;
-    Ok(faults.or(())?)
+    Ok(errors.or(())?)
 }
 
 impl CheckFindings {
@@ -113,8 +116,11 @@ impl CheckFindings {
         };
         let unusable = data_dir::unusable_reason(data_dir);
         if let Some(free) = data_dir::low_free_space(data_dir) {
-            let what =
-                format!("the disk of {} has only {} MiB free", display_path(data_dir), free >> 20);
+            let what = format!(
+                "the disk that contains {} has only {} MiB free",
+                display_path(data_dir),
+                free >> 20
+            );
             // Only a warning: the reserve file may allow recovery, so a service that runs this
             // check before starting must still start.
             self.warnings.push(
@@ -127,14 +133,15 @@ impl CheckFindings {
         let is_running = ports::check(configuration, owner.as_ref(), &mut self.errors);
         match (owner, unusable) {
             (Some(owner), _) if is_running => {
-                self.running_daemon = Some(format!("untorn runs with this data folder{owner}"))
+                self.running_daemon =
+                    Some(format!("untorn is running with this data directory{owner}"))
             }
             (Some(owner), _) if needs_exclusive_dir(configuration) => {
                 let what = format!(
                     "{} is in use by untorn{owner}, which listens on other ports",
                     display_path(data_dir)
                 );
-                self.errors.push("data_dir", what, "stop it, or name another folder");
+                self.errors.push("data_dir", what, "stop it, or specify another directory");
             }
             (Some(_), _) => {}
             // The user who checks a file need not be the one who runs untorn.
@@ -154,13 +161,17 @@ impl CheckFindings {
                 (SourceConfig::None, LeaderConfig::InProcess { listen: None, .. })
             )
         {
-            let remedy = "name the servers in [source], each in a [[source.servers]] of its own, unless \
-                 it is for tables of one's own alone";
-            self.warnings.push("source", "names no server, so nothing is replicated", remedy);
+            let remedy =
+                "add a [[source.servers]] entry for each server, unless you use only local tables";
+            self.warnings.push(
+                "source",
+                "no server is configured, so nothing is replicated",
+                remedy,
+            );
         }
     }
 
-    fn take_log(&mut self, config: &DaemonConfig, log: Coordinator) {
+    fn set_log(&mut self, config: &DaemonConfig, log: Coordinator) {
         for mismatch in log.config_mismatches(&tablet_names(config)) {
             self.errors.push("replica", mismatch, super::run::REINITIALIZE_REMEDY);
         }
@@ -180,8 +191,8 @@ impl CheckFindings {
             return;
         }
         match shared_log::read(config, log, self.running_daemon.is_some()).await {
-            Ok(log) => log.into_iter().for_each(|log| self.take_log(config, log)),
-            Err(faults) => self.errors.extend(faults),
+            Ok(log) => log.into_iter().for_each(|log| self.set_log(config, log)),
+            Err(errors) => self.errors.extend(errors),
         }
         // A leader advances the slots past the state that was read here.
         self.log.take_if(|log| !log.state().streams.is_empty());
@@ -193,9 +204,9 @@ impl CheckFindings {
             return;
         }
         match log::read(config, log).await {
-            Ok(log) => self.take_log(config, log),
+            Ok(log) => self.set_log(config, log),
             Err(LogReadError::Unreadable(what)) => {
-                let remedy = "run the untorn that wrote it, or restore the folder";
+                let remedy = "run the untorn version that wrote it, or restore the directory";
                 self.errors.push("data_dir", what, remedy);
             }
             Err(LogReadError::CopyFailed(what)) => {
@@ -226,10 +237,10 @@ fn summary(config: &DaemonConfig) -> String {
     let replica = match &config.replica {
         ReplicaConfig::Embedded { tablet_count } => format!("{tablet_count} embedded tablets"),
         ReplicaConfig::Postgres(server) => format!("the PostgreSQL server {}", server.name()),
-        ReplicaConfig::Grpc(tablets) => format!("{} tablets at tablet servers", tablets.len()),
+        ReplicaConfig::Grpc(tablets) => format!("{} tablets on tablet servers", tablets.len()),
     };
     let leader = match &config.leader {
-        LeaderConfig::InProcess { .. } => "the transaction leader is here".to_owned(),
+        LeaderConfig::InProcess { .. } => "this process is the transaction leader".to_owned(),
         LeaderConfig::Remote { urls, .. } => {
             format!("the transaction leader is at {}", urls.join(" or "))
         }
@@ -237,5 +248,5 @@ fn summary(config: &DaemonConfig) -> String {
     let (streams, pulled) = (config.source.names().len(), config.poll.len());
     let console = config.console.iter().flat_map(ConsoleConfig::addresses);
     let console: String = console.map(|(key, address)| format!("; {key} is {address}")).collect();
-    format!("{streams} streams, {pulled} of them pulled here, into {replica}; {leader}{console}")
+    format!("{streams} streams ({pulled} pulled by this process) into {replica}; {leader}{console}")
 }

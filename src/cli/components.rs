@@ -50,10 +50,12 @@ pub(super) fn candidacy(
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<CandidateConfig, CommandError> {
     let tablets = tablets(config, keys, spawn)?;
-    let captured = (config.clone(), tablets.clone());
-    let components = move |leadership| {
-        assemble(&captured.0, captured.1.clone(), leadership, &mut Keyring::default())
-            .map_err(|error| error.to_string())
+    let components = {
+        let (config, tablets) = (config.clone(), tablets.clone());
+        move |leadership| {
+            assemble(&config, tablets.clone(), leadership, &mut Keyring::default())
+                .map_err(|error| error.to_string())
+        }
     };
     Ok(CandidateConfig {
         profile: Profile::new(&absolute(&config.data_dir), config.admin.address),
@@ -89,9 +91,8 @@ fn leadership(config: &DaemonConfig, keys: &mut Keyring) -> Result<Leadership, C
         }
         LeaderConfig::Remote { urls, tls } => {
             let mut addresses = urls.iter().map(|url| address(url, tls.as_ref(), keys));
-            let first = addresses
-                .next()
-                .ok_or_else(|| CommandError::of("leader.url names no leader"))??;
+            let first =
+                addresses.next().ok_or_else(|| CommandError::of("leader.url is empty"))??;
             let leader = GrpcLeader::among(first, addresses.collect::<Result<_, _>>()?)
                 .map_err(CommandError::of)?;
             Leadership::Remote(Arc::new(leader))
@@ -145,8 +146,9 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
 }
 
 pub(super) fn log_engine(log: &EngineConfig) -> Result<Box<dyn TransactionLog>, CommandError> {
-    txn_log::engine(log.clone())
-        .map_err(|error| CommandError::Failed(format!("the transaction log: {error}")))
+    txn_log::engine(log.clone()).map_err(|error| {
+        CommandError::Failed(format!("could not open the transaction log: {error}"))
+    })
 }
 
 /// Returns the replica tablets as they appear in the transaction log's map: each one's name and, if
@@ -189,8 +191,9 @@ pub(super) fn tablets(
             );
             let (engines, workers) = opened.map_err(CommandError::of)?;
             for worker in workers {
-                spawn(worker)
-                    .map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
+                spawn(worker).map_err(|error| {
+                    CommandError::Failed(format!("could not start a tablet thread: {error}"))
+                })?;
             }
             let tablets = names.into_iter().zip(engines).map(|(name, engine)| {
                 let leader: Arc<dyn TabletLeader> = Arc::new(engine);
@@ -253,8 +256,9 @@ fn postgres_replica(
         embedded::open(&config.data_dir.join("tablets"), &[&name], TabletOptions::default());
     let (engines, workers) = opened.map_err(CommandError::of)?;
     for worker in workers {
-        spawn(worker)
-            .map_err(|error| CommandError::Failed(format!("the staging thread: {error}")))?;
+        spawn(worker).map_err(|error| {
+            CommandError::Failed(format!("could not start the staging thread: {error}"))
+        })?;
     }
     let tablets = engines.into_iter().map(|engine| {
         let leader: Arc<dyn TabletLeader> =

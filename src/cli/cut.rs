@@ -36,7 +36,7 @@ pub struct CutArgs {
 pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let unwritable = |error: io::Error| {
         CommandError::Failed(format!(
-            "{}: the cut cannot be kept: {error}; name a writable folder by --dir",
+            "could not save the cut in {}: {error}; specify a writable directory with --dir",
             args.dir.display()
         ))
     };
@@ -50,7 +50,7 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
     for server in &cut.servers {
         if server.name.contains(std::path::is_separator) {
             return Err(CommandError::Failed(format!(
-                "the daemon names a server {:?}, which is no file name",
+                "server name {:?} is not a valid file name",
                 server.name
             )));
         }
@@ -64,7 +64,7 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
         return Ok(writeln!(out, "{summary}")?);
     }
     let wal = if args.no_archive_wait { "may not be archived yet" } else { "is archived" };
-    writeln!(out, "cut kept in {}; its WAL {wal}", cut_dir.display())?;
+    writeln!(out, "cut saved in {}; its WAL {wal}", cut_dir.display())?;
     for ServerCut { name, position, timeline, commit, .. } in &cut.servers {
         let (position, commit) = (lsn(*position), commit.len());
         writeln!(
@@ -74,7 +74,7 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
         )?;
     }
     for id in &cut.partial {
-        writeln!(out, "has only a part of marked transaction {id:?}")?;
+        writeln!(out, "the cut contains only part of marked transaction {id:?}")?;
     }
     Ok(())
 }

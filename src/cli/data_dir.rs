@@ -22,9 +22,9 @@ impl DataDir {
     /// Creates the directory if needed, and deletes the reserve file, so that recovery has space to
     /// write even if the disk filled up.
     pub(super) fn open(path: &Path) -> Result<Self, CommandError> {
-        let failed = |what, error| failed(path, what, &error);
-        fs::create_dir_all(path).map_err(|error| failed("cannot be made", error))?;
-        let handle = fs::File::open(path).map_err(|error| failed("cannot be opened", error))?;
+        let failed = |action, error| failed(path, action, &error);
+        fs::create_dir_all(path).map_err(|error| failed("create", error))?;
+        let handle = fs::File::open(path).map_err(|error| failed("open", error))?;
         // Some file systems do not support these locks. The transaction log and the tablets have
         // their own.
         let is_ours = lock(&handle).unwrap_or(true);
@@ -36,7 +36,7 @@ impl DataDir {
         }
         match fs::remove_file(dir.path.join("reserve")) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(failed("holds a reserve file that cannot be removed", error))
+                Err(failed("remove the reserve file from", error))
             }
             _ => Ok(dir),
         }
@@ -53,7 +53,11 @@ impl DataDir {
         });
         if let Err(error) = written {
             let _ = fs::remove_file(&file);
-            tracing::warn!(folder = %self.path.display(), %error, "no room for the reserve file: free some before the disk is full");
+            tracing::warn!(
+                folder = %self.path.display(),
+                %error,
+                "could not create the reserve file; free some space before the disk fills up"
+            );
         }
     }
 
@@ -65,8 +69,8 @@ impl DataDir {
             .any(|pattern| cause.contains(pattern))
         {
             return format!(
-                "{cause}; no space is left in {} (or where log.path is): free some and start \
-                 again, nothing is lost (a reserve of {} MiB lets recovery begin)",
+                "{cause}; no space is left in {} (or in log.path): free some space and restart; \
+                 no data is lost (a {} MiB reserve file lets recovery start)",
                 self.path.display(),
                 RESERVE_BYTES >> 20
             );
@@ -75,18 +79,22 @@ impl DataDir {
     }
 }
 
-fn failed(path: &Path, what: &str, error: &io::Error) -> CommandError {
+fn failed(path: &Path, action: &str, error: &io::Error) -> CommandError {
     let remedy = if error.kind() == ErrorKind::PermissionDenied {
         format!("; {CREATE_DIR_REMEDY}")
     } else {
         String::new()
     };
-    CommandError::Failed(format!("data_dir {} {what}: {error}{remedy}", absolute(path).display()))
+    CommandError::Failed(format!(
+        "could not {action} data_dir {}: {error}{remedy}",
+        absolute(path).display()
+    ))
 }
 
 /// The remedy when the directory cannot be created or written.
-pub(super) const CREATE_DIR_REMEDY: &str = "name another folder, or make this one for the user who runs untorn: sudo install -d -o USER \
-     FOLDER";
+pub(super) const CREATE_DIR_REMEDY: &str = "\
+    specify another directory, or create this one for the user who runs untorn: \
+    sudo install -d -o USER DIR";
 
 /// Makes a path absolute, or returns it unchanged if that fails.
 pub(super) fn absolute(path: &Path) -> PathBuf {
@@ -101,26 +109,26 @@ pub(super) fn unusable_reason(path: &Path) -> Option<String> {
         access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from)
     };
     match fs::metadata(&path) {
-        Ok(found) if !found.is_dir() => Some(format!("{} is a file, not a folder", path.display())),
+        Ok(found) if !found.is_dir() => {
+            Some(format!("{} is a file, not a directory", path.display()))
+        }
         Ok(_) => {
             let dirs = [path.clone(), path.join("log"), path.join("tablets")];
             let mut errors = dirs
                 .iter()
                 .filter(|dir| dir.exists())
-                .filter_map(|place| Some((place, check_access(place).err()?)));
-            errors
-                .next()
-                .map(|(dir, error)| format!("{} cannot be written: {error}", dir.display()))
+                .filter_map(|dir| Some((dir, check_access(dir).err()?)));
+            errors.next().map(|(dir, error)| format!("cannot write to {}: {error}", dir.display()))
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
             // It would be created along with all its missing parents.
-            let ancestor = path.ancestors().skip(1).find(|above| above.exists())?;
+            let ancestor = path.ancestors().skip(1).find(|dir| dir.exists())?;
             let error = access(ancestor, Access::WRITE_OK | Access::EXEC_OK)
                 .map_err(io::Error::from)
                 .err()?;
-            Some(format!("{} cannot be made in {}: {error}", path.display(), ancestor.display()))
+            Some(format!("cannot create {} in {}: {error}", path.display(), ancestor.display()))
         }
-        Err(error) => Some(format!("{} cannot be made: {error}", path.display())),
+        Err(error) => Some(format!("cannot create {}: {error}", path.display())),
     }
 }
 
@@ -128,7 +136,7 @@ pub(super) fn unusable_reason(path: &Path) -> Option<String> {
 pub(super) fn needs_other_user(path: &Path) -> bool {
     let path = absolute(path);
     let parent =
-        path.ancestors().find(|dir| dir.exists()).filter(|place| *place != path && place.is_dir());
+        path.ancestors().find(|dir| dir.exists()).filter(|dir| *dir != path && dir.is_dir());
     parent.is_some_and(|parent| {
         access(parent, Access::WRITE_OK | Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS)
     })
@@ -221,8 +229,9 @@ mod tests {
             (locking_pid(locks, "131"), locking_pid(locks, "31"), locking_pid(locks, "77")),
             (Some(12), None, None)
         );
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
-             timeout inode\n0: 0100007F:1BBC 00000000:0000 0A 00000000:00000000 00:00000000 \
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when \
+             retrnsmt   uid  timeout inode\n\
+             0: 0100007F:1BBC 00000000:0000 0A 00000000:00000000 00:00000000 \
              00000000     0        0 4711 1 0 100\n1: 0100007F:1BBC 0100007F:9999 01 \
              00000000:00000000 00:00000000 00000000     0        0 4712 1 0 100\n";
         assert_eq!(listeners(table, 7100).collect::<Vec<_>>(), ["4711"]);

@@ -47,7 +47,8 @@ impl From<RecoveryError> for CommandError {
     }
 }
 
-const TRIMMED: &str = "the leader trimmed the log while it was read; run the command again";
+const TRIMMED: &str =
+    "the leader trimmed the transaction log while it was being read; run the command again";
 
 /// The transaction log that a configuration file specifies.
 struct ConfiguredLog {
@@ -78,7 +79,8 @@ impl ConfiguredLog {
                 settings: settings(&config),
             }),
             _ => Err(CommandError::Failed(format!(
-                "{} names no stored log; use the leader's configuration",
+                "{} does not configure a persistent transaction log; use the leader's \
+                 configuration",
                 file.display()
             ))),
         }
@@ -91,7 +93,7 @@ impl ConfiguredLog {
         let opened = self.engine.inspect().await.map_err(CommandError::of)?;
         let opened = opened.ok_or_else(|| {
             CommandError::Failed(format!(
-                "there is no log in {}; check [log] and data_dir",
+                "there is no transaction log in {}; check [log] and data_dir",
                 self.location
             ))
         })?;
@@ -126,7 +128,7 @@ impl ConfiguredLog {
             // The entry that creates the transaction log is started before its owner is set.
             if record.epoch != owner || entry.epoch > owner {
                 broken.push(format!(
-                    "it was appended under epoch {}, and {} owns the log",
+                    "it was appended in epoch {}, but epoch {} owns the log",
                     record.epoch.0, owner.0
                 ));
             }
@@ -144,8 +146,8 @@ fn require_invariants(coordinator: &Coordinator, broken: &[String]) -> Result<()
     }
     let (at, broken) = (coordinator.state().position.0, broken.join("; "));
     Err(CommandError::Failed(format!(
-        "the log is wrong at entry {at}: {broken}; compare the replica by untorn verify, and \
-         keep the log for a bug report"
+        "the transaction log is inconsistent at entry {at}: {broken}; check the replica with \
+         untorn verify, and keep the log for a bug report"
     )))
 }
 
@@ -192,7 +194,14 @@ fn print_summary(
     let (transaction_count, moved_to) =
         (replay.coordinator.state().transactions.len(), replay.moved.as_ref().map(|seal| &seal.to));
     if format == Format::Json {
-        let summary = json!({"log_id": id, "epoch": epoch, "snapshot": base, "last": last, "transactions": transaction_count, "moved_to": moved_to});
+        let summary = json!({
+            "log_id": id,
+            "epoch": epoch,
+            "snapshot": base,
+            "last": last,
+            "transactions": transaction_count,
+            "moved_to": moved_to,
+        });
         return Ok(writeln!(out, "{summary}")?);
     }
     let sealed =
@@ -200,6 +209,6 @@ fn print_summary(
     Ok(writeln!(
         out,
         "{prefix}log {id}: epoch {epoch}, snapshot at {base}, last entry {last}, \
-         {transaction_count} transactions held{sealed}"
+         {transaction_count} transactions tracked{sealed}"
     )?)
 }

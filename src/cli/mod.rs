@@ -48,8 +48,8 @@ use untorn_tools::demo::DemoArgs;
 pub const BAD_CONFIGURATION: u8 = 64;
 
 const FIRST_STEPS: &str =
-    "To begin: untorn config > untorn.toml, edit it, untorn check --connect, untorn run.
-The manual is the folder docs of untorn's sources; start with quickstart.md.";
+    "To get started: untorn config > untorn.toml, edit it, untorn check --connect, untorn run.
+The manual is in the docs directory of untorn's source code; start with quickstart.md.";
 
 /// Replicates PostgreSQL servers into one consistent replica, where every transaction becomes
 /// visible atomically.
@@ -161,7 +161,7 @@ impl AdminArgs {
                 server_name: self.tls_server_name.clone(),
             }),
             _ if https => {
-                let what = "needs --tls-ca, --tls-cert and --tls-key (or UNTORN_TLS_CA, …)";
+                let what = "requires --tls-ca, --tls-cert and --tls-key (or UNTORN_TLS_CA, …)";
                 return Err(CommandError::Failed(format!("{} {what}", self.admin)));
             }
             _ => None,
@@ -174,13 +174,15 @@ impl AdminArgs {
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
     untorn_daemon::config::value::duration(text)
-        .ok_or("write a duration with its unit, as in 30s or 5m")
+        .ok_or("expected a duration with a unit, such as 30s or 5m")
 }
 
 fn server_position(text: &str) -> Result<ServerPosition, &'static str> {
     let (server, lsn) = text.split_once('=').unwrap_or(("", text));
-    let position = parse_lsn(lsn)
-        .ok_or("write it as in shard-a=0/1A2B3C8, with the server's pg_current_wal_insert_lsn()")?;
+    let position = parse_lsn(lsn).ok_or(
+        "expected SERVER=LSN, such as shard-a=0/1A2B3C8; get the LSN from the server's \
+         pg_current_wal_insert_lsn()",
+    )?;
     Ok(ServerPosition { server: server.trim().to_owned(), position })
 }
 
@@ -194,7 +196,14 @@ fn default_config_file() -> PathBuf {
 #[derive(Args, Debug)]
 pub struct ConfigArgs {
     /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
-    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = default_config_file(), hide_default_value = true)]
+    #[arg(
+        short,
+        long,
+        value_name = "FILE",
+        env = "UNTORN_CONFIG",
+        default_value_os_t = default_config_file(),
+        hide_default_value = true
+    )]
     pub config: PathBuf,
 }
 
@@ -202,7 +211,14 @@ pub struct ConfigArgs {
 #[derive(Args, Debug)]
 pub struct CheckArgs {
     /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
-    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = default_config_file(), hide_default_value = true)]
+    #[arg(
+        short,
+        long,
+        value_name = "FILE",
+        env = "UNTORN_CONFIG",
+        default_value_os_t = default_config_file(),
+        hide_default_value = true
+    )]
     pub config: PathBuf,
     /// Also connect to the configured servers and check them
     #[arg(long)]
@@ -266,7 +282,9 @@ pub struct ExplainArgs {
 
 /// `untorn recopy`.
 #[derive(Args, Debug)]
-#[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(["tablet", "table"])))]
+#[command(
+    group(clap::ArgGroup::new("what").required(true).multiple(true).args(["tablet", "table"]))
+)]
 pub struct RecopyArgs {
     /// Copy only from this source server: all its tables, unless --table is given. A CDC source is
     /// always copied from all its tablets
@@ -308,7 +326,13 @@ pub struct ScanArgs {
     #[arg(long, value_name = "SERVER=LSN", value_parser = server_position)]
     pub after: Vec<ServerPosition>,
     /// With --after: exit with 1 after this time
-    #[arg(long, value_name = "DURATION", default_value = "30s", requires = "after", value_parser = duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "30s",
+        requires = "after",
+        value_parser = duration
+    )]
     pub timeout: Duration,
     /// Add each row's commit time as `_hybrid_time`; null for a PostgreSQL replica, which does not
     /// store it
@@ -341,7 +365,14 @@ pub struct SkipArgs {
 #[derive(Args, Debug)]
 pub struct SourceDropArgs {
     /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
-    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = default_config_file(), hide_default_value = true)]
+    #[arg(
+        short,
+        long,
+        value_name = "FILE",
+        env = "UNTORN_CONFIG",
+        default_value_os_t = default_config_file(),
+        hide_default_value = true
+    )]
     pub config: PathBuf,
     /// Drop only this source server's slot
     #[arg(long = "server", visible_alias = "tablet", value_name = "NAME")]

@@ -120,6 +120,6 @@ fn start_logging(filter: &str) -> Result<(), CommandError> {
 
 fn runtime() -> Result<Runtime, CommandError> {
     Builder::new_multi_thread().enable_all().build().map_err(|error| {
-        CommandError::Failed(format!("the async runtime could not start: {error}"))
+        CommandError::Failed(format!("could not start the async runtime: {error}"))
     })
 }

@@ -81,8 +81,8 @@ async fn until_running(
     let Some(timeout) = timeout else { return Ok(polling.await) };
     let status = tokio::time::timeout(timeout, polling).await;
     // The full text has already been printed.
-    let missing = last_printed.lines().next().unwrap_or("no answer");
-    status.map_err(|_| CommandError::Failed(format!("gave up after {timeout:?}: {missing}")))
+    let missing = last_printed.lines().next().unwrap_or("no response");
+    status.map_err(|_| CommandError::Failed(format!("timed out after {timeout:?}: {missing}")))
 }
 
 /// Displays the daemon's status once a second, until the user quits or standard output is closed.
@@ -140,7 +140,7 @@ pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), 
     };
     let skipped = AdminClient::connect(args.admin.address()?).await?.skip(request).await?;
     if !skipped.accepted.is_empty() {
-        skipped.accepted.iter().try_for_each(|name| writeln!(out, "accepted as it is: {name}"))?;
+        skipped.accepted.iter().try_for_each(|name| writeln!(out, "accepted as is: {name}"))?;
         return Ok(out.flush()?);
     }
     for (index, entry) in skipped.transaction.iter().chain(&skipped.dependents).enumerate() {
@@ -148,12 +148,12 @@ pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), 
         writeln!(out, "{what}: {} ({})", entry.transaction, entry.source_id)?;
     }
     for part in &skipped.left_out {
-        writeln!(out, "left out at {part}")?;
+        writeln!(out, "omitted on {part}")?;
     }
     writeln!(
         out,
-        "the replica lacks the skipped writes; untorn recopy --table NAME or --server NAME \
-         brings them"
+        "the replica lacks the skipped writes; to restore them, run untorn recopy with --table \
+         NAME or --server NAME"
     )?;
     Ok(out.flush()?)
 }
@@ -167,11 +167,12 @@ pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<()
     if retried.tablets.is_empty() && retried.streams.is_empty() {
         writeln!(
             out,
-            "nothing is refused, and no stream or copy of this process waits to be tried again"
+            "nothing to retry: no transaction is rejected, and no stream or copy in this process \
+             is waiting for a retry"
         )?;
     }
     for name in retried.tablets.iter().chain(&retried.streams) {
-        writeln!(out, "tries again: {name}")?;
+        writeln!(out, "retrying: {name}")?;
     }
     Ok(out.flush()?)
 }
@@ -193,7 +194,7 @@ pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<()
         writeln!(out, "collected {versions} versions, {bytes} bytes")?;
         writeln!(
             out,
-            "{recent} old versions stay by local.max_versions, until twice \
+            "{recent} old versions are retained under local.max_versions, until twice \
              local.max_transaction_duration has passed"
         )?;
         writeln!(out, "{pinned} more are pinned")?;
@@ -212,7 +213,7 @@ pub async fn recopy(args: &RecopyArgs, out: &mut (impl Write + Send)) -> Result<
         match args.format {
             Format::Text => writeln!(
                 out,
-                "{table} of {tablet} is copied again; untorn status shows how far it is"
+                "copying {table} from {tablet} again; untorn status shows the progress"
             )?,
             Format::Json => {
                 writeln!(out, "{}", serde_json::json!({ "tablet": tablet, "table": table }))?
@@ -231,7 +232,8 @@ pub async fn scan(args: &ScanArgs, out: &mut (impl Write + Send)) -> Result<(), 
     if !args.after.is_empty() {
         if matches!(args.at, ScanAt::Time(_)) {
             return Err(CommandError::of(
-                "--at TIME may lie before the commit that --after waits for; leave one of them out",
+                "--at TIME cannot be combined with --after, because the time may precede the \
+                 commit that --after waits for",
             ));
         }
         client.wait_for(&args.after, args.timeout).await?;
@@ -312,7 +314,7 @@ mod tests {
         assert_eq!(failure.exit_code(), 1);
         assert_eq!(
             failure.to_string(),
-            "gave up after 30s: replication stopped: 1 of 2 streams stopped"
+            "timed out after 30s: replication stopped: 1 of 2 streams stopped"
         );
     }
 }

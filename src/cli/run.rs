@@ -71,8 +71,16 @@ pub async fn run(
     let inspect = replicator.inspect(uses_lsn);
     health.set_running(Some(Arc::clone(&inspect)));
     #[cfg(feature = "console")]
-    let serve_console =
-        console.serve(Arc::clone(&inspect), wait_until_set(clients_stopped.clone()));
+    let serve_console = {
+        let stop = wait_until_set(clients_stopped.clone());
+        let serving = console.map(|console| console.serve(Arc::clone(&inspect), stop));
+        async {
+            match serving {
+                Some(serving) => serving.await,
+                None => Ok(()),
+            }
+        }
+    };
     #[cfg(not(feature = "console"))]
     let serve_console = std::future::ready(Ok(()));
     let serve_leader =
@@ -82,12 +90,12 @@ pub async fn run(
     let servers =
         async { tokio::try_join!(serve_admin, export, serve_leader, serve_console).map(|_| ()) };
     let mut servers = std::pin::pin!(servers);
-    tracing::info!(admin = %config.admin, metrics = %config.metrics, "untorn runs");
+    tracing::info!(admin = %config.admin, metrics = %config.metrics, "untorn is running");
     let exit_reason = tokio::select! {
         result = replicator.run() => result.map_err(|error| start_failed(&data_dir, error))?,
         served = &mut servers => return Err(listener_failed(served)),
         () = signals.terminated() => {
-            tracing::info!("draining; a second signal stops untorn at once");
+            tracing::info!("draining; a second signal stops untorn immediately");
             health.set_draining();
             // Stop the leader and console listeners first. As long as remote pullers keep
             // reporting, some entry would always be in flight to the transaction log.
@@ -105,7 +113,7 @@ pub async fn run(
             Ok(())
         }
         ExitReason::NotDrained(what) => {
-            tracing::warn!(%what, "not drained in time; it is resumed at the next start");
+            tracing::warn!(%what, "draining timed out; the work resumes at the next start");
             Ok(())
         }
         failure => Err(CommandError::Failed(data_dir.explain(&failure.to_string()))),
@@ -121,12 +129,12 @@ async fn drain(
     tokio::select! {
         exit_reason = replicator.drain() => Ok(exit_reason),
         _ = servers => Ok(ExitReason::Drained),
-        () = signals.terminated() => Err(CommandError::Failed("ended by a second signal".into())),
+        () = signals.terminated() => Err(CommandError::of(SECOND_SIGNAL)),
     }
 }
 
 /// Waits until a flag is set, or its sender is dropped.
-async fn wait_until_set(mut flag: watch::Receiver<bool>) {
+pub(super) async fn wait_until_set(mut flag: watch::Receiver<bool>) {
     let _ = flag.wait_for(|set| *set).await;
 }
 
@@ -164,13 +172,17 @@ fn start_failed(data_dir: &DataDir, error: StartError) -> CommandError {
 }
 
 fn listener_failed(served: io::Result<()>) -> CommandError {
-    let cause = served.err().map_or_else(|| "it ended".to_owned(), |error| error.to_string());
+    let cause =
+        served.err().map_or_else(|| "it exited unexpectedly".to_owned(), |error| error.to_string());
     CommandError::Failed(format!("a listener failed: {cause}"))
 }
 
 /// The remedy when the transaction log was created with a different configuration.
-pub(super) const REINITIALIZE_REMEDY: &str = "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at \
-     a server (tables of one's own are lost by that)";
+pub(super) const REINITIALIZE_REMEDY: &str = "\
+    or reinitialize: drop the slots (untorn source drop), then empty data_dir and remove the \
+    transaction log if it is on a server (this deletes all local tables)";
+
+pub(super) const SECOND_SIGNAL: &str = "terminated by a second signal";
 
 /// The remedy when an address cannot be bound.
 pub(super) const PORT_IN_USE_REMEDY: &str = "choose a free port or stop the process that uses it";

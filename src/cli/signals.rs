@@ -13,7 +13,7 @@ impl Signals {
     pub(super) fn new() -> Result<Self, CommandError> {
         let register = |kind| {
             signal(kind).map_err(|error| {
-                CommandError::Failed(format!("signals cannot be watched: {error}"))
+                CommandError::Failed(format!("could not install a signal handler: {error}"))
             })
         };
         Ok(Self {

@@ -31,7 +31,7 @@ pub async fn drop_slots(
     let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
     let SourceConfig::Postgres(source) = &config.source else {
         return Err(CommandError::Failed(
-            "only sources of the kind \"postgres\" have slots".into(),
+            "only sources of kind \"postgres\" have replication slots".into(),
         ));
     };
     let mut sources = postgres(source)?;
@@ -45,7 +45,7 @@ pub async fn drop_slots(
                 .collect::<Vec<_>>()
                 .join(", ");
             return Err(CommandError::Failed(format!(
-                "no source server {tablet:?}; there are {names}"
+                "source server {tablet:?} does not exist; configured servers: {names}"
             )));
         }
     }
@@ -58,9 +58,9 @@ pub async fn drop_slots(
     for source in &sources {
         let tablet = untorn_api::source::Source::name(source);
         let outcome = match &daemon {
-            Some(daemon) => {
-                Err(format!("{tablet}: untorn runs{daemon}: stop untorn first, or use --force"))
-            }
+            Some(daemon) => Err(format!(
+                "{tablet}: untorn is running{daemon}: stop untorn first, or use --force"
+            )),
             None => source.drop_slot(args.force).await.map_err(|error| error.to_string()),
         };
         // Audit it, so that the record of what an operator did to a server outlives the terminal

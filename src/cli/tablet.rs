@@ -4,7 +4,7 @@
 use super::CommandError;
 use super::components::tablet_options;
 use super::data_dir::DataDir;
-use super::run::bind;
+use super::run::{SECOND_SIGNAL, bind, wait_until_set};
 use super::signals::Signals;
 use futures::future::join_all;
 use std::io;
@@ -48,8 +48,9 @@ pub async fn tablet(
     let (engines, workers) =
         opened.map_err(|error| CommandError::Failed(data_dir.explain(&error.to_string())))?;
     for worker in workers {
-        spawn(worker)
-            .map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
+        spawn(worker).map_err(|error| {
+            CommandError::Failed(format!("could not start a tablet thread: {error}"))
+        })?;
     }
     data_dir.create_reserve();
     let watched_engine = engines.first().cloned();
@@ -65,20 +66,17 @@ pub async fn tablet(
     let tablets = tablets.collect();
     let wals: Arc<dyn ChangeLog> = Arc::new(TabletWals::new(engines));
     let (stop, stopped) = watch::channel(false);
-    let until = |mut stopped: watch::Receiver<bool>| async move {
-        let _ = stopped.wait_for(|stopped| *stopped).await;
-    };
+    let until_stopped = || wait_until_set(stopped.clone());
     let health = Health::default();
     health.set_running(None);
-    let serve = untorn_store::server::serve(listener, tablets, Some(wals), until(stopped.clone()));
+    let serve = untorn_store::server::serve(listener, tablets, Some(wals), until_stopped());
     let export = async {
         match exporter {
             Some(exporter) => {
-                server::metrics(exporter, recorder, health.clone(), keys, until(stopped.clone()))
-                    .await
+                server::metrics(exporter, recorder, health.clone(), keys, until_stopped()).await
             }
             None => {
-                until(stopped.clone()).await;
+                until_stopped().await;
                 Ok(())
             }
         }
@@ -89,7 +87,11 @@ pub async fn tablet(
             None => std::future::pending().await,
         }
     };
-    tracing::info!(listen = %config.listen, tablets = %config.names.join(", "), "untorn serves tablets");
+    tracing::info!(
+        listen = %config.listen,
+        tablets = %config.names.join(", "),
+        "the tablet server is running"
+    );
     let signaled = async {
         signals.terminated().await;
         health.set_draining();
@@ -97,12 +99,16 @@ pub async fn tablet(
         signals.terminated().await;
     };
     tokio::select! {
-        served = async { tokio::join!(serve, export) } => {
-            served.0.map_err(|error| CommandError::Failed(format!("the tablets' listener failed: {error}")))?;
-            served.1.map_err(|error| CommandError::Failed(format!("the metrics listener failed: {error}")))
+        (served, exported) = async { tokio::join!(serve, export) } => {
+            served.map_err(|error| listener_failed("tablet", &error))?;
+            exported.map_err(|error| listener_failed("metrics", &error))
         }
         cause = failed => Err(CommandError::Failed(data_dir.explain(&cause))),
         () = maintenance => Ok(()),
-        () = signaled => Err(CommandError::Failed("ended by a second signal".into())),
+        () = signaled => Err(CommandError::of(SECOND_SIGNAL)),
     }
+}
+
+fn listener_failed(name: &str, error: &dyn std::fmt::Display) -> CommandError {
+    CommandError::Failed(format!("the {name} listener failed: {error}"))
 }

@@ -61,7 +61,10 @@ pub(super) async fn read(
         return Coordinator::restore(settings(config), None).map_err(|error| unreadable(&error));
     }
     let copy_failed = |error: io::Error| {
-        LogReadError::CopyFailed(format!("the log in {} was not read: {error}", location.display()))
+        LogReadError::CopyFailed(format!(
+            "could not copy the transaction log in {} to check it: {error}",
+            location.display()
+        ))
     };
     let scratch = LogCopyDir::new().map_err(copy_failed)?;
     let copy = scratch.0.join(location.file_name().unwrap_or_default());
@@ -93,7 +96,7 @@ pub(super) async fn read(
 
 fn copy_dir(from: &Path, to: &Path) -> Result<(), LogReadError> {
     let unreadable = |error: io::Error| {
-        LogReadError::Unreadable(format!("{} cannot be read: {error}", from.display()))
+        LogReadError::Unreadable(format!("could not read {}: {error}", from.display()))
     };
     fs::create_dir(to)
         .map_err(|error| LogReadError::CopyFailed(format!("{}: {error}", to.display())))?;
@@ -107,10 +110,10 @@ fn copy_dir(from: &Path, to: &Path) -> Result<(), LogReadError> {
 
 fn copy_file(from: &Path, to: &Path) -> Result<(), LogReadError> {
     let mut file = File::open(from).map_err(|error| {
-        LogReadError::Unreadable(format!("{} cannot be read: {error}", from.display()))
+        LogReadError::Unreadable(format!("could not read {}: {error}", from.display()))
     })?;
     let copied = File::create(to).and_then(|mut copy| io::copy(&mut file, &mut copy));
     copied.map(drop).map_err(|error| {
-        LogReadError::CopyFailed(format!("{} was not read: {error}", from.display()))
+        LogReadError::CopyFailed(format!("could not copy {} to check it: {error}", from.display()))
     })
 }

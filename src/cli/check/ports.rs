@@ -43,8 +43,8 @@ pub(super) fn check(
         if let Some((other, _)) = all[..i].iter().find(is_same) {
             errors.push(
                 key,
-                format!("{listen} is {other}'s address, too"),
-                "give each a port of its own",
+                format!("{listen} is also used by {other}"),
+                "give each listener a different port",
             );
             continue;
         }
@@ -52,7 +52,7 @@ pub(super) fn check(
             Ok(()) => {}
             Err(error)
                 if error.kind() == ErrorKind::AddrInUse
-                    && owner.is_some_and(|holder| holder.listens_on(listen.port())) =>
+                    && owner.is_some_and(|owner| owner.listens_on(listen.port())) =>
             {
                 is_running = true;
             }

@@ -20,7 +20,7 @@ pub(super) async fn read(
     match Box::pin(compare(config, log, is_running, &mut follower)).await {
         Ok(()) => Ok(follower
             .replayed
-            .map(|fold| fold.coordinator)
+            .map(|replayed| replayed.coordinator)
             .or_else(|| Coordinator::restore(settings(config), None).ok())),
         Err(FollowError::Mismatch(Mismatch { what, remedy })) => {
             Err(ConfigErrors::one("log", what, remedy))
@@ -47,11 +47,11 @@ async fn compare(
         };
         return follower.compare(&tablets, LOG_LOST_AFTER).await.map(drop);
     }
-    let lacks_replica = follower.replayed.as_ref().is_some_and(|fold| fold.has_replica())
+    let lacks_replica = follower.replayed.as_ref().is_some_and(|replayed| replayed.has_replica())
         && !config.data_dir.join("tablets").exists();
     match live_daemons.first().filter(|_| !is_running) {
         Some(first) => Err(Mismatch::second_daemon(&first.name).into()),
-        None if lacks_replica => Err(Mismatch::second_daemon("the first").into()),
+        None if lacks_replica => Err(Mismatch::second_daemon("the first daemon").into()),
         None => Ok(()),
     }
 }

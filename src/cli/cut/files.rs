@@ -19,7 +19,8 @@ pub(super) fn summary(time: &str, archived: bool, servers: &[ServerCut]) -> Valu
             "commit": server.commit,
         })
     };
-    json!({ "time": time, "archived": archived, "servers": Vec::from_iter(servers.iter().map(server)) })
+    let servers = Vec::from_iter(servers.iter().map(server));
+    json!({ "time": time, "archived": archived, "servers": servers })
 }
 
 /// Returns a server's recovery settings.
@@ -30,9 +31,9 @@ pub(super) fn settings(time: &str, server: &ServerCut) -> String {
 # Append this to postgresql.auto.conf, set restore_command, and create recovery.signal.
 recovery_target_lsn = '{position}'
 recovery_target_timeline = '{timeline}'
-# The position is the end of a record: the one that begins there is outside.
+# The position is the end of a record. The record that begins there is not part of the cut.
 recovery_target_inclusive = off
-# A server that pauses refuses COMMIT PREPARED.
+# A paused server would reject COMMIT PREPARED.
 recovery_target_action = promote
 "
     )

@@ -36,17 +36,18 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
                 && existing.epoch >= seal.epoch
                 && from.location != to.location =>
         {
-            return Ok(writeln!(out, "the log has moved to {destination} already")?);
+            return Ok(writeln!(out, "the transaction log has already moved to {destination}")?);
         }
         (Some(existing), _) => {
             return Err(CommandError::Failed(format!(
-                "{destination} holds log {}; name an empty place",
+                "{destination} already contains transaction log {}; specify an empty location",
                 existing.log_id
             )));
         }
         (None, Some(seal)) if seal.to != destination && !args.force => {
             return Err(CommandError::Failed(format!(
-                "the log is sealed, and has moved to {}; copy it from there, or see --force",
+                "the transaction log is sealed, and has moved to {}; copy it from there, or see \
+                 --force",
                 seal.to
             )));
         }
@@ -62,14 +63,14 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
     audit(None, "log copy", &format!("{} to {destination}", from.location), &restored);
     restored.map_err(|error| {
         CommandError::Failed(format!(
-            "{error}; the old log is sealed, so run the command again, or with --force for \
-             another place"
+            "{error}; the old log is sealed, so run the command again, or use --force to copy it \
+             to another location"
         ))
     })?;
     to.verified().await?;
     writeln!(
         out,
-        "log {id} has moved to {destination} at entry {}, and goes on above epoch {}",
+        "log {id} has moved to {destination} at entry {}, and continues after epoch {}",
         position.0, epoch.0
     )?;
     Ok(writeln!(out, "start every daemon with the [log] of {}", args.to.display())?)

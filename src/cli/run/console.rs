@@ -9,14 +9,19 @@ use untorn_console::{Authenticator, Console, Listeners};
 use untorn_daemon::admin::Inspect;
 use untorn_daemon::config::ConsoleConfig;
 
-pub(super) struct BoundConsole(Option<(ConsoleConfig, Authenticator, Listeners)>);
+pub(super) struct BoundConsole {
+    config: ConsoleConfig,
+    authenticator: Authenticator,
+    listeners: Listeners,
+}
 
 impl BoundConsole {
+    /// Binds the console's addresses. Returns `None` if no console is configured.
     pub(super) async fn bind(
         config: Option<&ConsoleConfig>,
         keys: &mut Keyring,
-    ) -> Result<Self, CommandError> {
-        let Some(config) = config else { return Ok(Self(None)) };
+    ) -> Result<Option<Self>, CommandError> {
+        let Some(config) = config else { return Ok(None) };
         let mut listeners = Listeners::default();
         if let Some(address) = config.listen {
             listeners.postgres = Some(bind_address("console.listen", address).await?);
@@ -24,11 +29,8 @@ impl BoundConsole {
         if let Some(address) = config.http {
             listeners.http = Some(bind_address("console.http", address).await?);
         }
-        Ok(Self(Some((
-            config.clone(),
-            Authenticator::new(config, keys).map_err(CommandError::of)?,
-            listeners,
-        ))))
+        let authenticator = Authenticator::new(config, keys).map_err(CommandError::of)?;
+        Ok(Some(Self { config: config.clone(), authenticator, listeners }))
     }
 
     pub(super) async fn serve(
@@ -36,14 +38,12 @@ impl BoundConsole {
         inspect: Arc<dyn Inspect>,
         stop: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        if let Some((config, authenticator, listeners)) = self.0 {
-            let console =
-                Console::new(&config, authenticator, inspect).map_err(io::Error::other)?;
-            config
-                .addresses()
-                .for_each(|(key, address)| tracing::info!(key, %address, "the console listens"));
-            Box::pin(console.serve(listeners, stop)).await;
-        }
+        let Self { config, authenticator, listeners } = self;
+        let console = Console::new(&config, authenticator, inspect).map_err(io::Error::other)?;
+        config
+            .addresses()
+            .for_each(|(key, address)| tracing::info!(key, %address, "the console is listening"));
+        Box::pin(console.serve(listeners, stop)).await;
         Ok(())
     }
 }
