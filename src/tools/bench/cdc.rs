@@ -5,7 +5,6 @@ use super::CdcArgs;
 use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION};
 use super::embedded::{replicate, with_server};
 use super::process::cpu_seconds;
-use super::server::ScratchDir;
 use crate::demo::Plan;
 use crate::demo::pipeline::Pipeline;
 use crate::demo::replica::Replica;
@@ -62,17 +61,16 @@ pub async fn cdc(
         )?;
     }
     for &streams in &args.streams {
-        let name = format!("untorn-cdc-{}", std::process::id());
-        let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+        let dir = args.output.scratch_dir("cdc");
         let spec = BacklogSpec {
             tablets: streams.into(),
             waiting: 0,
             transactions: args.transactions,
             rows: TABLETS_PER_TRANSACTION,
         };
-        let (records, discarded) = with_server(Backlog::new(spec), &dir.0, discard).await?;
-        let (_, read) = with_server(Backlog::new(spec), &dir.0, read).await?;
-        let applied = replicate(spec, &dir.0.join("applied"), &spawn).await?;
+        let (records, discarded) = with_server(Backlog::new(spec), &dir.path, discard).await?;
+        let (_, read) = with_server(Backlog::new(spec), &dir.path, read).await?;
+        let applied = replicate(spec, &dir.path.join("applied"), &spawn).await?;
         let measure_idle = async |backlog, plan| idle(backlog, plan, &spawn).await;
         let measured = CdcResult {
             streams,
@@ -82,7 +80,8 @@ pub async fn cdc(
             read_times_discarded: discarded / read,
             applied_per_second: records as f64 / applied,
             applied_times_discarded: discarded / applied,
-            idle_cores: with_server(Backlog::new(spec), &dir.0.join("idle"), measure_idle).await?,
+            idle_cores: with_server(Backlog::new(spec), &dir.path.join("idle"), measure_idle)
+                .await?,
         };
         match args.output.format {
             Format::Json => writeln!(out, "{}", serde_json::to_string(&measured)?)?,

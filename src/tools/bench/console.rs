@@ -4,7 +4,7 @@
 use super::CommonArgs;
 use super::daemon::{Daemon, write};
 use super::process::memory_bytes;
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::wait::until;
 use clap::Args;
 use std::io::{self, Write};
@@ -18,10 +18,20 @@ use untorn_daemon::admin::Format;
 #[derive(Args, Debug)]
 pub struct ConsoleArgs {
     /// Rows in the table
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(100..=100_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(100..=100_000_000)
+    )]
     pub rows: u32,
     /// Repetitions of each measurement; for a query, the fastest one is reported
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub turns: u32,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -56,10 +66,9 @@ struct Comparison {
 /// # Errors
 /// Fails if the server or the daemon fails, or if their query results differ.
 pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let parent = args.output.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = ScratchDir(parent.join(format!("untorn-console-{}", std::process::id())));
+    let dir = args.output.scratch_dir("console");
     let server =
-        BenchServer::start(&args.pg_bin, &dir.0.join("source"), &PUBLISHER_SETTINGS).await?;
+        BenchServer::start(&args.pg_bin, &dir.path.join("source"), &PUBLISHER_SETTINGS).await?;
     let source = server.connect("postgres").await?;
     fill(&source, args.rows).await?;
     let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
@@ -67,10 +76,10 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
         NAME,
         &[server.url("postgres")],
         &format!("'embedded'\n[console]\nlisten = '127.0.0.1:{port}'"),
-        &dir.0,
+        &dir.path,
     )?;
     let (daemon, url) =
-        (Daemon::start(NAME, &dir.0)?, format!("postgres://bench@127.0.0.1:{port}/bench"));
+        (Daemon::start(NAME, &dir.path)?, format!("postgres://bench@127.0.0.1:{port}/bench"));
     until(async || Ok(connect(&url).await.is_ok())).await?;
     let clients = [connect(&url).await?, connect(&server.url("postgres")).await?];
     let last = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
@@ -78,7 +87,11 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
         .await?;
 
     let session_bytes = idle_session_bytes(&daemon, &url).await?;
-    print(args, &point_reads(args, &clients, "prepared point read, not cached", true).await?, out)?;
+    print(
+        args,
+        &point_reads(args, &clients, "prepared point read, not cached", Protocol::Prepared).await?,
+        out,
+    )?;
     print(
         args,
         &aggregate(1, &clients, "the first sum, of rows that are not cached", SUM).await?,
@@ -87,11 +100,14 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
     for (name, query) in AGGREGATES {
         print(args, &aggregate(args.turns, &clients, name, query).await?, out)?;
     }
-    for (name, is_prepared) in [("prepared point read", true), ("point read", false)] {
-        print(args, &point_reads(args, &clients, name, is_prepared).await?, out)?;
+    for (name, protocol) in
+        [("prepared point read", Protocol::Prepared), ("point read", Protocol::Simple)]
+    {
+        print(args, &point_reads(args, &clients, name, protocol).await?, out)?;
     }
-    source.run("UPDATE accounts SET balance = balance + 1 WHERE id % 100 = 0; INSERT INTO rounds VALUES \
-         (-1)").await?;
+    let update = "UPDATE accounts SET balance = balance + 1 WHERE id % 100 = 0; \
+                  INSERT INTO rounds VALUES (-1)";
+    source.run(update).await?;
     wait_for_round(&clients[0], -1).await?;
     print(
         args,
@@ -100,7 +116,9 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
     )?;
     print(args, &replication(args, &source, &clients[0], &url).await?, out)?;
     match args.output.format {
-        Format::Text => writeln!(out, "an idle session: {:.1} KiB", session_bytes as f64 / 1024.0),
+        Format::Text => {
+            writeln!(out, "memory per idle session: {:.1} KiB", session_bytes as f64 / 1024.0)
+        }
         Format::Json => writeln!(
             out,
             "{}",
@@ -115,13 +133,18 @@ fn print(args: &ConsoleArgs, point: &Comparison, out: &mut impl Write) -> io::Re
     match args.output.format {
         Format::Text => writeln!(
             out,
-            "{name}: {measured:.3} ms, {baseline} {baseline_ms:.3} ms, {ratio:.2} times"
+            "{name}: {measured:.3} ms, {baseline} {baseline_ms:.3} ms, ratio {ratio:.2}"
         ),
         Format::Json => {
             writeln!(
                 out,
                 "{}",
-                serde_json::json!({"point": name, "ms": measured, "baseline_ms": baseline_ms, "times": ratio})
+                serde_json::json!({
+                    "point": name,
+                    "ms": measured,
+                    "baseline_ms": baseline_ms,
+                    "times": ratio,
+                })
             )
         }
     }
@@ -177,16 +200,23 @@ async fn aggregate(
         times[side] = times[side].min(milliseconds(started_at));
     }
     if results[0] != results[1] {
-        return Err(io::Error::other(format!("{query}: the answers differ: {results:?}")));
+        return Err(io::Error::other(format!("{query}: the results differ: {results:?}")));
     }
     Ok(Comparison { name, baseline: "PostgreSQL", times })
+}
+
+/// How a point read is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    Prepared,
+    Simple,
 }
 
 async fn point_reads(
     args: &ConsoleArgs,
     clients: &[Client; 2],
     name: &'static str,
-    is_prepared: bool,
+    protocol: Protocol,
 ) -> io::Result<Comparison> {
     let (mut times, reads) = ([f64::MAX; 2], args.rows.min(10_000));
     for side in (0..args.turns).flat_map(|_| [0, 1]) {
@@ -195,7 +225,7 @@ async fn point_reads(
             clients[side].prepare(&format!("{query}$1")).await.map_err(io::Error::other)?;
         let started_at = Instant::now();
         for id in (0..reads).map(|read| i64::from(read) * 7_919 % i64::from(args.rows) + 1) {
-            if is_prepared {
+            if protocol == Protocol::Prepared {
                 clients[side].query_one(&prepared, &[&id]).await.map_err(io::Error::other)?;
             } else {
                 values(&clients[side], &format!("{query}{id}")).await?;
@@ -242,7 +272,7 @@ async fn replication(
         if let Some(endless) = endless {
             if endless.is_finished() {
                 return Err(io::Error::other(format!(
-                    "the endless query has ended: {:?}",
+                    "the endless query ended unexpectedly: {:?}",
                     endless.await?
                 )));
             }

@@ -5,7 +5,7 @@
 use super::CopyArgs;
 use super::daemon::{Daemon, write_embedded_config};
 use super::process::{cpu_seconds, memory_bytes};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir, as_server_user};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, as_server_user};
 use super::wait::until;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -103,9 +103,8 @@ impl TimedDaemon {
 /// # Errors
 /// Fails if a server or a program fails, or if rows are missing at the end.
 pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let name = format!("untorn-copy-{}", std::process::id());
-    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
-    let dir = dir.0.as_path();
+    let dir = args.output.scratch_dir("copy");
+    let dir = dir.path.as_path();
     let source = start_with_rows(args, &dir.join("source"), "true").await?;
     let at_source = source.connect("postgres").await?;
 
@@ -218,7 +217,7 @@ async fn backlog(
         .run(&insert(&(rows + single_row + 1).to_string(), &(rows + changes).to_string()))
         .await?;
     let end = at_source.run("SELECT pg_current_wal_flush_lsn()").await?;
-    end.ok_or_else(|| io::Error::other("a server without a position"))
+    end.ok_or_else(|| io::Error::other("the server did not return its WAL position"))
 }
 
 /// Returns the seconds that `pg_dump | psql` takes to load a second server.
@@ -253,7 +252,7 @@ async fn dump(args: &CopyArgs, source: &BenchServer, dir: &Path) -> io::Result<f
     let count = target.connect("postgres").await?.run("SELECT count(*) FROM items").await?;
     if count != Some(args.rows.to_string()) {
         return Err(io::Error::other(format!(
-            "pg_dump | psql brought {count:?} of {} rows",
+            "pg_dump | psql loaded {count:?} of {} rows",
             args.rows
         )));
     }

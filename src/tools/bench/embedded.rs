@@ -4,7 +4,6 @@
 use super::EmbeddedArgs;
 use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION, VALUE_BYTES};
 use super::process::memory_bytes;
-use super::server::ScratchDir;
 use crate::demo::Plan;
 use crate::demo::pipeline::Pipeline;
 use crate::demo::replica::Replica;
@@ -65,8 +64,7 @@ pub async fn embedded(
     out: &mut (impl Write + Send),
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<()> {
-    let name = format!("untorn-embedded-{}", std::process::id());
-    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = args.output.scratch_dir("embedded");
     let rows = args.transactions * TABLETS_PER_TRANSACTION;
     let base = BacklogSpec {
         tablets: 4,
@@ -90,7 +88,7 @@ pub async fn embedded(
         )?;
     }
     for (index, (curve, spec)) in tablets.chain(waiting).chain(row_counts).enumerate() {
-        let point = dir.0.join(index.to_string());
+        let point = dir.path.join(index.to_string());
         let store = write_directly(spec, &point.join("bare"))?;
         let seconds = replicate(spec, &point.join("untorn"), &spawn).await?;
         let rate = |count: u64, seconds: f64| count as f64 / seconds;
@@ -166,7 +164,7 @@ pub(super) async fn replicate(
     let drained = async |backlog: Arc<Backlog>, plan| {
         let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
         let drained = async {
-            let exited = || io::Error::other("the replica ended");
+            let exited = || io::Error::other("the replica exited unexpectedly");
             replica.safe_above(BacklogSpec::begin().previous()).await.ok_or_else(exited)?;
             let started_at = Instant::now();
             backlog.open();
@@ -201,7 +199,7 @@ pub(super) async fn with_server<T>(
         .add_service(cdc_service(Arc::clone(&backlog) as _))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     tokio::select! {
-        ended = server => Err(io::Error::other(format!("the source's service ended: {ended:?}"))),
+        result = server => Err(io::Error::other(format!("the CDC service exited: {result:?}"))),
         read = read(backlog, plan) => read,
     }
 }

@@ -26,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 /// rate. The competitor must be running.
 ///
 /// # Errors
-/// Fails if a server fails or a commit does not become visible.
+/// Fails if a server fails or timed out waiting for a commit to become visible.
 pub async fn measure(
     competitor: &'static str,
     source: &BenchServer,
@@ -83,7 +83,7 @@ async fn watch(
     while let Some((id, at)) = commits.recv().await {
         while newest(replica).await? < id {
             if at.elapsed() > PROBE_TIMEOUT {
-                return Err(io::Error::other("a commit does not become visible"));
+                return Err(io::Error::other("timed out waiting for a commit to become visible"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -30,10 +30,21 @@ pub struct LogBenchArgs {
     #[arg(required = true, value_name = "FILE")]
     pub logs: Vec<PathBuf>,
     /// Transactions per entry; each value is one measurement
-    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 64, 512], value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_values_t = [1, 64, 512],
+        value_parser = clap::value_parser!(u16).range(1..=4096)
+    )]
     pub grouped: Vec<u16>,
     /// Appends per measurement
-    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 500,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub appends: u32,
     /// Output format: human-readable text, or one JSON object per line
     #[arg(long, value_enum, default_value_t = Format::Text)]
@@ -58,16 +69,20 @@ pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Resu
         let config = shared_config(file)?;
         let mut bench = LogBench::open(&config).await.map_err(io::Error::other)?;
         if args.format == Format::Text {
-            writeln!(out, "{config}\ngrouped      txn/s  p50 ms  p99 ms  × floor  × plain write")?;
+            writeln!(
+                out,
+                "{config}\ntxn/entry      txn/s  p50 ms  p99 ms  × baseline  × plain write"
+            )?;
         }
         for &grouped in &args.grouped {
             let mut seconds =
                 bench.measure(grouped, args.appends).await.map_err(io::Error::other)?;
-            let [all, floor, plain] = seconds.each_ref().map(|seconds| seconds.iter().sum::<f64>());
+            let [all, floor, plain] = [&seconds.appends, &seconds.floor, &seconds.plain]
+                .map(|samples| samples.iter().sum::<f64>());
             let [p50_ms, p99_ms] = [0.5, 0.99]
-                .map(|fraction| super::wait::percentile(&mut seconds[0], fraction) * 1e3);
-            let (rate, times_floor, times_plain) =
-                (seconds[0].len() as f64 * f64::from(grouped) / all, all / floor, all / plain);
+                .map(|fraction| super::wait::percentile(&mut seconds.appends, fraction) * 1e3);
+            let rate = seconds.appends.len() as f64 * f64::from(grouped) / all;
+            let (times_floor, times_plain) = (all / floor, all / plain);
             let result = LogResult {
                 log: config.to_string(),
                 grouped,
@@ -81,7 +96,7 @@ pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Resu
                 Format::Json => writeln!(out, "{}", serde_json::to_string(&result)?)?,
                 Format::Text => writeln!(
                     out,
-                    "{grouped:>7} {rate:>10.0} {p50_ms:>7.2} {p99_ms:>7.2} {times_floor:>8.2} \
+                    "{grouped:>9} {rate:>10.0} {p50_ms:>7.2} {p99_ms:>7.2} {times_floor:>11.2} \
                      {times_plain:>14.2}"
                 )?,
             }
@@ -101,10 +116,26 @@ fn shared_config(file: &Path) -> io::Result<SharedConfig> {
     {
         LeaderConfig::InProcess { log: EngineConfig::Shared(config), .. } => Ok(*config),
         _ => Err(io::Error::other(format!(
-            "{} names no log at a server; `cargo bench --bench txn_log` measures the others",
+            "{} does not configure a transaction log on a server; `cargo bench --bench txn_log` \
+             measures the embedded engines",
             file.display()
         ))),
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteKind {
+    Append,
+    Floor,
+    Plain,
+}
+
+/// The duration in seconds of each write, by kind.
+#[derive(Default)]
+struct Durations {
+    appends: Vec<f64>,
+    floor: Vec<f64>,
+    plain: Vec<f64>,
 }
 
 struct LogBench {
@@ -118,36 +149,41 @@ impl LogBench {
     async fn open(config: &SharedConfig) -> Result<Self, LogError> {
         let mut log = txn_log::engine(EngineConfig::Shared(Box::new(config.clone())))?;
         let opened = log.open_after("untorn-bench", None).await.map_err(|error| match error {
-            LogError::Fenced { .. } => {
-                LogError::Unusable(format!("{config} holds a log; write another log.name"))
-            }
+            LogError::Fenced { .. } => LogError::Unusable(format!(
+                "{config} already contains a transaction log; specify another log.name"
+            )),
             error => error,
         })?;
         Ok(Self { log, floor: Floor::new(config)?, epoch: opened.epoch, last: opened.last })
     }
 
-    /// Returns the duration in seconds of each append, each floor write and each plain write. The
-    /// three kinds are interleaved.
-    async fn measure(&mut self, grouped: u16, appends: u32) -> Result<[Vec<f64>; 3], LogError> {
+    /// Times appends, floor writes and plain writes, in alternating turns.
+    async fn measure(&mut self, grouped: u16, appends: u32) -> Result<Durations, LogError> {
         let entry: Bytes = SmallRng::seed_from_u64(1)
             .random_iter::<u8>()
             .take(usize::from(grouped) * TRANSACTION_BYTES)
             .collect();
-        let mut seconds = [const { Vec::new() }; 3];
-        while seconds[0].len() < appends as usize {
-            for (kind, seconds) in seconds.iter_mut().enumerate() {
+        let mut seconds = Durations::default();
+        while seconds.appends.len() < appends as usize {
+            for (kind, samples) in [
+                (WriteKind::Append, &mut seconds.appends),
+                (WriteKind::Floor, &mut seconds.floor),
+                (WriteKind::Plain, &mut seconds.plain),
+            ] {
                 self.floor.catch_up().await?;
                 for _ in 0..WRITES_PER_TURN {
-                    self.last.0 += u64::from(kind < 2);
+                    self.last.0 += u64::from(kind != WriteKind::Plain);
                     let started_at = Instant::now();
                     match kind {
-                        0 => {
+                        WriteKind::Append => {
                             self.log.append(self.last, self.epoch, entry.clone()).await.map(drop)?
                         }
-                        1 => self.floor.fenced_write(self.last, entry.clone()).await?,
-                        _ => self.floor.plain_write(entry.clone()).await?,
+                        WriteKind::Floor => {
+                            self.floor.fenced_write(self.last, entry.clone()).await?
+                        }
+                        WriteKind::Plain => self.floor.plain_write(entry.clone()).await?,
                     }
-                    seconds.push(started_at.elapsed().as_secs_f64());
+                    samples.push(started_at.elapsed().as_secs_f64());
                 }
             }
             self.log

@@ -3,7 +3,7 @@
 
 use super::CommonArgs;
 use super::daemon::{Daemon, write};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::wait::until;
 use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
 use clap::Args;
@@ -16,13 +16,29 @@ use untorn_daemon::admin::Format;
 #[derive(Args, Debug)]
 pub struct MarkersArgs {
     /// Rows that each server updates per run
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100_000,
+        value_parser = clap::value_parser!(u64).range(100..)
+    )]
     pub rows: u64,
     /// Rows per part; each value is one measurement
-    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 10, 100], value_parser = clap::value_parser!(u64).range(1..=100))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_values_t = [1, 10, 100],
+        value_parser = clap::value_parser!(u64).range(1..=100)
+    )]
     pub part_rows: Vec<u64>,
     /// Runs of each kind; the fastest one is reported
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     pub turns: u64,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -37,13 +53,12 @@ const NAME: &str = "markers";
 /// # Errors
 /// Fails if a server or the daemon fails.
 pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let parent = args.output.dir.clone().unwrap_or_else(std::env::temp_dir);
     for &part_rows in &args.part_rows {
         let mut best = [f64::MAX; 2];
         for turn in 0..args.turns * 2 {
-            let dir = ScratchDir(parent.join(format!("untorn-markers-{}", std::process::id())));
+            let dir = args.output.scratch_dir("markers");
             let best = &mut best[turn as usize % 2];
-            *best = best.min(drain(args, part_rows, turn % 2 == 1, &dir.0).await?);
+            *best = best.min(drain(args, part_rows, turn % 2 == 1, &dir.path).await?);
         }
         let [plain, marked] =
             best.map(|seconds| (2 * (args.rows / part_rows * part_rows)) as f64 / seconds);
@@ -51,11 +66,16 @@ pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::R
         match args.output.format {
             Format::Text => writeln!(
                 out,
-                "{part_rows} rows a part: {plain:.0} rows/s unmarked, {marked:.0} marked, \
-                 {times:.2} times"
+                "{part_rows} rows per part: {plain:.0} rows/s without markers, {marked:.0} with \
+                 markers, ratio {times:.2}"
             )?,
             Format::Json => {
-                let line = serde_json::json!({"part_rows": part_rows, "unmarked_rows_per_second": plain, "marked_rows_per_second": marked, "times": times});
+                let line = serde_json::json!({
+                    "part_rows": part_rows,
+                    "unmarked_rows_per_second": plain,
+                    "marked_rows_per_second": marked,
+                    "times": times,
+                });
                 writeln!(out, "{line}")?;
             }
         }

@@ -86,14 +86,34 @@ pub struct CommonArgs {
     pub format: Format,
 }
 
+impl CommonArgs {
+    /// Returns the working directory for one benchmark run.
+    fn scratch_dir(&self, benchmark: &str) -> server::ScratchDir {
+        let parent = self.dir.clone().unwrap_or_else(std::env::temp_dir);
+        let path = parent.join(format!("untorn-{benchmark}-{}", std::process::id()));
+        server::ScratchDir { path }
+    }
+}
+
 /// `untorn bench cdc`.
 #[derive(Args, Debug)]
 pub struct CdcArgs {
     /// Transactions per measurement, each with four rows
-    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(100..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200_000,
+        value_parser = clap::value_parser!(u64).range(100..)
+    )]
     pub transactions: u64,
     /// Numbers of streams; each value is one measurement
-    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 64], value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_values_t = [1, 64],
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
     pub streams: Vec<u16>,
     /// Working directory and output format.
     #[command(flatten)]
@@ -104,7 +124,12 @@ pub struct CdcArgs {
 #[derive(Args, Debug)]
 pub struct CopyArgs {
     /// Rows to copy, about 110 bytes each
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     pub rows: u64,
     /// Rows in the backlog: 40% in single-row transactions, the rest in one transaction; 0 skips
     /// the backlog
@@ -125,10 +150,20 @@ pub struct CopyArgs {
 #[derive(Args, Debug)]
 pub struct ScaleArgs {
     /// Dimensions to scale
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Dimension::value_variants().to_vec())]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = Dimension::value_variants().to_vec()
+    )]
     pub only: Vec<Dimension>,
     /// Size of the large run, as a multiple of the small one
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(2..=100))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(2..=100)
+    )]
     pub times: u64,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -143,16 +178,41 @@ pub struct ScaleArgs {
 pub struct EmbeddedArgs {
     /// Transactions per measurement, each with four rows; proportionally fewer when --rows is
     /// larger
-    #[arg(long, value_name = "N", default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(100..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 50_000,
+        value_parser = clap::value_parser!(u64).range(100..)
+    )]
     pub transactions: u64,
     /// Numbers of source tablets; each value is one measurement
-    #[arg(long, value_name = "N", value_delimiter = ',', num_args = 0.., default_values_t = [2, 4, 16, 64], value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        num_args = 0..,
+        default_values_t = [2, 4, 16, 64],
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
     pub tablets: Vec<u16>,
     /// Numbers of transactions that stay undecided throughout; each value is one measurement
-    #[arg(long, value_name = "N", value_delimiter = ',', num_args = 0.., default_values_t = [10_000, 100_000, 1_000_000])]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        num_args = 0..,
+        default_values_t = [10_000, 100_000, 1_000_000]
+    )]
     pub waiting: Vec<u64>,
     /// Rows per transaction; each value is one measurement
-    #[arg(long, value_name = "N", value_delimiter = ',', num_args = 0.., default_values_t = [1, 10, 100, 1_000], value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        num_args = 0..,
+        default_values_t = [1, 10, 100, 1_000],
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     pub rows: Vec<u64>,
     /// Working directory and output format.
     #[command(flatten)]
@@ -163,10 +223,20 @@ pub struct EmbeddedArgs {
 #[derive(Args, Debug)]
 pub struct TornArgs {
     /// Numbers of source servers; each value is one run
-    #[arg(long, value_delimiter = ',', default_values_t = [2, 4], value_parser = clap::value_parser!(u16).range(2..=8))]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_values_t = [2, 4],
+        value_parser = clap::value_parser!(u16).range(2..=8)
+    )]
     pub servers: Vec<u16>,
     /// How long to run transfers, in seconds
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 20,
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     pub seconds: u64,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -180,14 +250,34 @@ pub struct TornArgs {
 #[derive(Args, Debug)]
 pub struct RaceArgs {
     /// Workloads to run
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [RaceWorkload::Small, RaceWorkload::Hot, RaceWorkload::Rows, RaceWorkload::Inserts])]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = [
+            RaceWorkload::Small,
+            RaceWorkload::Hot,
+            RaceWorkload::Rows,
+            RaceWorkload::Inserts,
+        ]
+    )]
     pub points: Vec<RaceWorkload>,
     /// Rows changed by each workload
-    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200_000,
+        value_parser = clap::value_parser!(u64).range(1_000..)
+    )]
     pub rows: u64,
     /// Seconds to measure latency after `small`: each competitor at half of its own throughput, and
     /// untorn also at half of the subscription's; 0 skips this
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=3600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(..=3600)
+    )]
     pub latency_seconds: u64,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]

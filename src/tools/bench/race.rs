@@ -8,7 +8,7 @@ use super::daemon::{Daemon, write_config};
 use super::latency;
 use super::process::{cpu_seconds, memory_bytes};
 use super::report::{Drain, Latency, latency_table, table};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::wait::{POLL_INTERVAL, TIMEOUT, until};
 use super::workload::{RaceWorkload, TABLES, initial_rows};
 use super::{RaceArgs, ceiling};
@@ -43,11 +43,10 @@ const COMPETITORS: [Competitor; 4] = [
 /// # Errors
 /// Fails if a server or a competitor fails, or if a competitor's rows differ from the source's.
 pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let name = format!("untorn-race-{}", std::process::id());
-    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = args.output.scratch_dir("race");
     let (mut all, mut latencies) = (Vec::new(), Vec::new());
     for &point in &args.points {
-        let (drains, measured) = run_point(args, point, &dir.0.join(point.name())).await?;
+        let (drains, measured) = run_point(args, point, &dir.path.join(point.name())).await?;
         for drain in &drains {
             match args.output.format {
                 Format::Json => writeln!(out, "{}", serde_json::to_string(drain)?)?,
@@ -70,7 +69,7 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
     out.flush()?;
     match all.iter().find(|drain| !drain.equal) {
         Some(drain) => Err(io::Error::other(format!(
-            "{} at {}: the rows differ",
+            "{}: the replica differs from the source after workload {}",
             drain.competitor, drain.point
         ))),
         None => Ok(()),
@@ -204,7 +203,7 @@ async fn drain(
         peak = peak.max([pid, daemon_pid].into_iter().flatten().map(memory_bytes).sum());
         if started_at.elapsed() > TIMEOUT {
             return Err(io::Error::other(format!(
-                "{} does not drain {}",
+                "{} timed out on workload {}",
                 competitor.name,
                 point.name()
             )));

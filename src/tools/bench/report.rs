@@ -55,7 +55,7 @@ pub fn latency_table(latencies: &[Latency]) -> String {
     if !latencies.is_empty() {
         out = format!(
             "\n{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>9}\n",
-            "point", "competitor", "commits", "rows/s", "p50 ms", "p99 ms", "max ms"
+            "measure", "system", "commits", "rows/s", "p50 ms", "p99 ms", "max ms"
         );
     }
     for Latency { point, competitor, rows_per_second, commits, p50_ms, p99_ms, max_ms } in latencies
@@ -75,8 +75,8 @@ pub fn latency_table(latencies: &[Latency]) -> String {
 pub fn table(drains: &[Drain]) -> String {
     let mut out = format!(
         "{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>14} {:>9}  {}\n",
-        "point",
-        "competitor",
+        "workload",
+        "system",
         "txn/s",
         "rows/s",
         "× native",

@@ -154,23 +154,25 @@ struct CostMeter<'a> {
     server: &'a BenchServer,
     size: u64,
     started_at: Instant,
-    /// CPU seconds of the daemon and of the server when the step started.
-    cpu: (f64, f64),
+    /// The daemon's CPU seconds when the step started.
+    daemon_cpu: f64,
+    /// The server's CPU seconds when the step started.
+    server_cpu: f64,
 }
 
 impl<'a> CostMeter<'a> {
     fn begin(daemon: &'a Daemon, server: &'a BenchServer, size: u64) -> Self {
         reset_peak(daemon.pid());
-        let cpu = (cpu_seconds(daemon.pid()), cpu_seconds(server.pid()));
-        Self { daemon, server, size, started_at: Instant::now(), cpu }
+        let (daemon_cpu, server_cpu) = (cpu_seconds(daemon.pid()), cpu_seconds(server.pid()));
+        Self { daemon, server, size, started_at: Instant::now(), daemon_cpu, server_cpu }
     }
 
     fn end(&self) -> Cost {
         Cost {
             size: self.size,
             seconds: self.started_at.elapsed().as_secs_f64(),
-            cpu_seconds: cpu_seconds(self.daemon.pid()) - self.cpu.0,
-            source_cpu_seconds: cpu_seconds(self.server.pid()) - self.cpu.1,
+            cpu_seconds: cpu_seconds(self.daemon.pid()) - self.daemon_cpu,
+            source_cpu_seconds: cpu_seconds(self.server.pid()) - self.server_cpu,
             memory_bytes: peak_memory_bytes(self.daemon.pid()),
         }
     }
@@ -181,8 +183,7 @@ impl<'a> CostMeter<'a> {
 /// # Errors
 /// Fails if a server or the daemon fails.
 pub async fn scale(args: &ScaleArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let name = format!("untorn-scale-{}", std::process::id());
-    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = args.output.scratch_dir("scale");
     if args.output.format == Format::Text {
         writeln!(
             out,
@@ -191,18 +192,19 @@ pub async fn scale(args: &ScaleArgs, out: &mut (impl Write + Send)) -> io::Resul
             "step",
             "size",
             "seconds",
-            "times",
-            "cpu s",
-            "times",
-            "source's cpu s",
+            "ratio",
+            "CPU s",
+            "ratio",
+            "source CPU s",
             "MiB",
-            "times"
+            "ratio"
         )?;
     }
     for &dimension in &args.only {
-        let small = measure(args, dimension, dimension.small(), &dir.0.join("small")).await?;
+        let small = measure(args, dimension, dimension.small(), &dir.path.join("small")).await?;
         let large =
-            measure(args, dimension, dimension.small() * args.times, &dir.0.join("large")).await?;
+            measure(args, dimension, dimension.small() * args.times, &dir.path.join("large"))
+                .await?;
         for ((step, small), (_, large)) in small.into_iter().zip(large) {
             print(args.output.format, out, &ScaleResult { dimension, step, small, large })?;
         }
@@ -217,13 +219,13 @@ async fn measure(
     size: u64,
     dir: &Path,
 ) -> io::Result<Vec<(&'static str, Cost)>> {
-    let dir = ScratchDir(dir.to_owned());
+    let dir = ScratchDir { path: dir.to_owned() };
     let work = dimension.work(size);
     let slots = format!("max_replication_slots={}", 2 * work.sources + 10);
     let senders = format!("max_wal_senders={}", 2 * work.sources + 10);
     let settings =
         [&PUBLISHER_SETTINGS[..], &[&slots, &senders, "max_connections=400", "fsync=off"]].concat();
-    let server = BenchServer::start(&args.pg_bin, &dir.0.join("source"), &settings).await?;
+    let server = BenchServer::start(&args.pg_bin, &dir.path.join("source"), &settings).await?;
     let at_server = server.connect("postgres").await?;
     let databases: Vec<String> = (0..work.sources).map(|index| format!("source_{index}")).collect();
     // A key may have only one writer, so each source gets a separate table.
@@ -239,8 +241,8 @@ async fn measure(
         at_source.run("CREATE PUBLICATION untorn FOR ALL TABLES; ANALYZE").await?;
     }
     let urls: Vec<String> = databases.iter().map(|database| server.url(database)).collect();
-    let admin = write_embedded_config(NAME, &urls, &dir.0)?;
-    let mut daemon = Daemon::start(NAME, &dir.0)?;
+    let admin = write_embedded_config(NAME, &urls, &dir.path)?;
+    let mut daemon = Daemon::start(NAME, &dir.path)?;
     let mut steps = Vec::new();
 
     let step = CostMeter::begin(&daemon, &server, size);

@@ -64,7 +64,7 @@ impl BenchServer {
         ]);
         let status = initdb.status().map_err(|error| {
             io::Error::other(format!(
-                "{}: {error}; name PostgreSQL's programs with --pg-bin",
+                "{}: {error}; specify the directory of the PostgreSQL programs with --pg-bin",
                 pg_bin.display()
             ))
         })?;
@@ -86,7 +86,7 @@ impl BenchServer {
         while let Err(error) = server.connect("postgres").await {
             if tokio::time::Instant::now() > deadline {
                 return Err(io::Error::other(format!(
-                    "{} does not start: {error}",
+                    "the server in {} did not start: {error}",
                     data.display()
                 )));
             }
@@ -148,15 +148,13 @@ impl BenchSession {
             _ => None,
         }))
     }
-}
 
-impl BenchSession {
     /// Returns the server's `server_version_num`.
     pub async fn version(&self) -> io::Result<u32> {
         let version = self.run("SHOW server_version_num").await?;
         version
             .and_then(|version| version.parse().ok())
-            .ok_or_else(|| io::Error::other("a server without a version"))
+            .ok_or_else(|| io::Error::other("the server did not return its version"))
     }
 }
 
@@ -167,10 +165,12 @@ impl Drop for BenchSession {
 }
 
 /// A directory that is removed recursively on drop.
-pub struct ScratchDir(pub PathBuf);
+pub struct ScratchDir {
+    pub path: PathBuf,
+}
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).ok();
+        std::fs::remove_dir_all(&self.path).ok();
     }
 }

@@ -5,7 +5,7 @@
 
 use super::TornArgs;
 use super::daemon::{Daemon, write_config};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
 use super::wait::until;
 use futures::future::{join3, try_join_all};
@@ -40,14 +40,13 @@ pub struct TornResult {
 /// Fails if a server or a competitor fails, if untorn's replica has a torn read, or if rows differ
 /// at the end.
 pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let name = format!("untorn-torn-{}", std::process::id());
-    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = args.output.scratch_dir("torn");
     if args.output.format == Format::Text {
-        writeln!(out, "servers  competitor  transfers      reads  torn reads  worst  equal")?;
+        writeln!(out, "servers  system      transfers      reads  torn reads  max error  equal")?;
     }
     let mut failed = false;
     for &servers in &args.servers {
-        for result in run(args, servers, &dir.0.join(servers.to_string())).await? {
+        for result in run(args, servers, &dir.path.join(servers.to_string())).await? {
             failed |= !result.equal || (result.competitor == "untorn" && result.torn_reads > 0);
             let TornResult { competitor, transactions, reads, torn_reads, worst, equal, .. } =
                 &result;
@@ -56,14 +55,16 @@ pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<
                 Format::Text => writeln!(
                     out,
                     "{servers:>7}  {competitor:<10}  {transactions:>9}  {reads:>9}  \
-                     {torn_reads:>10}  {worst:>5}  {equal}"
+                     {torn_reads:>10}  {worst:>9}  {equal}"
                 )?,
             }
             out.flush()?;
         }
     }
     if failed {
-        Err(io::Error::other("untorn's replica was torn, or rows differ in the end"))
+        Err(io::Error::other(
+            "untorn's replica had a torn read, or a replica differs from its sources",
+        ))
     } else {
         Ok(())
     }
@@ -139,7 +140,7 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     }
     let all = COMPETITORS.iter().zip(seen).zip(equal);
     Ok(all
-        .map(|((&(competitor, _), (reads, torn_reads, worst)), equal)| TornResult {
+        .map(|((&(competitor, _), ReadCounts { reads, torn_reads, worst }), equal)| TornResult {
             servers,
             competitor,
             transactions: transferred.get(),
@@ -151,21 +152,24 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
         .collect())
 }
 
-/// Sums the balances until `stop` is set. Returns the number of reads, the number of wrong sums,
-/// and the largest deviation.
-async fn read(
-    session: &BenchSession,
-    total: u64,
-    stop: &Cell<bool>,
-) -> io::Result<(u64, u64, u64)> {
-    let (mut reads, mut wrong, mut worst) = (0, 0, 0);
+#[derive(Default)]
+struct ReadCounts {
+    reads: u64,
+    torn_reads: u64,
+    /// The largest deviation from the correct sum.
+    worst: u64,
+}
+
+/// Sums the balances until `stop` is set.
+async fn read(session: &BenchSession, total: u64, stop: &Cell<bool>) -> io::Result<ReadCounts> {
+    let mut counts = ReadCounts::default();
     while !stop.get() {
         let deviation = sum(session).await?.abs_diff(total);
-        reads += 1;
-        wrong += u64::from(deviation > 0);
-        worst = worst.max(deviation);
+        counts.reads += 1;
+        counts.torn_reads += u64::from(deviation > 0);
+        counts.worst = counts.worst.max(deviation);
     }
-    Ok((reads, wrong, worst))
+    Ok(counts)
 }
 
 async fn sum(session: &BenchSession) -> io::Result<u64> {

@@ -12,7 +12,7 @@ pub(super) async fn until(mut done: impl AsyncFnMut() -> io::Result<bool>) -> io
     let deadline = Instant::now() + TIMEOUT;
     while !done().await? {
         if Instant::now() > deadline {
-            return Err(io::Error::other("a competitor does not get ready"));
+            return Err(io::Error::other("timed out waiting for the system under test"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -66,25 +66,24 @@ impl AccountsRead {
     /// transaction, and no other rows are written.
     fn check_rows(&self) -> Option<String> {
         if self.unexpected > 0 {
-            return Some(format!("{} rows that the source never had", self.unexpected));
+            return Some(format!("{} rows never existed at the source", self.unexpected));
         }
         let (present, all) = (self.accounts.iter().flatten().count(), self.accounts.len());
-        (present != 0 && present != all).then(|| format!("{present} of {all} accounts"))
+        (present != 0 && present != all).then(|| format!("only {present} of {all} accounts exist"))
     }
 
     /// Returns why the sum is wrong, if it is. No transfer changes the sum.
     fn check_sum(&self) -> Option<String> {
         let expected = self.accounts.len() as i64 * OPENING_BALANCE;
         let sum: i64 = self.accounts.iter().flatten().map(|(balance, _)| balance).sum();
-        (self.is_open() && sum != expected)
-            .then(|| format!("the accounts hold {sum}, not {expected}"))
+        (self.is_open() && sum != expected).then(|| format!("total is {sum}, not {expected}"))
     }
 
     /// Returns how this snapshot differs from the source's balances, if it does.
     fn check_balances(&self, expected: &[Option<i64>]) -> Option<String> {
-        let ours = self.accounts.iter().map(|account| account.map(|(balance, _)| balance));
-        let differ = ours.zip(expected).filter(|(ours, books)| ours != *books).count();
-        (differ > 0).then(|| format!("{differ} accounts are not as the source had them then"))
+        let actual = self.accounts.iter().map(|account| account.map(|(balance, _)| balance));
+        let differ = actual.zip(expected).filter(|(actual, expected)| actual != *expected).count();
+        (differ > 0).then(|| format!("{differ} balances are wrong"))
     }
 }
 
@@ -139,7 +138,8 @@ impl Auditor {
             ReadKind::Latest => {
                 let vanished = self.opened && !snapshot.is_open();
                 self.opened |= snapshot.is_open();
-                violation = violation.or_else(|| vanished.then(|| "the accounts are gone".into()));
+                violation =
+                    violation.or_else(|| vanished.then(|| "the accounts disappeared".into()));
                 violation = violation.or_else(|| bank().find_torn(&snapshot.accounts));
             }
             ReadKind::Safe | ReadKind::Older => {
@@ -148,8 +148,8 @@ impl Auditor {
             }
         }
         if kind == ReadKind::Safe {
-            violation =
-                violation.or_else(|| (at.time < self.safe).then(|| "safe time went back".into()));
+            violation = violation
+                .or_else(|| (at.time < self.safe).then(|| "safe time moved backward".into()));
             self.safe = self.safe.max(at.time);
         }
         let read_point = match kind {
@@ -157,7 +157,7 @@ impl Auditor {
             ReadKind::Latest => "latest",
             ReadKind::Older => "an older time",
         };
-        violation.map(|wrong| format!("at {read_point}: {wrong}"))
+        violation.map(|violation| format!("at {read_point}: {violation}"))
     }
 
     /// Reads one snapshot after another. Never returns.
@@ -191,7 +191,7 @@ impl Auditor {
             match read_accounts(replica, table, at, accounts).await {
                 Ok(snapshot) => progress.snapshot(self.check(kind, at, &snapshot, bank)),
                 Err(error) => {
-                    tracing::debug!(%error, ?kind, "the replica did not answer the auditor");
+                    tracing::debug!(%error, ?kind, "the auditor could not read from the replica");
                     progress.read_failed();
                 }
             }
@@ -218,8 +218,16 @@ fn older(safe: HybridTime, random: &mut SmallRng) -> HybridTime {
     HybridTime::from_u64(safe.to_u64() - HybridTime::from_micros(back).to_u64())
 }
 
+/// The result of [`compare`].
+#[derive(Debug)]
+pub struct FinalComparison {
+    pub difference: HistoryDifference,
+    /// Whether the replica's newest rows equal the source's balances.
+    pub equal: bool,
+}
+
 /// Compares the replica's full version history at a read point with the source's, and its newest
-/// rows with the source's balances. The second value is whether those rows are equal.
+/// rows with the source's balances.
 ///
 /// # Errors
 /// Returns the first error from a tablet.
@@ -228,7 +236,7 @@ pub async fn compare(
     table: Option<TableId>,
     at: ReadPoint,
     bank: &Mutex<Bank>,
-) -> Result<(HistoryDifference, bool), TabletError> {
+) -> Result<FinalComparison, TabletError> {
     // The source is idle, so its balances do not change during the comparison.
     let accounts = bank.lock().accounts();
     let mut compared = vec![false; accounts];
@@ -279,7 +287,7 @@ pub async fn compare(
     }
     let equal = newest.check_rows().is_none()
         && bank.at(bank.committed()).is_some_and(|b| newest.check_balances(&b).is_none());
-    Ok((difference, equal))
+    Ok(FinalComparison { difference, equal })
 }
 
 /// Parses the account number from a key.

@@ -69,10 +69,10 @@ impl Bank {
     /// Commits new balances, one per account, and releases their locks. `time` must be later than
     /// every earlier commit.
     pub fn commit(&mut self, time: HybridTime, balances: impl IntoIterator<Item = (u32, i64)>) {
-        debug_assert!(time > self.committed, "commit times rise");
+        debug_assert!(time > self.committed, "commit times must increase");
         for (number, balance) in balances {
             let Some(account) = self.accounts.get_mut(number as usize) else { continue };
-            debug_assert!(account.locked, "a write without its lock");
+            debug_assert!(account.locked, "the account must be locked");
             let before = account.balance.replace(balance);
             account.locked = false;
             let bytes = account.history.bytes();
@@ -123,14 +123,15 @@ impl Bank {
             let first = self.undo.partition_point(|undo| undo.time < time);
             let writes = || self.undo.range(first..).take_while(|undo| undo.time == time);
             if !writes().any(|write| write.account as usize == account && write.after == balance) {
-                return Some(format!("account {account} holds {balance}, which it never did"));
+                return Some(format!("account {account} never had balance {balance}"));
             }
             let misses = |write: &&Undo| {
-                seen.get(write.account as usize).is_some_and(|s| s.is_none_or(|s| s.1 < time))
+                seen.get(write.account as usize)
+                    .is_some_and(|version| version.is_none_or(|(_, seen_at)| seen_at < time))
             };
             let (missing, all) = (writes().filter(misses).count(), writes().count());
             if missing > 0 {
-                return Some(format!("{} of a transfer's {all} accounts", all - missing));
+                return Some(format!("only {} of {all} writes visible", all - missing));
             }
         }
         None
@@ -202,12 +203,9 @@ mod tests {
         // The third transaction is visible but the second is not yet. Each is atomic, although the
         // sum is off.
         assert_eq!(torn([(5, 10), (1, 30), (10, 30)]), None);
-        assert_eq!(torn([(4, 20), (5, 10), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
-        assert_eq!(torn([(4, 20), (1, 30), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
-        assert_eq!(
-            torn([(7, 10), (5, 10), (5, 10)]).unwrap(),
-            "account 0 holds 7, which it never did"
-        );
+        assert_eq!(torn([(4, 20), (5, 10), (5, 10)]).unwrap(), "only 1 of 2 writes visible");
+        assert_eq!(torn([(4, 20), (1, 30), (5, 10)]).unwrap(), "only 1 of 2 writes visible");
+        assert_eq!(torn([(7, 10), (5, 10), (5, 10)]).unwrap(), "account 0 never had balance 7");
     }
 
     #[test]

@@ -15,10 +15,7 @@ pub struct DemoDir {
 #[derive(Debug, thiserror::Error)]
 pub enum DemoDirError {
     /// The source lives in memory, so the replica of an earlier run cannot be resumed.
-    #[error(
-        "{0} is not empty, and the source of an earlier demo is gone with its process: name a \
-         new folder"
-    )]
+    #[error("{0} is not empty, and an earlier demo cannot be resumed; specify a new directory")]
     NotEmpty(PathBuf),
     /// The directory cannot be created or read.
     #[error("{0}: {1}")]
@@ -48,7 +45,11 @@ impl Drop for DemoDir {
         if !self.is_persistent
             && let Err(error) = std::fs::remove_dir_all(&self.path)
         {
-            tracing::warn!(folder = %self.path.display(), %error, "the demo's folder stays behind");
+            tracing::warn!(
+                folder = %self.path.display(),
+                %error,
+                "could not remove the demo's directory"
+            );
         }
     }
 }

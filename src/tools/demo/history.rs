@@ -8,7 +8,8 @@ use untorn_core::record::HybridTime;
 #[derive(Clone, Debug, Default)]
 pub struct AccountHistory {
     bytes: Vec<u8>,
-    last: (u64, i64),
+    last_time: u64,
+    last_balance: i64,
     versions: u64,
 }
 
@@ -16,13 +17,14 @@ impl AccountHistory {
     /// Adds a version. Times must increase.
     pub fn push(&mut self, time: HybridTime, balance: i64) {
         debug_assert!(
-            self.versions == 0 || time.to_u64() > self.last.0,
-            "an account's commit times rise"
+            self.versions == 0 || time.to_u64() > self.last_time,
+            "an account's commit times must increase"
         );
-        put_varint(&mut self.bytes, time.to_u64().wrapping_sub(self.last.0));
-        let change = balance.wrapping_sub(self.last.1);
+        put_varint(&mut self.bytes, time.to_u64().wrapping_sub(self.last_time));
+        let change = balance.wrapping_sub(self.last_balance);
         put_varint(&mut self.bytes, ((change << 1) ^ (change >> 63)) as u64);
-        self.last = (time.to_u64(), balance);
+        self.last_time = time.to_u64();
+        self.last_balance = balance;
         self.versions += 1;
     }
 
@@ -44,13 +46,14 @@ impl AccountHistory {
 
     /// The versions, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (HybridTime, i64)> + '_ {
-        let (mut rest, mut last) = (&self.bytes[..], (0_u64, 0_i64));
+        let mut rest = &self.bytes[..];
+        let (mut time, mut balance) = (0_u64, 0_i64);
         std::iter::from_fn(move || {
-            let time = take_varint(&mut rest)?;
+            time = time.wrapping_add(take_varint(&mut rest)?);
             let change = take_varint(&mut rest)?;
             let change = (change >> 1) as i64 ^ -((change & 1) as i64);
-            last = (last.0.wrapping_add(time), last.1.wrapping_add(change));
-            Some((HybridTime::from_u64(last.0), last.1))
+            balance = balance.wrapping_add(change);
+            Some((HybridTime::from_u64(time), balance))
         })
     }
 }
@@ -103,13 +106,13 @@ impl HistoryDifference {
         source: &AccountHistory,
         mut replica: Vec<(HybridTime, Option<i64>)>,
     ) {
-        replica.sort_unstable_by_key(|version| version.0);
+        replica.sort_unstable_by_key(|&(time, _)| time);
         let mut stored = replica.into_iter().peekable();
         for (time, balance) in source.iter() {
-            while stored.next_if(|version| version.0 < time).is_some() {
+            while stored.next_if(|&(stored_at, _)| stored_at < time).is_some() {
                 self.duplicated += 1;
             }
-            match stored.next_if(|version| version.0 == time) {
+            match stored.next_if(|&(stored_at, _)| stored_at == time) {
                 Some((_, row)) => self.differing += u64::from(row != Some(balance)),
                 None => self.lost += 1,
             }
@@ -133,12 +136,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn versions_round_trip(mut versions in proptest::collection::btree_map(any::<u64>(), any::<i64>(), 0..50)) {
+        fn versions_round_trip(
+            mut versions in proptest::collection::btree_map(any::<u64>(), any::<i64>(), 0..50)
+        ) {
             versions.remove(&0);
             let versions: Vec<_> = versions.into_iter().collect();
             let history = history(&versions);
             prop_assert_eq!(history.len(), versions.len() as u64);
-            let back: Vec<_> = history.iter().map(|(time, balance)| (time.to_u64(), balance)).collect();
+            let back: Vec<_> =
+                history.iter().map(|(time, balance)| (time.to_u64(), balance)).collect();
             prop_assert_eq!(back, versions);
         }
     }

@@ -30,9 +30,9 @@ pub mod workload;
 
 pub use args::DemoArgs;
 
+use auditor::FinalComparison;
 use bank::Bank;
 use directory::{DemoDir, DemoDirError};
-use history::HistoryDifference;
 use output::ProgressOutput;
 use parking_lot::Mutex;
 use progress::DemoProgress;
@@ -98,10 +98,10 @@ pub enum DemoError {
     #[error(transparent)]
     Latency(#[from] progress::HistogramError),
     /// The source's CDC service failed.
-    #[error("the source universe's service failed: {0}")]
+    #[error("the demo source's CDC service failed: {0}")]
     Source(tonic::transport::Error),
     /// The source's CDC service exited unexpectedly.
-    #[error("the source universe's service ended")]
+    #[error("the demo source's CDC service exited unexpectedly")]
     SourceEnded,
     /// The admin service failed.
     #[error("the admin service failed: {0}")]
@@ -252,7 +252,7 @@ async fn watch_replica(
     let bank = Mutex::new(Bank::new(ACCOUNTS));
     let progress = DemoProgress::new()?;
     let (stop, stopped) = watch::channel(false);
-    let (notice, notices) = watch::channel(Some("coming up"));
+    let (notice, notices) = watch::channel(Some("starting"));
     let view = DemoView {
         source_tablets: args.source_tablets.into(),
         replica_tablets: args.replica_tablets.into(),
@@ -289,13 +289,13 @@ async fn watch_replica(
     let work = async {
         let workload = Workload::new(args.source_tablets, ACCOUNTS, SEED);
         users::run_workload(workload, source, &bank, &progress, stopped).await;
-        notice.send_replace(Some("the users are gone; comparing every version"));
+        notice.send_replace(Some("workload finished; comparing every row version"));
         let last = bank.lock().committed();
         match timeout(CATCH_UP_TIMEOUT, replica.safe_above(last.previous())).await {
             Ok(safe) => progress.visible(safe.unwrap_or_default()),
             Err(_) => tracing::warn!(
                 seconds = CATCH_UP_TIMEOUT.as_secs(),
-                "the replica does not show the last transaction"
+                "timed out waiting for the last transaction to become visible"
             ),
         }
         progress.end();
@@ -316,9 +316,9 @@ async fn watch_replica(
     let at = replica.safe().or_else(|| replica.latest()).unwrap_or(origin);
     let compared = auditor::compare(replica, replica.table(change::TABLE), at, &bank).await;
     drop(display);
-    let (difference, equal): (HistoryDifference, bool) =
+    let FinalComparison { difference, equal } =
         compared.map_err(|error| DemoError::Replica(error.to_string()))?;
-    Ok(DemoReport::new(&progress.stats(false), difference, equal))
+    Ok(DemoReport::new(&progress.stats(), difference, equal))
 }
 
 /// Reports each new safe time to `progress`. Never returns.

@@ -1,7 +1,7 @@
 //! Two minimal replicas that test whether the auditor detects torn reads. One applies transactions
 //! atomically; the other applies whatever it has as soon as it knows the commit time.
 
-use super::auditor;
+use super::auditor::{self, FinalComparison};
 use super::bank::Bank;
 use super::change::TABLE;
 use super::history::HistoryDifference;
@@ -31,16 +31,27 @@ const TABLETS: usize = 3;
 
 #[derive(Default)]
 struct NaiveTransaction {
-    /// The writes in arrival order, each with its stream.
-    writes: Vec<(String, Bytes, Bytes)>,
+    /// The writes in arrival order.
+    writes: Vec<NaiveWrite>,
     /// How many of the writes have been turned into versions.
     applied: usize,
     applying: HashSet<String>,
     commit: Option<(HybridTime, Vec<String>)>,
 }
 
-/// The commit time, the log position of the decision, and the balance.
-type Version = (HybridTime, LogPosition, Bytes);
+#[derive(Clone)]
+struct NaiveWrite {
+    stream: String,
+    key: Bytes,
+    balance: Bytes,
+}
+
+struct Version {
+    time: HybridTime,
+    /// The log position of the decision.
+    position: LogPosition,
+    balance: Bytes,
+}
 
 #[derive(Default)]
 struct NaiveState {
@@ -72,13 +83,17 @@ impl Naive {
                     !transaction.applying.contains(stream),
                     "a write after its Applying record"
                 );
-                transaction.writes.push((stream.into(), r.key[0].clone(), row.values[1].clone()));
+                transaction.writes.push(NaiveWrite {
+                    stream: stream.into(),
+                    key: r.key[0].clone(),
+                    balance: row.values[1].clone(),
+                });
                 return;
             }
             Record::Applying(r) => {
                 let transaction = state.open.entry(r.transaction.clone().unwrap().id).or_default();
                 let written =
-                    transaction.writes.iter().filter(|write| write.0 == stream).count() as u64;
+                    transaction.writes.iter().filter(|write| write.stream == stream).count() as u64;
                 assert_eq!(r.records, Some(written));
                 assert!(transaction.applying.insert(stream.into()));
                 r.transaction
@@ -116,11 +131,11 @@ impl Naive {
         }
         state.position = state.position.next();
         let applied = std::mem::replace(&mut transaction.applied, transaction.writes.len());
-        for (_, key, balance) in transaction.writes[applied..].iter().cloned() {
+        for NaiveWrite { key, balance, .. } in transaction.writes[applied..].iter().cloned() {
             let tablet = key.last().map_or(0, |&digit| digit as usize) % TABLETS;
             let versions = state.versions[tablet].entry(key).or_default();
-            versions.retain(|version| version.0 != time);
-            versions.push((time, state.position, balance));
+            versions.retain(|version| version.time != time);
+            versions.push(Version { time, position: state.position, balance });
         }
         if is_complete {
             state.open.remove(id);
@@ -184,12 +199,12 @@ impl Replica for Naive {
         for (key, versions) in &state.versions[tablet] {
             let mut visible: Vec<_> = versions
                 .iter()
-                .filter(|v| v.0 <= request.at.time && v.1 <= request.at.position)
+                .filter(|v| v.time <= request.at.time && v.position <= request.at.position)
                 .collect();
-            visible.sort_by_key(|version| std::cmp::Reverse(version.0));
+            visible.sort_by_key(|version| std::cmp::Reverse(version.time));
             let limit = if request.history { usize::MAX } else { 1 };
-            rows.extend(visible.into_iter().take(limit).map(|(time, position, balance)| {
-                VersionedRow {
+            rows.extend(visible.into_iter().take(limit).map(
+                |Version { time, position, balance }| VersionedRow {
                     key: Key::from_columns([&key[..]]),
                     row: Some(Row {
                         schema_version: 1,
@@ -198,8 +213,8 @@ impl Replica for Naive {
                     time: *time,
                     position: *position,
                     stream: SourceTabletId(0),
-                }
-            }));
+                },
+            ));
         }
         Ok(ReadPage { rows, more_after: None })
     }
@@ -225,7 +240,7 @@ impl Replica for Naive {
 
 /// Runs the workload against a naive replica until enough has been observed, then compares the
 /// histories.
-async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
+async fn run(gate: bool) -> (DemoStats, FinalComparison) {
     let source = DemoSource::new(4, 200, 7);
     let bank = Mutex::new(Bank::new(200));
     let progress = DemoProgress::new().unwrap();
@@ -238,7 +253,7 @@ async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
             users::run_workload(Workload::new(4, 200, 7), &source, &bank, &progress, stopped);
         let enough = async {
             loop {
-                let stats = progress.stats(false);
+                let stats = progress.stats();
                 if stats.visible > 3_000 && stats.snapshots > 30 && (gate || stats.torn > 0) {
                     stop.send_replace(true);
                     return;
@@ -257,21 +272,20 @@ async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
         () = auditor::audit(&naive, TABLE, &bank, &progress, 7) => {}
     }
     let at = naive.safe().unwrap();
-    let (difference, equal) =
-        auditor::compare(&naive, naive.table(TABLE), at, &bank).await.unwrap();
-    (progress.stats(false), difference, equal)
+    let comparison = auditor::compare(&naive, naive.table(TABLE), at, &bank).await.unwrap();
+    (progress.stats(), comparison)
 }
 
 #[tokio::test]
 async fn a_replica_that_applies_transactions_atomically_is_never_torn() {
-    let (stats, difference, equal) = run(true).await;
+    let (stats, FinalComparison { difference, equal }) = run(true).await;
     assert_eq!((stats.torn, stats.last_torn), (0, None));
     assert!(difference.is_none() && equal, "{difference:?}");
 }
 
 #[tokio::test]
 async fn a_replica_that_applies_what_it_has_is_caught() {
-    let (stats, difference, equal) = run(false).await;
+    let (stats, FinalComparison { difference, equal }) = run(false).await;
     assert!(stats.torn > 0);
     // The replica converges in the end; only intermediate reads were torn.
     assert!(difference.is_none() && equal, "{difference:?}");
@@ -294,12 +308,16 @@ async fn a_lost_and_a_repeated_version_are_found() {
     {
         let mut state = naive.state.lock();
         for (time, key) in [(10, "0"), (12, "2"), (22, "2"), (22, "2"), (30, "9")] {
-            let version = (HybridTime::from_u64(time), LogPosition(0), Bytes::from("5"));
+            let version = Version {
+                time: HybridTime::from_u64(time),
+                position: LogPosition(0),
+                balance: Bytes::from("5"),
+            };
             state.versions[0].entry(Bytes::from(key)).or_default().push(version);
         }
     }
     let bank = Mutex::new(bank);
-    let (difference, equal) =
+    let FinalComparison { difference, equal } =
         auditor::compare(&naive, Some(TableId(1)), naive.safe().unwrap(), &bank).await.unwrap();
     assert_eq!(difference, HistoryDifference { lost: 1, duplicated: 2, differing: 0 });
     assert!(!equal);

@@ -65,11 +65,9 @@ impl ProgressOutput {
             ticks.tick().await;
             let screen = matches!(self, Self::Screen(_));
             if !screen || tick.is_multiple_of(FRAMES_PER_UPDATE) {
-                view.update(
-                    progress.stats(true),
-                    replica.status().await,
-                    replica.oldest_waiting().await,
-                );
+                let stats = progress.stats();
+                progress.reset_recent();
+                view.update(stats, replica.status().await, replica.oldest_waiting().await);
             }
             view.notice = *notice.borrow();
             match self {

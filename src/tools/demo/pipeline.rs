@@ -74,7 +74,7 @@ impl Pipeline {
         for worker in workers {
             let running = running.clone();
             spawn(worker.then(move || drop(running)))
-                .map_err(|error| format!("a tablet's thread: {error}"))?;
+                .map_err(|error| format!("could not start a tablet thread: {error}"))?;
         }
         drop(running);
         let tablets = names.iter().zip(engines).map(|(name, engine)| {
@@ -103,7 +103,7 @@ impl Pipeline {
         };
         let applier = Applier::start(components).await.map_err(|error| error.to_string())?;
         let inspector = applier.inspector();
-        let reader = inspector.reader().ok_or("the applier does not lead")?;
+        let reader = inspector.reader().ok_or("the applier is not the transaction leader")?;
         let inspected = Arc::new(InspectedApplier::new(inspector.clone(), false));
         Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: exited })
     }
@@ -136,7 +136,7 @@ impl Replica for Pipeline {
         let mut updates = self.reader.read_state();
         let above =
             |safe: Option<ReadPoint>| safe.map(|safe| safe.time).filter(|&safe| safe > time);
-        let visible = updates.wait_for(|shown| above(shown.safe).is_some()).await.ok()?;
+        let visible = updates.wait_for(|state| above(state.safe).is_some()).await.ok()?;
         above(visible.safe)
     }
 

@@ -123,7 +123,7 @@ impl LatencyPercentiles {
 
 /// A histogram could not be created.
 #[derive(Debug, thiserror::Error)]
-#[error("no histogram of latencies: {0}")]
+#[error("could not create the latency histogram: {0}")]
 pub struct HistogramError(#[from] hdrhistogram::CreationError);
 
 impl DemoProgress {
@@ -234,11 +234,16 @@ impl DemoProgress {
         self.state().failed_reads += 1;
     }
 
-    /// Returns the current statistics. With `reset_recent`, also clears the recent latencies.
+    /// Clears the recent latencies.
+    pub fn reset_recent(&self) {
+        self.state().recent.reset();
+    }
+
+    /// Returns the current statistics.
     #[must_use]
-    pub fn stats(&self, reset_recent: bool) -> DemoStats {
-        let mut state = self.state();
-        let stats = DemoStats {
+    pub fn stats(&self) -> DemoStats {
+        let state = self.state();
+        DemoStats {
             elapsed: state
                 .finished_at
                 .unwrap_or_else(Instant::now)
@@ -254,11 +259,7 @@ impl DemoProgress {
             torn: state.torn,
             last_torn: state.last_torn.clone(),
             failed_reads: state.failed_reads,
-        };
-        if reset_recent {
-            state.recent.reset();
         }
-        stats
     }
 }
 
@@ -275,9 +276,9 @@ mod tests {
         let progress = DemoProgress::new().unwrap();
         progress.committed(&committed(&[10, 20, 30]));
         progress.visible(HybridTime::from_u64(9));
-        assert_eq!(progress.stats(false).visible, 0);
+        assert_eq!(progress.stats().visible, 0);
         progress.visible(HybridTime::from_u64(20));
-        let stats = progress.stats(true);
+        let stats = progress.stats();
         assert_eq!(
             (stats.committed, stats.visible, stats.visible_rows, stats.in_flight),
             (3, 2, 8, 1)
@@ -304,7 +305,7 @@ mod tests {
         progress.snapshot(None);
         progress.snapshot(Some("sum 3".into()));
         progress.snapshot(None);
-        let stats = progress.stats(false);
+        let stats = progress.stats();
         assert_eq!(
             (stats.snapshots, stats.torn, stats.last_torn.as_deref()),
             (3, 1, Some("sum 3"))

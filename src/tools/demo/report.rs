@@ -64,7 +64,7 @@ impl fmt::Display for DemoReport {
         writeln!(f, "transactions committed  {}", grouped(self.transactions_committed))?;
         let transactions = grouped(self.transactions_per_second.round() as u64);
         let rows = grouped(self.rows_per_second.round() as u64);
-        writeln!(f, "a second                {transactions} transactions, {rows} rows")?;
+        writeln!(f, "throughput              {transactions} transactions/s, {rows} rows/s")?;
         writeln!(f, "commit to visible       p50 {p50:.1} ms, p99 {p99:.1} ms, p999 {p999:.1} ms")?;
         writeln!(f, "snapshots read          {}", grouped(self.snapshots_read))?;
         writeln!(f, "torn snapshots          {}", grouped(self.torn_snapshots))?;
@@ -94,7 +94,12 @@ mod tests {
 
     #[test]
     fn scripts_find_the_fields_that_they_rely_on() {
-        let expected = "{\"transactions_committed\":20001,\"transactions_per_second\":10000.0,\"rows_per_second\":40000.0,\"snapshots_read\":120,\"torn_snapshots\":0,\"lost_rows\":0,\"duplicated_rows\":0,\"commit_to_visible_ms\":{\"p50\":21.5,\"p99\":60.25,\"p999\":80.0},\"replica_equals_source\":true}";
+        let expected = "{\
+            \"transactions_committed\":20001,\"transactions_per_second\":10000.0,\
+            \"rows_per_second\":40000.0,\"snapshots_read\":120,\"torn_snapshots\":0,\
+            \"lost_rows\":0,\"duplicated_rows\":0,\
+            \"commit_to_visible_ms\":{\"p50\":21.5,\"p99\":60.25,\"p999\":80.0},\
+            \"replica_equals_source\":true}";
         assert_eq!(serde_json::to_string(&report()).unwrap(), expected);
     }
 
@@ -112,7 +117,7 @@ mod tests {
         let text = report().to_string();
         assert!(text.contains("transactions committed  20,001\n"), "{text}");
         assert!(
-            text.contains("a second                10,000 transactions, 40,000 rows\n"),
+            text.contains("throughput              10,000 transactions/s, 40,000 rows/s\n"),
             "{text}"
         );
         assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);

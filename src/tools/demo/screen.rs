@@ -14,6 +14,16 @@ use untorn_daemon::admin::status::{Status, StreamCondition, TransactionCounts};
 /// The lag that fills a stream's bar.
 const BAR_SECONDS: f64 = 0.1;
 
+/// Counts per second between the last two updates.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Rates {
+    /// Transactions that became visible.
+    transactions: u64,
+    /// Rows that became visible.
+    rows: u64,
+    snapshots: u64,
+}
+
 /// What the screen shows.
 #[derive(Clone, Debug, Default)]
 pub struct DemoView {
@@ -24,8 +34,7 @@ pub struct DemoView {
     /// Whether the gate is on.
     pub gate: bool,
     pub stats: DemoStats,
-    /// Visible transactions, visible rows and snapshots per second, between the last two updates.
-    pub rates: [u64; 3],
+    pub rates: Rates,
     /// Transactions per second at each update, newest last.
     pub history: RateHistory,
     /// The pipeline's status.
@@ -50,12 +59,12 @@ impl DemoView {
     ) {
         let since = stats.elapsed.saturating_sub(self.stats.elapsed).as_secs_f64();
         if since > 0.0 {
-            self.rates = [
-                rate(stats.visible, self.stats.visible, since),
-                rate(stats.visible_rows, self.stats.visible_rows, since),
-                rate(stats.snapshots, self.stats.snapshots, since),
-            ];
-            self.history.push(self.rates[0]);
+            self.rates = Rates {
+                transactions: rate(stats.visible, self.stats.visible, since),
+                rows: rate(stats.visible_rows, self.stats.visible_rows, since),
+                snapshots: rate(stats.snapshots, self.stats.snapshots, since),
+            };
+            self.history.push(self.rates.transactions);
         }
         self.stats = stats;
         self.status = status;
@@ -67,7 +76,7 @@ impl DemoView {
     }
 
     pub fn draw(&self, frame: &mut Frame<'_>) {
-        let [title, top, rates, bottom, foot] = Layout::vertical([
+        let [title, top, rates, bottom, footer] = Layout::vertical([
             Constraint::Length(1),
             Constraint::Length(8),
             Constraint::Min(4),
@@ -80,10 +89,10 @@ impl DemoView {
         self.draw_title(frame, title);
         self.draw_transactions(frame, left);
         self.draw_torn(frame, right);
-        self.history.draw(frame, rates, "transactions a second");
+        self.history.draw(frame, rates, "transactions per second");
         self.draw_streams(frame, streams);
         self.draw_waits(frame, waits);
-        self.draw_foot(frame, foot);
+        self.draw_footer(frame, footer);
     }
 
     fn draw_title(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -99,7 +108,7 @@ impl DemoView {
     }
 
     fn draw_transactions(&self, frame: &mut Frame<'_>, area: Rect) {
-        let [transactions, rows, _] = self.rates;
+        let Rates { transactions, rows, .. } = self.rates;
         let LatencyPercentiles { p50, p99, .. } = self.stats.recent;
         let pair = |left: String, unit: &'static str, right: String, other: &'static str| {
             Line::from(vec![
@@ -114,7 +123,7 @@ impl DemoView {
             Line::from(vec![count(self.stats.visible).cyan(), " committed and visible".dim()]),
             Line::from(vec![
                 count(self.stats.in_flight as u64),
-                " committed and on their way".dim(),
+                " committed, not yet visible".dim(),
             ]),
             pair(grouped(transactions), " /s", grouped(rows), " rows/s"),
             Line::default(),
@@ -135,8 +144,11 @@ impl DemoView {
             Some(violation) => Line::from(violation.clone()).red(),
             None => Line::default(),
         });
-        let read =
-            format!("of {} snapshots read, {} /s", grouped(self.stats.snapshots), self.rates[2]);
+        let read = format!(
+            "of {} snapshots read, {} /s",
+            grouped(self.stats.snapshots),
+            self.rates.snapshots
+        );
         lines.push(Line::from(read).dim());
         let block = block("torn snapshots").border_style(Style::new().fg(color));
         frame.render_widget(Paragraph::new(lines).alignment(Alignment::Center).block(block), area);
@@ -164,7 +176,7 @@ impl DemoView {
                 label,
             ]));
         }
-        frame.render_widget(Paragraph::new(lines).block(block("streams, lag")), area);
+        frame.render_widget(Paragraph::new(lines).block(block("stream lag")), area);
     }
 
     fn draw_waits(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -173,9 +185,9 @@ impl DemoView {
             Line::from(vec![format!("{:>6}", grouped(count)).bold(), of.dim()])
         };
         let mut lines = vec![
-            count(counts.waiting_to_commit, " wait to commit"),
-            count(counts.pending, " are open"),
-            count(counts.committed_not_applied, " are being applied"),
+            count(counts.waiting_to_commit, " waiting to commit"),
+            count(counts.pending, " open"),
+            count(counts.committed_not_applied, " being applied"),
         ];
         if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) =
             &self.oldest
@@ -186,12 +198,12 @@ impl DemoView {
         }
         let paragraph = Paragraph::new(lines)
             .wrap(Wrap { trim: false })
-            .block(block("who waits for whom").padding(Padding::left(1)));
+            .block(block("transactions in progress").padding(Padding::left(1)));
         frame.render_widget(paragraph, area);
     }
 
-    fn draw_foot(&self, frame: &mut Frame<'_>, area: Rect) {
-        let mut keys = vec![" q".bold(), " quits".dim()];
+    fn draw_footer(&self, frame: &mut Frame<'_>, area: Rect) {
+        let mut keys = vec![" q".bold(), " quit".dim()];
         if let Some(psql) = self.psql.as_deref().filter(|_| self.notice.is_none()) {
             keys.extend([" · ".dim(), psql.bold()]);
         }
@@ -209,19 +221,19 @@ impl DemoView {
 /// The plain line that is printed once per second when there is no terminal.
 impl fmt::Display for DemoView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [transactions, rows, _] = self.rates.map(grouped);
+        let (transactions, rows) = (grouped(self.rates.transactions), grouped(self.rates.rows));
         let LatencyPercentiles { p50, p99, .. } = self.stats.recent;
         write!(f, "{:>4}s  {transactions} txn/s  {rows} rows/s", self.stats.elapsed.as_secs())?;
         write!(
             f,
-            "  commit→visible p50 {p50:.1} p99 {p99:.1} ms  {} wait",
+            "  commit→visible p50 {p50:.1} p99 {p99:.1} ms  {} waiting",
             self.counts().waiting_to_commit
         )?;
         if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) =
             &self.oldest
             && let WaitsFor { tablet: Some(tablet), .. } = waits
         {
-            write!(f, " ({source_id} for {tablet}, {})", seconds(*since_seconds))?;
+            write!(f, " (oldest: {source_id}, {} for {tablet})", seconds(*since_seconds))?;
         }
         write!(
             f,
@@ -291,7 +303,7 @@ mod tests {
             visible_rows: 76_000,
             snapshots: 130,
             torn,
-            last_torn: (torn > 0).then(|| "at latest: 3 of a transfer's 4 accounts".into()),
+            last_torn: (torn > 0).then(|| "at latest: only 3 of 4 writes visible".into()),
             recent: LatencyPercentiles { p50: 21.34, p99: 60.2, p999: 70.0 },
             ..DemoStats::default()
         };
@@ -353,10 +365,10 @@ mod tests {
             "source-1",
             "████······",
             "42 ms ◂ safe",
-            "212 wait to commit",
+            "212 waiting to commit",
             "transfer-4711 for 28 ms",
             "source-3 has not sent its Applying",
-            "q quits · untorn status, explain, scan: http://127.0.0.1:7100",
+            "q quit · untorn status, explain, scan: http://127.0.0.1:7100",
         ];
         for part in expected {
             assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
@@ -394,8 +406,8 @@ mod tests {
     fn the_plain_line_has_the_same_numbers() {
         assert_eq!(
             view(0).to_string(),
-            "   2s  10,000 txn/s  38,000 rows/s  commit→visible p50 21.3 p99 60.2 ms  212 wait \
-             (transfer-4711 for source-3, 28 ms)  snapshots 130  torn 0"
+            "   2s  10,000 txn/s  38,000 rows/s  commit→visible p50 21.3 p99 60.2 ms  212 waiting \
+             (oldest: transfer-4711, 28 ms for source-3)  snapshots 130  torn 0"
         );
     }
 }

@@ -35,7 +35,7 @@ pub async fn run_workload(
     progress.committed(&committed);
     source.append(&mut step);
     loop {
-        if progress.stats(false).in_flight == 0 {
+        if progress.stats().in_flight == 0 {
             progress.begin();
             break;
         }
@@ -69,9 +69,7 @@ pub async fn run_workload(
         progress.committed(&committed);
         source.append(&mut step);
         if full {
-            tracing::warn!(
-                "the history that the auditor compares with is full, the workload ends here"
-            );
+            tracing::warn!("stopping the workload: the auditor's version history is full");
             break;
         }
         tokio::task::yield_now().await;

@@ -162,7 +162,7 @@ impl Workload {
     fn begin_transfer(&mut self, bank: &mut Bank, step: &mut WorkloadStep, now: HybridTime) {
         let target_count = if self.chance(ONE_TABLET) { 2 } else { 4 };
         let mut home: Option<usize> = None;
-        let mut locked: SmallVec<[(u32, i64); 4]> = SmallVec::new();
+        let mut locked: SmallVec<[PlannedWrite; 4]> = SmallVec::new();
         for _ in 0..target_count * 2 {
             let mut account = self.random.random_range(0..self.accounts);
             if target_count == 2
@@ -175,27 +175,25 @@ impl Workload {
                 && let Some(balance) = bank.lock(account)
             {
                 home.get_or_insert(self.tablet(account));
-                locked.push((account, balance));
+                locked.push(PlannedWrite { account, balance });
             }
             if locked.len() == target_count {
                 break;
             }
         }
         let (pairs, spare) = locked.as_chunks_mut::<2>();
-        for (account, _) in spare {
-            bank.unlock(*account);
+        for write in spare {
+            bank.unlock(write.account);
         }
         if pairs.is_empty() {
             return;
         }
         let mut writes: SmallVec<[PlannedWrite; 5]> = SmallVec::new();
         for [from, to] in pairs {
-            let amount = self.random.random_range(0..=from.1.min(100));
-            from.1 -= amount;
-            to.1 += amount;
-            writes.extend(
-                [from, to].map(|&mut (account, balance)| PlannedWrite { account, balance }),
-            );
+            let amount = self.random.random_range(0..=from.balance.min(100));
+            from.balance -= amount;
+            to.balance += amount;
+            writes.extend([*from, *to]);
         }
         if self.chance(TWICE) {
             // Add an initial write that is later overwritten.
@@ -368,7 +366,7 @@ mod tests {
         assert_eq!(rows, committed.iter().map(|transaction| transaction.rows).sum::<u32>());
         assert_eq!(widths.keys().copied().collect::<Vec<_>>(), [1, 2, 3, 4]);
         assert!(aborted > 0 && long > 0, "{aborted} aborted, {long} long");
-        assert!(committed.is_sorted_by(|a, b| a.time < b.time), "commit times rise");
+        assert!(committed.is_sorted_by(|a, b| a.time < b.time), "commit times must increase");
 
         let balances = bank.at(bank.committed()).unwrap();
         assert_eq!(balances.iter().flatten().sum::<i64>(), 400 * OPENING_BALANCE);

@@ -68,7 +68,7 @@ impl Contender for BareStore {
             let row = keyspace_of(&self.keyspaces, key)
                 .get(key.to_be_bytes())
                 .map_err(io::Error::other)?;
-            row.ok_or_else(|| io::Error::other(format!("the store has no row {key}")))?;
+            row.ok_or_else(|| io::Error::other(format!("row {key} is missing from the store")))?;
         }
         let (reply, durable) = oneshot::channel();
         self.commits.send((keys, reply)).map_err(io::Error::other)?;

@@ -7,7 +7,6 @@ mod keys;
 mod local;
 
 use super::CommonArgs;
-use super::server::ScratchDir;
 use bare::BareStore;
 use clap::Args;
 use keys::{KeyDistribution, KeySampler};
@@ -32,16 +31,37 @@ const SCANS: usize = 5;
 #[derive(Args, Debug)]
 pub struct TabletArgs {
     /// Numbers of tablets; each value is measured with uniform and with Zipf 0.99 keys
-    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 2, 4], value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_values_t = [1, 2, 4],
+        value_parser = clap::value_parser!(u16).range(1..=64)
+    )]
     pub tablets: Vec<u16>,
     /// Rows in the table; one transaction loads them while small transactions run concurrently
-    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200_000,
+        value_parser = clap::value_parser!(u64).range(1_000..)
+    )]
     pub rows: u64,
     /// Concurrent clients
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 64,
+        value_parser = clap::value_parser!(u64).range(1..=4096)
+    )]
     pub clients: u64,
     /// Seconds that each side runs per measurement
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     pub seconds: u64,
     /// Working directory and output format.
     #[command(flatten)]
@@ -95,6 +115,10 @@ impl Load {
         self.latencies.len() as f64 / self.seconds
     }
 
+    fn conflict_fraction(&self) -> f64 {
+        self.conflicts as f64 / (self.conflicts as f64 + self.latencies.len() as f64)
+    }
+
     fn p50_ms(mut self) -> f64 {
         self.latencies.sort_unstable();
         self.latencies
@@ -142,11 +166,23 @@ async fn scan_rates(side: &Arc<impl Contender>, rows: u64) -> io::Result<[f64; 2
     for rate in &mut rates {
         let (started_at, scanned) = (Instant::now(), Arc::clone(side).scan().await?);
         if scanned != rows {
-            return Err(io::Error::other(format!("a scan has {scanned} rows of {rows}")));
+            return Err(io::Error::other(format!("a scan returned {scanned} of {rows} rows")));
         }
         *rate = rows as f64 / started_at.elapsed().as_secs_f64();
     }
     Ok([rates[0], rates.into_iter().fold(0.0, f64::max)])
+}
+
+/// The measurements of one side.
+struct Measurement {
+    /// Rows per second of the first scan.
+    first_scan: f64,
+    /// Rows per second of the fastest scan.
+    fastest_scan: f64,
+    /// The median latency with a single client.
+    p50_ms: f64,
+    /// The load from all clients.
+    load: Load,
 }
 
 /// Measures scans, then a single client, then all clients.
@@ -154,11 +190,12 @@ async fn measure(
     side: &Arc<impl Contender>,
     args: &TabletArgs,
     keys: KeySampler,
-) -> io::Result<([f64; 2], f64, Load)> {
+) -> io::Result<Measurement> {
     let duration = Duration::from_secs(args.seconds);
-    let (scanned, alone) =
-        (scan_rates(side, args.rows).await?, load(side, keys, 1, duration / 3).await?);
-    Ok((scanned, alone.p50_ms(), load(side, keys, args.clients, duration).await?))
+    let [first_scan, fastest_scan] = scan_rates(side, args.rows).await?;
+    let p50_ms = load(side, keys, 1, duration / 3).await?.p50_ms();
+    let load = load(side, keys, args.clients, duration).await?;
+    Ok(Measurement { first_scan, fastest_scan, p50_ms, load })
 }
 
 /// Runs every measurement. `spawn` runs a tablet store's worker on a dedicated thread.
@@ -170,13 +207,12 @@ pub async fn tablet(
     out: &mut (impl Write + Send),
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<()> {
-    let name = format!("untorn-tablet-{}", std::process::id());
-    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = args.output.scratch_dir("tablet");
     if args.output.format == Format::Text {
         writeln!(
             out,
             "tablets  keys       txn/s  × store  conflicts  p50 ms  × write  scan rows/s  × \
-             store  first  load s  beside ms  B open"
+             store  × store, first scan  load s  stall ms  bytes/open txn"
         )?;
     }
     let mut open_bytes = None;
@@ -184,30 +220,29 @@ pub async fn tablet(
         [KeyDistribution::Uniform, KeyDistribution::Zipf].map(|keys| (*tablets, keys))
     }) {
         let (sampler, point) =
-            (KeySampler::new(keys, args.rows), dir.0.join(format!("{tablets}-{keys:?}")));
+            (KeySampler::new(keys, args.rows), dir.path.join(format!("{tablets}-{keys:?}")));
         let local = Arc::new(LocalTableBench::start(&point.join("untorn"), tablets, &spawn).await?);
         // Measured only once, because reused memory does not increase the process size.
         let open_transaction_bytes =
             *open_bytes.get_or_insert(local.open_transaction_bytes().await?);
         let (load_seconds, slowest) = local.fill(args.rows).await?;
-        let ([first, scanned], p50, all) = measure(&local, args, sampler).await?;
+        let untorn = measure(&local, args, sampler).await?;
         local.stop().await;
         let bare = Arc::new(BareStore::with_rows(&point.join("bare"), tablets, args.rows)?);
-        let ([store_first, store_scanned], store_p50, store) =
-            measure(&bare, args, sampler).await?;
+        let store = measure(&bare, args, sampler).await?;
         let measured = TabletPoint {
             tablets,
             keys,
-            transactions_per_second: all.rate(),
-            store_transactions_per_second: store.rate(),
-            times_store: all.rate() / store.rate(),
-            conflicts: all.conflicts as f64 / (all.conflicts as f64 + all.latencies.len() as f64),
-            commit_p50_ms: p50,
-            store_write_p50_ms: store_p50,
-            times_store_write: p50 / store_p50,
-            scanned_rows_per_second: scanned,
-            times_store_iteration: scanned / store_scanned,
-            first_times_store_iteration: first / store_first,
+            transactions_per_second: untorn.load.rate(),
+            store_transactions_per_second: store.load.rate(),
+            times_store: untorn.load.rate() / store.load.rate(),
+            conflicts: untorn.load.conflict_fraction(),
+            commit_p50_ms: untorn.p50_ms,
+            store_write_p50_ms: store.p50_ms,
+            times_store_write: untorn.p50_ms / store.p50_ms,
+            scanned_rows_per_second: untorn.fastest_scan,
+            times_store_iteration: untorn.fastest_scan / store.fastest_scan,
+            first_times_store_iteration: untorn.first_scan / store.first_scan,
             load_seconds,
             slowest_beside_load_ms: slowest.as_secs_f64() * 1e3,
             open_transaction_bytes,
@@ -222,8 +257,8 @@ fn print(point: &TabletPoint, format: Format, out: &mut impl Write) -> io::Resul
         Format::Json => writeln!(out, "{}", serde_json::to_string(point)?)?,
         Format::Text => writeln!(
             out,
-            "{:>7}  {:<7} {:>8.0} {:>8.2} {:>9.0}% {:>7.2} {:>8.2} {:>12.0} {:>8.2} {:>6.2} \
-             {:>7.2} {:>10.0} {:>7}",
+            "{:>7}  {:<7} {:>8.0} {:>8.2} {:>9.0}% {:>7.2} {:>8.2} {:>12.0} {:>8.2} {:>20.2} \
+             {:>7.2} {:>9.0} {:>15}",
             point.tablets,
             format!("{:?}", point.keys).to_lowercase(),
             point.transactions_per_second,

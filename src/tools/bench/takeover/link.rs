@@ -25,7 +25,9 @@ impl Link {
                 tokio::select! {
                     _ = state.changed() => {}
                     Some(_) = connections.next() => {}
-                    Ok((client, _)) = listener.accept() => connections.push(forward(client, server.clone())),
+                    Ok((client, _)) = listener.accept() => {
+                        connections.push(forward(client, server.clone()));
+                    }
                 }
             }
         });

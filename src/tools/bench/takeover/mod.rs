@@ -8,7 +8,7 @@ mod pair;
 
 use super::CommonArgs;
 use super::daemon::Daemon;
-use super::server::{BenchServer, BenchSession, ScratchDir};
+use super::server::{BenchServer, BenchSession};
 use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
 use super::wait::{POLL_INTERVAL, percentile};
 use clap::Args;
@@ -82,26 +82,22 @@ struct TakeoverBench<'a> {
 /// # Errors
 /// Fails if a server fails, no daemon takes over, or a read is torn.
 pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let dir = ScratchDir(
-        args.output
-            .dir
-            .clone()
-            .unwrap_or_else(std::env::temp_dir)
-            .join(format!("untorn-takeover-{}", std::process::id())),
-    );
-    let sources = start_sources(&args.pg_bin, 2, &dir.0).await?;
+    let dir = args.output.scratch_dir("takeover");
+    let sources = start_sources(&args.pg_bin, 2, &dir.path).await?;
     let (log, _server) = match &args.log {
         Some(file) => (std::fs::read_to_string(file)?, None),
         None => {
-            let server = BenchServer::start(&args.pg_bin, &dir.0.join("log"), &[]).await?;
+            let server = BenchServer::start(&args.pg_bin, &dir.path.join("log"), &[]).await?;
             (format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")), Some(server))
         }
     };
-    let pair = Pair::prepare(&sources, &log, &dir.0).await?;
+    let pair = Pair::prepare(&sources, &log, &dir.path).await?;
     if pair.links.is_empty() && args.cuts > 0 {
-        return Err(io::Error::other("the way to this log cannot be cut; add --cuts 0"));
+        return Err(io::Error::other(
+            "cannot disconnect a leader from this transaction log; add --cuts 0",
+        ));
     }
-    let mut bench = TakeoverBench::start(&pair, &sources, &dir.0).await?;
+    let mut bench = TakeoverBench::start(&pair, &sources, &dir.path).await?;
     let (pause, transferred, reads) =
         (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
     let after_pause = async || {
@@ -110,22 +106,30 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         }
         true
     };
+    let tellers =
+        (0..TELLERS).map(|teller| transfers(&sources, teller, &after_pause, &transferred));
     let spurious = tokio::select! {
-        Err(error) = try_join_all((0..TELLERS).map(|teller| transfers(&sources, teller, &after_pause, &transferred))) => Err(error),
+        Err(error) = try_join_all(tellers) => Err(error),
         Err(error) = try_join_all([0, 1].map(|daemon| audit(&pair, daemon, &reads))) => Err(error),
         spurious = Box::pin(bench.run(args, &pause)) => spurious,
     }?;
     for (fault, seconds) in &mut bench.seconds {
         let ([p50, p99, max], times) =
             ([0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction)), seconds.len());
-        let line = serde_json::json!({"fault": fault, "times": times, "p50_seconds": p50, "p99_seconds": p99, "max_seconds": max});
+        let line = serde_json::json!({
+            "fault": fault,
+            "times": times,
+            "p50_seconds": p50,
+            "p99_seconds": p99,
+            "max_seconds": max,
+        });
         let fault = line["fault"].as_str().unwrap_or_default();
         match args.output.format {
             Format::Json => writeln!(out, "{line}")?,
             Format::Text => writeln!(
                 out,
-                "{fault:<8} {times:>4} times: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
-                 {max:.2} s at most"
+                "{fault:<8} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
+                 {max:.2} s (max)"
             )?,
         }
     }
@@ -134,7 +138,11 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         Format::Json => writeln!(
             out,
             "{}",
-            serde_json::json!({"transfers": transferred, "whole_reads": reads, "steady_takeovers": spurious})
+            serde_json::json!({
+                "transfers": transferred,
+                "whole_reads": reads,
+                "steady_takeovers": spurious,
+            })
         ),
         Format::Text => {
             writeln!(
@@ -151,7 +159,7 @@ async fn audit(pair: &Pair, daemon: usize, reads: &Cell<u64>) -> io::Result<()> 
     loop {
         match pair.sum(daemon, "public.accounts").await {
             Some(sum) if sum.cast_unsigned() != 2 * ACCOUNTS * BALANCE => {
-                return Err(io::Error::other(format!("a read is torn: its sum is {sum}")));
+                return Err(io::Error::other(format!("torn read: the balances add up to {sum}")));
             }
             read => reads.set(reads.get() + u64::from(read.is_some())),
         }
@@ -240,7 +248,7 @@ impl<'a> TakeoverBench<'a> {
         let last =
             Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(20))).join("\n");
         Err(io::Error::other(format!(
-            "{awaited} did not show in {TIMEOUT:?}; the daemons said:\n{last}"
+            "timed out after {TIMEOUT:?} waiting for {awaited}; the daemons' log ends with:\n{last}"
         )))
     }
 }
