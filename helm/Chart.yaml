@@ -1,6 +1,6 @@
 apiVersion: v2
 name: untorn
-description: "Replicates several PostgreSQL servers into one consistent replica: whole transactions, or none of them"
+description: "Replicates several PostgreSQL servers into one consistent replica, with atomic transactions"
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -1,33 +1,34 @@
-# Every value of untorn's chart. `helm install` refuses a value that values.schema.json does not know.
+# All values of the untorn chart. `helm install` rejects any that are not in values.schema.json.
 
-# standalone  a StatefulSet of its own: applier, log and tablets in one pod, on one volume
-# tablets     a StatefulSet of tablet servers beside an applier
-# sidecar     a container for the pods of another chart, which includes the templates "untorn.sidecar.*";
-#             see examples/replica-with-sidecar
+# standalone  one StatefulSet: the applier, transaction log and tablets share a pod and a volume
+# tablets     an applier, and a separate StatefulSet of tablet servers
+# sidecar     a container in the pods of another chart, which includes the templates
+#             "untorn.sidecar.*"; see examples/replica-with-sidecar
 shape: standalone
 
 nameOverride: ""
 fullnameOverride: ""
 
-# No registry has the image: build it, and push it to yours (docs/install.md).
+# The image is not published. Build it, and push it to your own registry (docs/install.md).
 image:
   repository: untorn
-  # default: the chart's appVersion
+  # Default: the chart's appVersion.
   tag: ""
-  # wins over the tag: sha256:…
+  # Takes precedence over the tag: sha256:…
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# untorn never calls Kubernetes; the pods need an account only where a policy wants one. No token is mounted.
+# untorn never calls the Kubernetes API, so the pods need a service account only if a policy
+# requires one. No token is mounted.
 serviceAccount:
   create: false
-  # default: the namespace's own, or with `create` the installation's name
+  # Default: the namespace's default account or, with `create`, the release's full name.
   name: ""
   annotations: {}
 
-# untorn's configuration, key by key as in its documentation. Listeners and folders are the chart's, so they are not
-# here; a password never is: each PostgreSQL source tablet names a Secret in its place.
+# The keys of untorn.toml (docs/configuration.md). The chart sets the listen addresses and
+# directories. Passwords are not accepted here: each PostgreSQL server refers to a Secret instead.
 config:
   memory_budget: 512MiB
   source: {}
@@ -38,13 +39,14 @@ config:
   #       publication: untorn
   #       slot: untorn_a
   #       passwordSecret: { name: shard-a, key: password }
-  #       caSecret: { name: shard-a, key: ca.crt }    # default: the authorities that the image trusts
-  #       certSecret: { name: shard-a-client }        # a certificate to show, beside the password or in its place
-  #   include, exclude and rename stand here or in an entry, as in untorn.toml.
-  #   A tablet of a CDC service (kind: cdc) at https names what to show there: tlsSecret: { name: replica-tls }
+  #       caSecret: { name: shard-a, key: ca.crt }    # default: the image's trusted CAs
+  #       certSecret: { name: shard-a-client }        # client certificate; may replace the password
+  #   include, exclude and rename go here or in a server's entry, as in untorn.toml.
+  #   A CDC source (kind: cdc) with an https URL needs a client certificate:
+  #   tlsSecret: { name: replica-tls }
   replica:
     release: ordered
-    # Rows may go to PostgreSQL servers (shapes standalone and sidecar):
+    # To replicate to PostgreSQL servers (shapes standalone and sidecar):
     # kind: postgres
     # missing_tables: create
     # servers:
@@ -54,15 +56,16 @@ config:
     #     caSecret: { name: reports, key: ca.crt }
     #     certSecret: { name: reports-client }
     #   - name: archive
-    #     tables: ["public.events", "audit.*"]        # what this one has; one server may leave it out, and has the rest
+    #     tables: ["public.events", "audit.*"]        # one server may omit this, to get the rest
     #     url: postgres://untorn@archive.example:5432/app?sslmode=verify-full
     #     passwordSecret: { name: archive, key: password }
-    # sharded:                                        # tables whose rows several servers share, by their key
+    # sharded:                                        # tables split across servers by key
     #   - tables: ["public.accounts"]
     #     servers: [reports, archive]
   log:
     kind: sled
-    # With the shape `tablets` the log may be at a server, and a second applier stands by (docs/standby.md):
+    # With `shape: tablets`, the transaction log can be on a server, which allows a second applier
+    # as a standby (docs/standby.md):
     # kind: etcd                                      # or postgres, object-store, kafka
     # url: https://etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
     # caSecret: { name: etcd-client, key: ca.crt }
@@ -71,24 +74,25 @@ config:
     format: json
     filter: info,fjall=warn,lsm_tree=warn,tokio_postgres=warn,rskafka=off
 
-# `helm uninstall` drops the replication slots: their servers would keep WAL for them until their disks are full. What this
-# installation has can then not be continued. `helm uninstall --no-hooks` leaves the slots.
+# Whether `helm uninstall` drops the replication slots. Otherwise the source servers would retain
+# WAL until their disks are full. Replication cannot resume once the slots are dropped.
+# `helm uninstall --no-hooks` keeps them.
 dropSlotsOnUninstall: true
 
-# The process that pulls the streams and owns the log. The names of other charts work, too: resources, persistence, podAnnotations,
-# podLabels, nodeSelector, tolerations, affinity, topologySpreadConstraints, priorityClassName and extraEnv at the top level stand
-# for those here.
+# The process that pulls the streams and owns the transaction log. These top-level values are
+# aliases for the ones here: resources, persistence, podAnnotations, podLabels, nodeSelector,
+# tolerations, affinity, topologySpreadConstraints, priorityClassName and extraEnv.
 applier:
-  # 1 for every log that lives on the pod's own volume; with a log at a server, 2 gives a standby
+  # Must be 1 if the transaction log is on the pod's volume. If it is on a server, 2 adds a standby.
   replicas: 1
   persistence:
     size: 20Gi
-    # default: the cluster's default class
+    # Default: the cluster's default storage class.
     storageClass: ""
   resources:
     requests: { cpu: 500m, memory: 1Gi }
     limits: { memory: 2Gi }
-  # time to drain after SIGTERM; untorn gives up after 20 s and resumes at the next start
+  # Time to drain after SIGTERM. untorn stops draining after 20 s, and resumes at the next start.
   terminationGracePeriodSeconds: 45
   podAnnotations: {}
   podLabels: {}
@@ -97,15 +101,15 @@ applier:
   affinity: {}
   topologySpreadConstraints: []
   priorityClassName: ""
-  # more environment for the container, for instance UNTORN__… keys from a Secret
+  # Additional environment variables, such as UNTORN__… keys from a Secret.
   env: []
 
-# The tablet servers of the shape `tablets`: one tablet each, named as its pod. Their number is fixed when the log is
-# made.
+# The tablet servers for `shape: tablets`. Each has one tablet, named after its pod. Their number
+# cannot change once the transaction log has been created.
 tabletServers:
   replicas: 3
   wal_retention: 1GiB
-  # their gRPC without TLS on the pod network: say that this is meant, or set tls below
+  # Allows unencrypted gRPC on the pod network. Either set this, or configure `tls` below.
   insecure: false
   persistence:
     size: 50Gi
@@ -123,46 +127,50 @@ tabletServers:
   priorityClassName: ""
   env: []
 
-# Mutual TLS. Each Secret is of type kubernetes.io/tls with a ca.crt, as cert-manager writes it; a renewed one is taken
-# up without a restart.
+# Mutual TLS. Each Secret has type kubernetes.io/tls and includes ca.crt, as cert-manager writes it.
+# Renewed certificates take effect without a restart.
 tls:
-  # of the shape `tablets`: what the applier shows to the tablet servers, and a name in it, which may write there
+  # For `shape: tablets`: the applier's client certificate, and the name in it that is granted write
+  # access to the tablet servers.
   applier: { secretName: "", identity: "" }
-  # what the tablet servers show, and the name in it; default: each pod's own, POD.FULLNAME-tablet
-  # `access` says who else may call them: - { identity: next.example, role: operator }, a next replica that has them as its source
+  # The tablet servers' certificate, and the name in it (default: POD.FULLNAME-tablet for each pod).
+  # `access` lists other permitted clients, such as a downstream replica:
+  # - { identity: next.example, role: operator }
   tablets: { secretName: "", serverName: "", access: [] }
-  # With a Secret the admin address listens beyond the pod's loopback. `access` says who may call; `serverName`, a name
-  # in the certificate, is the pod's own: a viewer, so that `kubectl exec POD -- /untorn status` goes on.
+  # With a Secret, the admin address accepts connections from outside the pod. `access` lists the
+  # permitted clients. `serverName` is a name in the pod's own certificate. It gets the viewer role,
+  # so that `kubectl exec POD -- /untorn status` keeps working.
   admin:
     secretName: ""
     serverName: ""
     # - { identity: ops.example, role: operator }
     access: []
-    # who reaches the port; default: every pod of this namespace
+    # NetworkPolicy peers that may connect. Default: every pod in this namespace.
     from: []
 
-# psql and other PostgreSQL tools, HTTP and WebSocket (docs/console.md). Without `secretName` it is open, on the pod's loopback:
-# `kubectl port-forward POD 5433`.
+# Access by psql and other PostgreSQL clients, HTTP and WebSocket (docs/console.md). By default the
+# console requires no authentication and listens only on the pod's loopback interface: use `kubectl
+# port-forward POD 5433`.
 console:
   enabled: false
   port: 5433
   httpPort: 8080
-  # what all queries together may hold; leave room for it in applier.resources
+  # The memory limit for all queries together. Allow for it in applier.resources.
   queryMemory: 256MiB
-  # A Secret of type kubernetes.io/tls: with it the console listens beyond the pod. Callers show a certificate of its ca.crt, unless
-  # there are users.
+  # A Secret of type kubernetes.io/tls. With it, the console accepts connections from outside the
+  # pod. Clients must present a certificate signed by its ca.crt, unless usersSecret is set.
   secretName: ""
-  # lines of "name" "SCRAM-SHA-256$…": { name: untorn-users, key: users }
+  # A Secret with lines of the form "name" "SCRAM-SHA-256$…": { name: untorn-users, key: users }
   usersSecret: {}
-  # the roles of users, or of names in certificates: - { identity: grafana, role: operator }
+  # The role of each user or certificate name: - { identity: grafana, role: operator }
   access: []
-  # who reaches the ports; default: every pod of this namespace
+  # NetworkPolicy peers that may connect. Default: every pod in this namespace.
   from: []
 
-# OpenShift gives each namespace users of its own, so the 65532 below is left out there. true or false where the cluster is not
-# asked, as by `helm template`.
+# OpenShift assigns user IDs per namespace, so the ID 65532 below is omitted there. Set true or
+# false if Helm cannot query the cluster, as with `helm template`.
 openshift: auto
-# Under whom the pods run.
+# The pods' security context.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -170,7 +178,7 @@ podSecurityContext:
   fsGroup: 65532
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }
-# What the container may do.
+# The container's security context.
 securityContext:
   runAsNonRoot: true
   allowPrivilegeEscalation: false
@@ -179,10 +187,11 @@ securityContext:
   seccompProfile: { type: RuntimeDefault }
 
 probes:
-  # ready (/readyz): reads at safe time are served. live (/livez): the process answers. The sidecar must say `live`:
-  # an unready sidecar would take its database pod out of the Service.
+  # ready (/readyz): reads at safe time are served. live (/livez): the process responds. A sidecar
+  # must use `live`, because an unready sidecar would remove its database pod from the Service.
   readiness: ready
-  # A start may have to read a long log; it is restarted only when it has not answered for this long.
+  # Startup may replay a long transaction log. The container is restarted only if it has not
+  # responded within this time.
   startupSeconds: 600
 
 service:
@@ -190,20 +199,21 @@ service:
 
 metrics:
   port: 9464
-  # ServiceMonitor (PodMonitor for the sidecar) of the Prometheus operator; `serviceMonitor` at the top level stands for it
+  # A Prometheus operator ServiceMonitor, or a PodMonitor for a sidecar. The top-level
+  # `serviceMonitor` is an alias.
   monitor:
     enabled: false
     interval: 15s
     labels: {}
-  # alerts; each has a section in the runbook
+  # Alerting rules. Each has a section in the runbook.
   rules:
     enabled: false
     labels: {}
-    # alerts to leave out, by name
+    # The names of alerts to omit.
     disabled: []
-    # where you serve docs/runbook.md, https://…; each alert then links to its section there
+    # The URL where you serve docs/runbook.md. Each alert then links to its section.
     runbook: ""
-  # ConfigMaps that Grafana's sidecar picks up
+  # ConfigMaps for Grafana's dashboard sidecar.
   dashboards:
     enabled: false
     labels: { grafana_dashboard: "1" }
@@ -215,13 +225,13 @@ podDisruptionBudget:
 
 networkPolicy:
   enabled: true
-  # who may scrape; default: every pod of this namespace
+  # Peers that may scrape metrics. Default: every pod in this namespace.
   metricsFrom: []
-  # of the shape `tablets`: who reaches the tablet servers, beside the applier
+  # For `shape: tablets`: peers other than the applier that may connect to the tablet servers.
   tabletsFrom: []
-  # where the sources are; default: anywhere, on their ports only
+  # The source servers. Default: any address, on their ports only.
   sourceTo: []
-  # where the servers of a PostgreSQL replica are; default: anywhere, on their ports only
+  # The PostgreSQL replica servers. Default: any address, on their ports only.
   replicaTo: []
-  # where the log's server is; default: anywhere, on its ports only
+  # The transaction log's server. Default: any address, on its ports only.
   logTo: []

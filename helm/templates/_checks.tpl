@@ -1,32 +1,34 @@
 {{/*
-What untorn would refuse at each start, refused before anything is installed. These checks stand here and not in the schema, whose
-messages repeat the value: a URL may hold a password.
+Rejects, before anything is installed, settings that untorn would reject at startup. These checks
+are not in the schema because its messages quote the value, and a URL may contain a password.
 */}}
 
 {{- define "untorn.checks" -}}
 {{- $source := .Values.config.source -}}
 {{- $replica := .Values.config.replica | default dict -}}
 {{- $postgres := dict "source" (eq (toString $source.kind) "postgres") "replica" (eq (toString $replica.kind) "postgres") -}}
-{{- /* The environment may say how servers are reached; then only untorn itself can judge. */ -}}
-{{- $elsewhere := false -}}
+{{- /*
+Environment variables may override the connection settings. Only untorn can check those.
+*/ -}}
+{{- $fromEnv := false -}}
 {{- range .Values.extraEnv | default list | concat (.Values.applier.env | default list) -}}
-{{- if regexMatch "^(PGSSL|UNTORN__(SOURCE|REPLICA)__)" .name -}}{{- $elsewhere = true -}}{{- end -}}
+{{- if regexMatch "^(PGSSL|UNTORN__(SOURCE|REPLICA)__)" .name -}}{{- $fromEnv = true -}}{{- end -}}
 {{- end -}}
 {{- if (.Values.config.log).url -}}
-{{- with include "untorn.check.log" (dict "server" .Values.config.log "elsewhere" $elsewhere "shape" .Values.shape) -}}
+{{- with include "untorn.check.log" (dict "server" .Values.config.log "fromEnv" $fromEnv "shape" .Values.shape) -}}
 {{- fail (printf "config.log: %s" .) -}}
 {{- end -}}
 {{- include "untorn.check.secrets" (dict "server" .Values.config.log "at" "config.log") -}}
 {{- end -}}
 {{- range $section, $config := dict "source" $source "replica" $replica -}}
 {{- if and $config.servers $config.tablets -}}
-{{- fail (printf "config.%s: servers and tablets are two names for one list; keep one" $section) -}}
+{{- fail (printf "config.%s: servers and tablets are aliases; set only one of them" $section) -}}
 {{- end -}}
 {{- range $list := list "servers" "tablets" -}}
 {{- range $i, $server := get $config $list | default list -}}
 {{- $at := printf "config.%s.%s[%d]" $section $list $i -}}
 {{- $check := ternary "untorn.check.postgres" "untorn.check.http" (get $postgres $section) -}}
-{{- with include $check (dict "server" $server "elsewhere" $elsewhere) -}}
+{{- with include $check (dict "server" $server "fromEnv" $fromEnv) -}}
 {{- fail (printf "%s (%s): %s" $at $server.name .) -}}
 {{- end -}}
 {{- include "untorn.check.secrets" (dict "server" $server "at" $at) -}}
@@ -39,65 +41,67 @@ messages repeat the value: a URL may hold a password.
 {{- range $secret := list "passwordSecret" "caSecret" "certSecret" "tlsSecret" -}}
 {{- with get $.server $secret -}}
 {{- if not (and (regexMatch "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$" .name) (regexMatch "^[A-Za-z0-9_.-]*$" (.key | default ""))) -}}
-{{- fail (printf "%s.%s: name is the name of a Secret, and key a key in it: letters, digits, - and ." $.at $secret) -}}
+{{- fail (printf "%s.%s: name must be the name of a Secret, and key a key in it (letters, digits, - and .)" $.at $secret) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 
-{{/* What is wrong with a log at a server. */}}
+{{/* The error, if any, in the settings of a transaction log on a server. */}}
 {{- define "untorn.check.log" -}}
 {{- $urls := printf "%s %s" .server.url (.server.endpoint | default "") -}}
 {{- if ne .shape "tablets" -}}
-a log at a server is for shape: tablets; elsewhere the replica needs the pod's volume, so no other pod could take over
+a transaction log on a server requires shape: tablets; otherwise the replica needs the pod's volume, so no other pod could take over
 {{- else if eq .server.kind "postgres" -}}
 {{- include "untorn.check.postgres" . -}}
 {{- else if contains "@" $urls -}}
-its url has a user, and perhaps a password; set user and passwordSecret
+url must not contain a user or password; set user and passwordSecret
 {{- else if hasPrefix "file:" $urls -}}
-pods share no folder; write s3://bucket/folder
+pods cannot share a local directory; use s3://bucket/prefix
 {{- else if not (or .server.insecure (regexMatch "^(https|kafka[+]tls|s3|gs|az)://.* (https://.*)?$" $urls)) -}}
-its server is reached without TLS; write https:// or kafka+tls://, or set insecure: true
+the connection does not use TLS; use https:// or kafka+tls://, or set insecure: true
 {{- end -}}
 {{- end -}}
 
-{{/* What is wrong with a PostgreSQL server's URL, without repeating it; nothing where all is well. */}}
+{{/* The error, if any, in a PostgreSQL server's URL. It never quotes the URL. */}}
 {{- define "untorn.check.postgres" -}}
 {{- $url := .server.url -}}
 {{- $example := "postgres://user@host:5432/database?sslmode=verify-full" -}}
 {{- $hosts := regexReplaceAll "[/?].*$" (regexReplaceAll "^[a-z]+://[^@]*@" $url "") "" -}}
 {{- $mode := regexFind "[?&]sslmode=[^&]*" $url | trimPrefix "?" | trimPrefix "&" | trimPrefix "sslmode=" -}}
 {{- if not (regexMatch "^postgres(ql)?://" $url) -}}
-its url is not one of PostgreSQL; write {{ $example }}
+url is not a PostgreSQL URL; expected {{ $example }}
 {{- else if or (regexMatch "://[^@]*:[^@]*@" $url) (regexMatch "[?&]password=" $url) -}}
-its url has a password, which would stand in a ConfigMap; put it into a Secret, and name that in passwordSecret
+url contains a password, which would be stored in a ConfigMap; put it in a Secret, and set passwordSecret
 {{- else if regexMatch "[?&]ssl(rootcert|cert|key)=" $url -}}
-its url names files, which are in no pod; put them into a Secret, and name that in caSecret or certSecret
+url refers to files that do not exist in the pod; put them in a Secret, and set caSecret or certSecret
 {{- else if or (not (regexMatch "://[^@/?]+@[^@]*$" $url)) (regexMatch "[?&](host|hostaddr|port)=" $url) -}}
-its url has no user, or names its host elsewhere than behind the @; write {{ $example }}
-{{- else if not (or .server.insecure .elsewhere (eq $mode "verify-full") (and .server.caSecret (has $mode (list "verify-ca" "require")))) -}}
-{{- $away := false -}}
-{{- range splitList "," $hosts -}}{{- if not (include "untorn.loopback" .) -}}{{- $away = true -}}{{- end -}}{{- end -}}
-{{- if $away -}}
-its server is reached without TLS that verifies it; write ?sslmode=verify-full in the url, or set insecure: true
+url has no user, or specifies its host or port as a parameter; expected {{ $example }}
+{{- else if not (or .server.insecure .fromEnv (eq $mode "verify-full") (and .server.caSecret (has $mode (list "verify-ca" "require")))) -}}
+{{- $remote := false -}}
+{{- range splitList "," $hosts -}}{{- if not (include "untorn.loopback" .) -}}{{- $remote = true -}}{{- end -}}{{- end -}}
+{{- if $remote -}}
+the connection does not use verified TLS; add ?sslmode=verify-full to the url, or set insecure: true
 {{- end -}}
 {{- end -}}
 {{- end -}}
 
-{{/* The same for a server of gRPC. */}}
+{{/* The error, if any, in a gRPC server's URL. */}}
 {{- define "untorn.check.http" -}}
 {{- if not (regexMatch "^https?://[^/@,]+:[0-9]+(, *(https?://)?[^/@,]+:[0-9]+)*$" .server.url) -}}
-its url is not of the form http://host:port or https://host:port
+url is not of the form http://host:port or https://host:port
 {{- else if hasPrefix "http://" .server.url -}}
-{{- if not (or .server.insecure .elsewhere (include "untorn.loopback" (trimPrefix "http://" .server.url))) -}}
-its server is reached without TLS; write https:// and set tlsSecret, or set insecure: true
+{{- if not (or .server.insecure .fromEnv (include "untorn.loopback" (trimPrefix "http://" .server.url))) -}}
+the connection does not use TLS; use https:// and set tlsSecret, or set insecure: true
 {{- end -}}
-{{- else if not (or .server.tlsSecret .server.tls .elsewhere) -}}
-https needs a certificate to show; name its Secret in tlsSecret
+{{- else if not (or .server.tlsSecret .server.tls .fromEnv) -}}
+https requires a client certificate; specify its Secret in tlsSecret
 {{- end -}}
 {{- end -}}
 
-{{/* Whether a host, with or without its port, is the pod itself: loopback, or the folder of a socket. */}}
+{{/*
+Whether a host, with or without a port, is the pod itself: a loopback address or a socket directory.
+*/}}
 {{- define "untorn.loopback" -}}
 {{- $host := regexReplaceAll ":[0-9]*$" . "" -}}
 {{- if regexMatch "^(|localhost|127([.][0-9]{1,3}){3}|\\[::1\\]|(?i:%2f).*)$" $host -}}yes{{- end -}}

@@ -1,4 +1,4 @@
-{{/* untorn's configuration, from the values and what the chart itself decides. */}}
+{{/* Builds untorn's configuration from the values and the settings that the chart manages. */}}
 
 {{- define "untorn.applier.config" -}}
 {{- $config := deepCopy .Values.config -}}
@@ -16,21 +16,21 @@
 {{- $sources := concat ($config.source.servers | default list) ($config.source.tablets | default list) -}}
 {{- $replicas := concat (($config.replica).servers | default list) (($config.replica).tablets | default list) -}}
 {{- range $sources -}}
-{{- include "untorn.secrets.config" (dict "tablet" . "folder" (printf "/etc/untorn/secrets/%s" .name)) -}}
+{{- include "untorn.secrets.config" (dict "tablet" . "dir" (printf "/etc/untorn/secrets/%s" .name)) -}}
 {{- end -}}
 {{- $rest := list -}}
 {{- range $replicas -}}
 {{- if not (hasKey . "tables") -}}{{- $rest = append $rest .name -}}{{- end -}}
-{{- include "untorn.secrets.config" (dict "tablet" . "folder" (printf "/etc/untorn/replica/%s" .name)) -}}
+{{- include "untorn.secrets.config" (dict "tablet" . "dir" (printf "/etc/untorn/replica/%s" .name)) -}}
 {{- end -}}
 {{- if and (eq (toString ($config.replica).kind) "postgres") (gt (len $rest) 1) -}}
-{{- fail (printf "config.replica: %s name no tables; all servers but one say which they have" (join " and " $rest)) -}}
+{{- fail (printf "config.replica: %s have no tables list; at most one server may omit it" (join " and " $rest)) -}}
 {{- end -}}
 {{- range list $sources $replicas -}}
 {{- $names := list -}}
 {{- range . -}}{{- $names = append $names .name -}}{{- end -}}
 {{- if ne (len $names) (len (uniq $names)) -}}
-{{- fail (printf "config: two servers have one name: %s" (join ", " $names)) -}}
+{{- fail (printf "config: duplicate server name: %s" (join ", " $names)) -}}
 {{- end -}}
 {{- end -}}
 {{- include "untorn.log.config" ($config.log | default dict) -}}
@@ -55,23 +55,26 @@
 {{- include "untorn.toml" (dict "map" $config "path" "") | trim -}}
 {{- end -}}
 
-{{/* In place of the Secrets that an entry names, the files that they are mounted as: (dict "tablet" . "folder" "/etc/…"). */}}
+{{/*
+Replaces the Secret references in a server's entry with the paths where they are mounted.
+Arguments: (dict "tablet" . "dir" "/etc/…")
+*/}}
 {{- define "untorn.secrets.config" -}}
 {{- $tablet := .tablet -}}
-{{- $folder := .folder -}}
+{{- $dir := .dir -}}
 {{- with $tablet.passwordSecret -}}
-{{- $_ := set $tablet "password_file" (printf "%s/password" $folder) -}}
+{{- $_ := set $tablet "password_file" (printf "%s/password" $dir) -}}
 {{- end -}}
 {{- with $tablet.caSecret -}}
-{{- $joint := ternary "&" "?" (contains "?" $tablet.url) -}}
-{{- $_ := set $tablet "url" (printf "%s%ssslrootcert=%s/ca.crt" $tablet.url $joint $folder) -}}
+{{- $separator := ternary "&" "?" (contains "?" $tablet.url) -}}
+{{- $_ := set $tablet "url" (printf "%s%ssslrootcert=%s/ca.crt" $tablet.url $separator $dir) -}}
 {{- end -}}
 {{- with $tablet.certSecret -}}
-{{- $joint := ternary "&" "?" (contains "?" $tablet.url) -}}
-{{- $_ := set $tablet "url" (printf "%s%ssslcert=%s/tls.crt&sslkey=%s/tls.key" $tablet.url $joint $folder $folder) -}}
+{{- $separator := ternary "&" "?" (contains "?" $tablet.url) -}}
+{{- $_ := set $tablet "url" (printf "%s%ssslcert=%s/tls.crt&sslkey=%s/tls.key" $tablet.url $separator $dir $dir) -}}
 {{- end -}}
 {{- with $tablet.tlsSecret -}}
-{{- $tls := include "untorn.tls.connection" $folder | fromYaml -}}
+{{- $tls := include "untorn.tls.connection" $dir | fromYaml -}}
 {{- with .serverName -}}{{- $_ := set $tls "server_name" . -}}{{- end -}}
 {{- $_ := set $tablet "tls" $tls -}}
 {{- end -}}
@@ -80,7 +83,7 @@
 {{- end -}}
 {{- end -}}
 
-{{/* The same for the log. Only PostgreSQL has its certificates in the URL. */}}
+{{/* The same for the transaction log. Only PostgreSQL takes its certificates in the URL. */}}
 {{- define "untorn.log.config" -}}
 {{- if ne (toString .kind) "postgres" -}}
 {{- $tls := dict -}}
@@ -89,7 +92,7 @@
 {{- if $tls -}}{{- $_ := set . "tls" $tls -}}{{- end -}}
 {{- $_ := unset . "caSecret" -}}{{- $_ := unset . "certSecret" -}}
 {{- end -}}
-{{- include "untorn.secrets.config" (dict "tablet" . "folder" "/etc/untorn/log") -}}
+{{- include "untorn.secrets.config" (dict "tablet" . "dir" "/etc/untorn/log") -}}
 {{- end -}}
 
 {{- define "untorn.tablet.config" -}}
@@ -108,7 +111,7 @@
 {{- include "untorn.toml" (dict "map" $config "path" "") | trim -}}
 {{- end -}}
 
-{{/* Prometheus and the kubelet's probes come from beyond loopback. What is served there holds no rows. */}}
+{{/* Prometheus and the kubelet connect from outside the pod. This listener serves no row data. */}}
 {{- define "untorn.metrics.config" -}}
 {{- $listen := printf "0.0.0.0:%d" (int .root.Values.metrics.port) -}}
 {{- $_ := set .config "metrics" (dict "listen" $listen "insecure" true) -}}
@@ -118,7 +121,7 @@
 {{- $values := .root.Values.console | default dict -}}
 {{- if $values.enabled -}}
 {{- if ne (not $values.access) (not (or $values.secretName $values.usersSecret)) -}}
-{{- fail "console: access names who may come in, by secretName or usersSecret; set it and one of them, or none" -}}
+{{- fail "console: access must be set together with secretName or usersSecret" -}}
 {{- end -}}
 {{- if ne 3 (len (uniq (list (int $values.port) (int $values.httpPort) (int .root.Values.metrics.port)))) -}}
 {{- fail "console: port, httpPort and metrics.port must differ" -}}
@@ -136,12 +139,12 @@
 {{- end -}}
 {{- end -}}
 
-{{/* Not empty where the console listens beyond its pod. */}}
+{{/* Non-empty if the console accepts connections from outside its pod. */}}
 {{- define "untorn.console.exposed" -}}
 {{- if and (.Values.console).enabled (.Values.console).secretName -}}true{{- end -}}
 {{- end -}}
 
-{{/* The files of a Secret of type kubernetes.io/tls that is mounted here. */}}
+{{/* The files of a kubernetes.io/tls Secret that is mounted at the given path. */}}
 {{- define "untorn.tls.listener" -}}
 cert: {{ . }}/tls.crt
 key: {{ . }}/tls.key
@@ -154,7 +157,10 @@ key: {{ . }}/tls.key
 ca: {{ . }}/ca.crt
 {{- end -}}
 
-{{/* The Secret of what a container shows for gRPC to or from tablets: (dict "root" . "command" "run"); else nothing. */}}
+{{/*
+The Secret with a container's certificate for gRPC between the applier and tablet servers, if any.
+Arguments: (dict "root" . "command" "run")
+*/}}
 {{- define "untorn.tls.secret" -}}
 {{- $values := .root.Values -}}
 {{- if and (eq $values.shape "tablets") (not $values.tabletServers.insecure) -}}

@@ -4,7 +4,9 @@
 {{- default .Chart.Name .Values.nameOverride | trunc 40 | trimSuffix "-" -}}
 {{- end -}}
 
-{{/* At most 40 characters: a tablet is named as its pod, and names have 63. */}}
+{{/*
+At most 40 characters, because a tablet is named after its pod, and names are limited to 63.
+*/}}
 {{- define "untorn.fullname" -}}
 {{- if .Values.fullnameOverride -}}
 {{- .Values.fullnameOverride | trunc 40 | trimSuffix "-" -}}
@@ -15,14 +17,20 @@
 {{- end -}}
 {{- end -}}
 
-{{/* What selects the pods of a part: (dict "root" . "part" "applier"). It never changes. */}}
+{{/*
+The selector for a component's pods, which must never change.
+Arguments: (dict "root" . "part" "applier")
+*/}}
 {{- define "untorn.selector" -}}
 app.kubernetes.io/name: {{ include "untorn.name" .root }}
 app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .part }}
 {{- end -}}
 
-{{/* The applier, and the tasks that ask the same servers: `helm test`, and the end of the slots. */}}
+{{/*
+Selects the applier, and the tasks that connect to the same servers: `helm test` and the job that
+drops the slots.
+*/}}
 {{- define "untorn.callers" -}}
 matchLabels:
   app.kubernetes.io/name: {{ include "untorn.name" . }}
@@ -46,7 +54,7 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace 
 {{- end -}}
 {{- end -}}
 
-{{/* The ports of tablets' URLs, which may name several hosts, as a NetworkPolicy lists them. */}}
+{{/* The ports in servers' URLs, in NetworkPolicy format. A URL may list several hosts. */}}
 {{- define "untorn.ports" -}}
 {{- $ports := list -}}
 {{- range . -}}

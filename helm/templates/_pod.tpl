@@ -1,10 +1,13 @@
-{{/* Parts of pods: what a security policy asks for, the container, its volumes. */}}
+{{/* Pod fragments: the security contexts, the container and its volumes. */}}
 
-{{/* OpenShift gives each namespace users of its own, and refuses the chart's. One that somebody chose stays. */}}
+{{/*
+OpenShift assigns user IDs per namespace and rejects the chart's default ID, so that ID is omitted
+there. Any other ID is kept.
+*/}}
 {{- define "untorn.podSecurity" -}}
 {{- $context := deepCopy .Values.podSecurityContext -}}
-{{- $asked := .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
-{{- if ternary .Values.openshift $asked (kindIs "bool" .Values.openshift) -}}
+{{- $detected := .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
+{{- if ternary .Values.openshift $detected (kindIs "bool" .Values.openshift) -}}
 {{- range list "runAsUser" "runAsGroup" "fsGroup" -}}
 {{- if eq (toString (get $context .)) "65532" -}}{{- $_ := unset $context . -}}{{- end -}}
 {{- end -}}
@@ -16,7 +19,7 @@
 {{- include "untorn.given" .Values.securityContext }}
 {{- end -}}
 
-{{/* A map without what was set to null: Helm leaves that in, where this chart is another one's dependency. */}}
+{{/* A map without its null values. Helm keeps them when this chart is a dependency of another. */}}
 {{- define "untorn.given" -}}
 {{- $given := dict -}}
 {{- range $key, $value := . -}}
@@ -26,8 +29,9 @@
 {{- end -}}
 
 {{/*
-The container: (dict "root" . "name" "untorn" "command" "run" "part" .Values.applier "ready" true "startup" true).
-Probes ask the metrics listener, because it listens beyond loopback, where the kubelet comes from.
+The container. Probes use the metrics listener, because the kubelet can reach it from outside the
+pod. Arguments:
+(dict "root" . "name" "untorn" "command" "run" "part" .Values.applier "ready" true "startup" true)
 */}}
 {{- define "untorn.container" -}}
 {{- $port := .root.Values.metrics.port -}}
@@ -81,7 +85,7 @@ livenessProbe:
   {{- if .startup }}
   failureThreshold: 6
   {{- else }}
-  # There is no startup probe: while one is not over, the whole pod is not ready.
+  # No startup probe is used, because the entire pod would be unready until it succeeds.
   failureThreshold: {{ max 6 (div (int .root.Values.probes.startupSeconds) 10) }}
   {{- end }}
 {{- if .ready }}
@@ -98,7 +102,7 @@ volumeMounts:
   {{- include "untorn.mounts" . | nindent 2 }}
 {{- end -}}
 
-{{/* Where a container has its files: (dict "root" . "prefix" "" "command" "run"). */}}
+{{/* A container's volume mounts. Arguments: (dict "root" . "prefix" "" "command" "run") */}}
 {{- define "untorn.mounts" -}}
 - name: {{ .prefix }}config
   mountPath: /etc/untorn/untorn.toml
@@ -151,7 +155,10 @@ volumeMounts:
 {{- end }}
 {{- end -}}
 
-{{/* Volumes but the data: (dict "root" . "prefix" "" "command" "run"). Secrets are mounted, never copied. */}}
+{{/*
+All volumes except the data volume. Secrets are mounted, never copied.
+Arguments: (dict "root" . "prefix" "" "command" "run")
+*/}}
 {{- define "untorn.volumes" -}}
 - name: {{ .prefix }}config
   configMap:
@@ -203,7 +210,7 @@ volumeMounts:
 {{- end }}
 {{- end -}}
 
-{{/* The Secrets that an entry of tablets names, as files. */}}
+{{/* A projected volume with the Secrets that a server's entry refers to. */}}
 {{- define "untorn.secrets.volume" -}}
 projected:
   defaultMode: 0440
@@ -237,7 +244,7 @@ projected:
     {{- end }}
 {{- end -}}
 
-{{/* The claim of the data: (dict "name" "data" "part" .Values.applier). */}}
+{{/* The claim for the data volume. Arguments: (dict "name" "data" "part" .Values.applier) */}}
 {{- define "untorn.claim" -}}
 metadata:
   name: {{ .name }}
@@ -251,7 +258,7 @@ spec:
       storage: {{ .part.persistence.size }}
 {{- end -}}
 
-{{/* A pod's template but its metadata's labels: (dict "root" . "part" … "container" …). */}}
+{{/* The spec of a pod template. Takes the same arguments as "untorn.container". */}}
 {{- define "untorn.podSpec" -}}
 {{- include "untorn.place" . }}
 terminationGracePeriodSeconds: {{ .part.terminationGracePeriodSeconds }}
@@ -261,7 +268,7 @@ volumes:
   {{- include "untorn.volumes" (dict "root" .root "prefix" "" "command" .command) | nindent 2 }}
 {{- end -}}
 
-{{/* Under whom a pod runs, and where: (dict "root" . "part" …). */}}
+{{/* A pod's identity and scheduling settings. Arguments: (dict "root" . "part" …) */}}
 {{- define "untorn.place" -}}
 automountServiceAccountToken: false
 {{- with .root.Values.serviceAccount }}
@@ -269,7 +276,7 @@ automountServiceAccountToken: false
 serviceAccountName: {{ default (include "untorn.fullname" $.root) .name }}
 {{- end }}
 {{- end }}
-# Services are found by name; their variables would only look like configuration.
+# Services are found through DNS. Their environment variables could be mistaken for configuration.
 enableServiceLinks: false
 securityContext:
   {{- include "untorn.podSecurity" .root | nindent 2 }}
@@ -288,7 +295,10 @@ priorityClassName: {{ . }}
 {{- end }}
 {{- end -}}
 
-{{/* A pod that runs one command with the applier's configuration, and ends: (dict "root" . "args" (list …)). */}}
+{{/*
+A pod that runs one command with the applier's configuration, and exits.
+Arguments: (dict "root" . "args" (list …))
+*/}}
 {{- define "untorn.task" -}}
 {{- $part := include "untorn.applier" .root | fromJson -}}
 {{- $files := dict "root" .root "prefix" "" "command" "run" -}}

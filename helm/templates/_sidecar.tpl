@@ -1,12 +1,12 @@
 {{/*
-The library of the shape `sidecar`: another chart lists untorn as its dependency and includes these into its own pods,
-each with `.Subcharts.untorn`. examples/replica-with-sidecar shows all of them at their places.
+The templates for `shape: sidecar`. Another chart lists untorn as a dependency and includes these in
+its own pods, passing `.Subcharts.untorn`. examples/replica-with-sidecar uses all of them.
 */}}
 
 {{/* An entry of the pod's containers. */}}
 {{- define "untorn.sidecar.container" -}}
 {{- if ne .Values.shape "sidecar" -}}
-{{- fail "untorn: set untorn.shape to sidecar, or untorn runs twice: in this pod and in pods of its own" -}}
+{{- fail "untorn: set untorn.shape to sidecar, or untorn runs twice: in this pod and in its own StatefulSet" -}}
 {{- end -}}
 {{- $applier := include "untorn.applier" . | fromJson -}}
 - {{- include "untorn.container" (dict "root" . "name" "untorn" "command" "run" "part" $applier
@@ -23,12 +23,12 @@ each with `.Subcharts.untorn`. examples/replica-with-sidecar shows all of them a
 - {{- include "untorn.claim" (dict "name" "untorn-data" "part" (include "untorn.applier" . | fromJson)) | nindent 2 }}
 {{- end -}}
 
-{{/* Labels of the pod: the PodMonitor goes by them. */}}
+{{/* The pod's labels, which the PodMonitor selects. */}}
 {{- define "untorn.sidecar.labels" -}}
 untorn/sidecar: {{ include "untorn.fullname" . }}
 {{- end -}}
 
-{{/* Annotations of the pod: another configuration makes other pods. */}}
+{{/* The pod's annotations. The checksum restarts the pods when the configuration changes. */}}
 {{- define "untorn.sidecar.annotations" -}}
 untorn/config: {{ include "untorn.applier.config" . | sha256sum }}
 {{- end -}}

@@ -1,7 +1,7 @@
 {{/*
-A map as TOML, for untorn's configuration: (dict "map" $map "path" "").
-Plain keys first, then tables, then arrays of tables, as TOML wants them. Helm's own toToml writes 3 as 3.0, which untorn
-refuses. JSON's strings are TOML's.
+Formats a map as TOML: plain keys first, then tables and arrays of tables. Helm's toToml cannot be
+used, because it writes 3 as 3.0, which untorn rejects. JSON strings are valid TOML strings.
+Arguments: (dict "map" $map "path" "")
 */}}
 {{- define "untorn.toml" -}}
 {{- $path := .path -}}

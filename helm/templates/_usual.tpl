@@ -1,8 +1,9 @@
 {{/*
-The names that most charts give to values of ours: `resources` means `applier.resources`. Where both are set, they must agree.
+Aliases with the names that most charts use. For example, `resources` means `applier.resources`. If
+both are set, they must agree.
 */}}
 
-{{/* What values.yaml has, by which a value that somebody set is known. */}}
+{{/* The defaults from values.yaml, used to detect whether the user has set a value. */}}
 {{- define "untorn.defaults" -}}
 applier:
   resources:
@@ -20,10 +21,10 @@ metrics:
 {{- $names := list "resources" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName"
       "podAnnotations" "podLabels" "extraEnv" -}}
 {{- if eq .Values.shape "tablets" -}}
-{{- range $usual := append $names "persistence" -}}
-{{- if get $.Values $usual -}}
-{{- $ours := ternary "env" $usual (eq $usual "extraEnv") -}}
-{{- fail (printf "%s: this shape has two kinds of pods; set applier.%s, tabletServers.%s or both" $usual $ours $ours) -}}
+{{- range $alias := append $names "persistence" -}}
+{{- if get $.Values $alias -}}
+{{- $ours := ternary "env" $alias (eq $alias "extraEnv") -}}
+{{- fail (printf "%s: this shape has two kinds of pods; set applier.%s, tabletServers.%s or both" $alias $ours $ours) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -43,17 +44,20 @@ metrics:
 {{- toJson $monitor -}}
 {{- end -}}
 
-{{/* Sets in `to` what `from` has under its usual names. An empty one, as other charts' values have them, says nothing. */}}
+{{/*
+Copies the aliased values from `from` into `to`. Empty values, as found in other charts' defaults,
+are ignored.
+*/}}
 {{- define "untorn.usual" -}}
-{{- range $usual := .names -}}
-{{- $ours := ternary "env" $usual (eq $usual "extraEnv") -}}
-{{- with get $.from $usual -}}
+{{- range $alias := .names -}}
+{{- $ours := ternary "env" $alias (eq $alias "extraEnv") -}}
+{{- with get $.from $alias -}}
 {{- $default := get $.defaults $ours -}}
 {{- $value := . -}}
 {{- if and (kindIs "map" .) (kindIs "map" $default) -}}{{- $value = mergeOverwrite (deepCopy $default) . -}}{{- end -}}
 {{- $set := get $.to $ours -}}
 {{- if and $set (ne (toJson $set) (toJson $default)) (ne (toJson $set) (toJson $value)) -}}
-{{- fail (printf "%s%s and %s%s are two names for one value, and differ: keep one" $.at $usual $.ours $ours) -}}
+{{- fail (printf "%s%s and %s%s are aliases but have different values; set only one of them" $.at $alias $.ours $ours) -}}
 {{- end -}}
 {{- $_ := set $.to $ours $value -}}
 {{- end -}}

@@ -15,7 +15,8 @@ metadata:
 spec:
   replicas: {{ $applier.replicas }}
   serviceName: {{ include "untorn.fullname" . }}
-  # One that is not ready is replaced by an upgrade, too: the first copy may take days, and a wrong address for ever.
+  # Lets an upgrade replace a pod that is not ready. The initial copy may take days, and with a
+  # wrong address the pod never becomes ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels:

@@ -30,9 +30,9 @@ spec:
         - { protocol: TCP, port: {{ .Values.console.port }} }
         - { protocol: TCP, port: {{ .Values.console.httpPort }} }
     {{- end }}
-  # Ports by number: of a name, some networks take another pod's port that is called the same.
+  # Ports are given by number, because some network plugins resolve a name to another pod's port.
   egress:
-    # DNS, also where its pods listen on another port than its service, as on OpenShift.
+    # DNS, including where its pods and its Service use different ports, as on OpenShift.
     - ports:
         - { protocol: UDP, port: 53 }
         - { protocol: TCP, port: 53 }
@@ -105,7 +105,7 @@ spec:
         {{- end }}
       ports:
         - { protocol: TCP, port: 7300 }
-  # A tablet server calls nobody.
+  # A tablet server makes no outgoing connections.
   egress: []
 {{- end }}
 {{- end }}

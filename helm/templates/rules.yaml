@@ -20,7 +20,7 @@ spec:
         {{- $_ := set $rule.annotations "runbook_url" (printf "%s#%s" . ($rule.alert | lower)) }}
         {{- end }}
         {{- if eq .alert "UntornAbsent" }}
-        {{- /* Another installation that is well would hide that this one is gone. */}}
+        {{- /* Otherwise another, healthy release would hide the absence of this one. */}}
         {{- $pods := ternary ".+" (printf "%s-[0-9]+" (include "untorn.fullname" $)) (eq $.Values.shape "sidecar") }}
         {{- $_ := set . "expr" (printf "absent(untorn_owner_epoch{namespace=%q, pod=~%q})" $.Release.Namespace $pods) }}
         {{- end }}

@@ -14,7 +14,7 @@ metadata:
   {{- end }}
 spec:
   clusterIP: None
-  # Whoever waits is scraped, too, and a tablet server is reached before its probe has said so.
+  # Unready pods must be scraped too, and tablet servers must be reachable before they are ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "untorn.selector" $names | nindent 4 }}

@@ -1,8 +1,10 @@
 {{- /*
-`helm uninstall` drops the slots, or their servers keep WAL until their disks are full. Untorn still runs then: --force ends its
-readers, and it makes no new slots for streams that had one.
+`helm uninstall` drops the slots, because the source servers would otherwise retain WAL until their
+disks are full. untorn is still running at that point. --force disconnects its readers, and it does
+not recreate the slot of a stream that had one.
 
-Only where a cluster is asked: `helm template` knows no kinds, and who applies its output would run this at once.
+The job is rendered only when Helm can query a cluster. `helm template` omits it, because applying
+that output would run the job immediately.
 */}}
 {{- $source := .Values.config.source }}
 {{- $slots := and (eq (toString $source.kind) "postgres") (or $source.servers $source.tablets) }}
@@ -15,11 +17,11 @@ metadata:
     {{- include "untorn.labels" (dict "root" . "part" "task") | nindent 4 }}
   annotations:
     helm.sh/hook: pre-delete
-    # One that failed stays a day: its log names the slots that still stand.
+    # A failed job is kept for a day, because its log lists the remaining slots.
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 2
-  # Below the 5 minutes that helm waits.
+  # Less than Helm's default timeout of 5 minutes.
   activeDeadlineSeconds: 180
   ttlSecondsAfterFinished: 86400
   template:

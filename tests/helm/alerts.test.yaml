@@ -1,8 +1,8 @@
-# Each alert of helm/alerts.yaml: a case in which it fires, and one in which it must be silent.
+# For each alert in helm/alerts.yaml: a case in which it fires, and one in which it must not.
 rule_files: [../../helm/alerts.yaml]
 evaluation_interval: 1m
 tests:
-  - name: safe time stands for ten minutes, then moves
+  - name: safe time is stuck for ten minutes, then advances
     interval: 1m
     input_series:
       - series: untorn_safe_time_lag_seconds
@@ -17,10 +17,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: Readers of the replica see a state that is 9m 0s old
+              summary: The replica is 9m 0s out of date
               description: >-
-                What is read is consistent, and old. `untorn status` names the stream that holds safe time, `untorn
-                explain` says why a transaction waits.
+                Reads are consistent but stale. `untorn status` shows which stream is holding back
+                safe time, and `untorn explain` shows why a transaction is waiting.
       - { eval_time: 12m, alertname: UntornSafeTimeStuck, exp_alerts: [] }
       - { eval_time: 12m, alertname: UntornAbsent, exp_alerts: [] }
 
@@ -40,10 +40,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, stream: a, state: stopped }
             exp_annotations:
-              summary: Stream a has stopped until somebody mends it
+              summary: Stream a has stopped and needs an operator
               description: >-
-                `untorn status` prints the cause and the fix. Nothing is skipped or lost; the source server keeps WAL
-                meanwhile.
+                `untorn status` prints the cause and the fix. Nothing is skipped or lost; the source
+                server retains WAL in the meantime.
 
   - name: one stream falls behind, another is behind and catches up, a third is a little behind
     interval: 1m
@@ -61,10 +61,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, stream: a }
             exp_annotations:
-              summary: Stream a is 12m 0s behind and falls further behind
+              summary: Stream a is 12m 0s behind and the lag is growing
               description: >-
-                If no records arrive, check the source server. If they do, the replica is too slow: check its tablets,
-                disk and processor limits.
+                If no records are arriving, check the source server. Otherwise the replica is too
+                slow: check its tablets, disk and CPU limits.
 
   - name: one slot runs out in two hours, one in two days, one is refilled, one is lost
     interval: 1m
@@ -84,16 +84,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, stream: soon }
             exp_annotations:
-              summary: The server of soon will give up its replication slot within 4 hours
+              summary: Source soon will invalidate its replication slot within 4 hours
               description: &UntornSourceWalRunningOut >-
-                `untorn status` says why the slot is not read. Raising max_slot_wal_keep_size there gains time. Once the
-                slot is lost, only a new copy helps.
+                `untorn status` shows why the slot is not being read. Raise max_slot_wal_keep_size
+                on that server to gain time. Once the slot is lost, its tables must be copied again.
           - exp_labels: { severity: critical, stream: lost }
             exp_annotations:
-              summary: The server of lost will give up its replication slot within 4 hours
+              summary: Source lost will invalidate its replication slot within 4 hours
               description: *UntornSourceWalRunningOut
 
-  - name: a transaction stands undecided
+  - name: a transaction remains undecided
     interval: 1m
     input_series:
       - series: untorn_provisional_records_oldest_seconds
@@ -105,13 +105,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: A transaction has been neither committed nor aborted for 22m 0s
+              summary: A transaction has been undecided for 22m 0s
               description: >-
-                Mostly a session stays open at the source: find it in pg_stat_activity. `untorn explain` says what a
-                transaction waits for.
+                The usual cause is an open transaction on the source: find it in pg_stat_activity.
+                `untorn explain` shows what a transaction is waiting for.
       - { eval_time: 35m, alertname: UntornProvisionalRecordsAgeing, exp_alerts: [] }
 
-  - name: a transaction stands prepared at its server, another ends in time
+  - name: one transaction remains prepared, another finishes in time
     interval: 1m
     input_series:
       - series: untorn_source_prepared_oldest_seconds{stream="a"}
@@ -125,12 +125,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, stream: a }
             exp_annotations:
-              summary: A transaction stands prepared at the server of a for 37m 0s
+              summary: A transaction has been prepared on a for 37m 0s
               description: >-
-                It holds locks there. Ask the coordinator that prepared it for the outcome, and commit or roll it back
-                there as that says.
+                It holds locks on that server. Get the outcome from the coordinator that prepared
+                it, and commit it or roll it back accordingly.
 
-  - name: conflicts, fencing, a loop of restarts, and an upgrade
+  - name: conflicts, fencing, a restart loop, and an upgrade
     interval: 1m
     input_series:
       - series: untorn_log_conflicts_total{instance="conflicts"}
@@ -152,21 +152,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: conflicts }
             exp_annotations:
-              summary: The transaction log changes its owner again and again
+              summary: Ownership of the transaction log keeps changing
               description: &UntornLogContended >-
-                A process is restarted in a loop, and its last log line says why. Or two processes have the same log:
-                stop one of them.
+                Either a process is in a restart loop, and its last log line gives the cause, or two
+                processes are using the same transaction log, and one of them must be stopped.
           - exp_labels: { severity: critical, instance: fenced }
             exp_annotations:
-              summary: The transaction log changes its owner again and again
+              summary: Ownership of the transaction log keeps changing
               description: *UntornLogContended
           - exp_labels: { severity: critical, instance: loops }
             exp_annotations:
-              summary: The transaction log changes its owner again and again
+              summary: Ownership of the transaction log keeps changing
               description: *UntornLogContended
       - { eval_time: 38m, alertname: UntornLogContended, exp_alerts: [] }
 
-  - name: the budget is exhausted for long, for short, and where most streams are idle
+  - name: the budget is exhausted for a long time, briefly, and while most streams are idle
     interval: 1m
     input_series:
       - series: untorn_memory_budget_bytes{instance="long"}
@@ -190,13 +190,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: long }
             exp_annotations:
-              summary: "Streams wait for memory: 2% of the budget is left to them"
+              summary: "Streams are waiting for memory: 2% of the budget is available"
               description: &UntornMemoryBudgetExhausted >-
-                A tablet or the log's disk is slower than the sources: `untorn explain` of a waiting transaction names
-                it. With many streams, raise memory_budget.
+                A tablet or the transaction log's disk is slower than the sources. Run `untorn
+                explain` on a waiting transaction to see which. If there are many streams, raise
+                memory_budget.
           - exp_labels: { severity: warning, instance: few of many }
             exp_annotations:
-              summary: "Streams wait for memory: 0% of the budget is left to them"
+              summary: "Streams are waiting for memory: 0% of the budget is available"
               description: *UntornMemoryBudgetExhausted
 
   - name: one certificate has a day left, another a month
@@ -215,7 +216,7 @@ tests:
             exp_annotations:
               summary: Certificate admin expires in 1d 0h 0m 0s
               description: >-
-                Renew it into the same file. untorn uses it without a restart.
+                Write the renewed certificate to the same file. untorn loads it without a restart.
 
   - name: nothing is scraped
     interval: 1m
@@ -229,10 +230,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: No process of untorn is scraped
+              summary: No untorn process is being scraped
               description: >-
-                If it does not run, its last log line says why. If it runs, Prometheus does not reach its metrics
-                address. The sources keep WAL until it is back.
+                If untorn is not running, its last log line gives the cause. Otherwise Prometheus
+                cannot reach its metrics address. The source servers retain WAL while untorn is
+                down.
 
   - name: a table cannot be copied
     interval: 1m
@@ -246,11 +248,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, stream: shard-a }
             exp_annotations:
-              summary: A table of shard-a cannot be copied
+              summary: A table from shard-a cannot be copied
               description: >-
-                The replica lacks its rows, while other tables continue. `untorn status` prints the cause and the fix.
+                The replica lacks the table's rows. Other tables are still replicated. `untorn
+                status` prints the cause and the fix.
 
-  - name: a table differs from its source, and a transaction was shown in part
+  - name: a table differs from its source, and a transaction became partially visible
     interval: 1m
     input_series:
       - series: untorn_tables{stream="shard-a",state="running"}
@@ -267,19 +270,20 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, stream: shard-a }
             exp_annotations:
-              summary: Tables of shard-a may differ from their source
+              summary: Tables from shard-a may differ from their source
               description: >-
-                Other tables continue. `untorn status` names the tables, the cause and the fix.
+                Other tables are still replicated. `untorn status` lists the tables, the cause and
+                the fix.
       - eval_time: 10m
         alertname: UntornTransactionIncomplete
         exp_alerts:
           - exp_labels: { severity: warning, kind: transaction-incomplete }
             exp_annotations:
-              summary: A transaction was skipped, or shown without one of its parts
+              summary: A transaction was skipped, or became visible without one of its parts
               description: >-
-                `untorn status` names it, and the command that fixes or accepts it.
+                `untorn status` shows the transaction, and the command that fixes or accepts it.
 
-  - name: a daemon on the shared log neither leads nor hears a leader
+  - name: a daemon on the shared log sees no leader
     interval: 1m
     input_series:
       - series: untorn_leader_known_info
@@ -291,11 +295,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: A daemon on the shared log neither leads nor hears a leader
+              summary: A daemon on a shared transaction log sees no leader
               description: >-
-                `untorn status` there says why it does not take over. Mostly the log's server is away. The sources keep WAL meanwhile.
+                `untorn status` on that daemon shows why it is not taking over. Usually the
+                transaction log's server is unreachable. The source servers retain WAL in the
+                meantime.
 
-  - name: no daemon would take over from the leader any more
+  - name: no standby is able to take over
     interval: 1m
     input_series:
       - series: untorn_eligible_standbys
@@ -307,11 +313,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: No daemon would take over from the leader any more
+              summary: No standby is able to take over from the leader
               description: >-
-                Replication runs. `untorn status` at the leader lists the standbys, and why each would not follow.
+                Replication continues. `untorn status` on the leader lists the standbys, and why
+                each cannot take over.
 
-  - name: readers see a part of a marked transaction
+  - name: only part of a marked transaction is visible
     interval: 1m
     input_series:
       - series: untorn_marker_faults_total{cause="given-up"}
@@ -323,6 +330,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cause: given-up }
             exp_annotations:
-              summary: Readers see a part of a marked transaction
+              summary: Only part of a marked transaction is visible
               description: >-
-                One of its parts was not committed within parts_within. The log names the transaction and the part.
+                One of its parts was not committed within parts_within. The daemon's log identifies
+                the transaction and the part.

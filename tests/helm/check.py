@@ -1,11 +1,11 @@
-"""Renders the chart with the real Helm engine and looks at what comes out.
+"""Renders the chart with the real Helm engine and checks the output.
 
-    check.py CHART UNTORN      UNTORN is the binary, which checks each rendered configuration
+    check.py CHART UNTORN      UNTORN is the binary that checks each rendered configuration
 
-For every file in accepted/: no lint message, every manifest valid by the schemas of Kubernetes or of the Prometheus
-operator, the pod policy kept, every probe at a port that is served, every configuration good by `untorn check`. For
-every file in refused/: refused, with what its first line says, and never with the password that stands in it. Prints one
-line a case and ends with `N passed, N failed`.
+Every file in accepted/ must produce no lint messages, manifests that are valid for Kubernetes or
+the Prometheus operator, pods that meet the security policy, probes on served ports, and
+configurations that pass `untorn check`. Every file in refused/ must be rejected with the message in
+its first line, without revealing its password. Prints one line per case, then `N passed, N failed`.
 """
 
 import os
@@ -23,20 +23,20 @@ import yaml
 from cloudcoil.models.prometheus_operator import v1 as operator
 
 HERE = Path(__file__).parent
-# Its service's port, and the one that its pods have on OpenShift.
+# The DNS Service's port, and the port of its pods on OpenShift.
 DNS = [53, 53, 5353, 5353]
 KUBERNETES = ["1.29", "1.34"]
 OPERATOR = {"ServiceMonitor": operator.ServiceMonitor, "PodMonitor": operator.PodMonitor,
             "PrometheusRule": operator.PrometheusRule}
-# Where a refused case has a password, it is this one.
+# The password in every refused case that has one.
 PASSWORD = "hunter2"
-# What every cluster has, and `helm template` does not.
+# An API that every cluster has, but that `helm template` does not report.
 JOBS = "batch/v1/Job"
 OPENSHIFT = "security.openshift.io/v1"
 
 
 def pair():
-    """A certificate of its own authority and its key, for configurations that name such files."""
+    """Returns a self-signed certificate and its key, for configurations that need such files."""
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes",
                "-subj", "/CN=untorn", "-addext", "subjectAltName=DNS:admin.untorn", "-days", "2", "-keyout", "/dev/stdout"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
@@ -45,12 +45,12 @@ def pair():
 
 
 PAIR = pair()
-# What Secrets hold, where untorn looks into it before it starts.
+# The contents of the Secret files that untorn parses at startup.
 FILES = PAIR | {"users": '"grafana" "SCRAM-SHA-256$4096:c2FsdA==${0}:{0}"'.format("A" * 43 + "=")}
 
 
 def in_cluster(chart, home, *kinds):
-    """A copy of the chart that finds these in its cluster: the engine here has none to ask."""
+    """Copies the chart, patched as if its cluster had these APIs. There is no real cluster."""
     shutil.copytree(chart, home, ignore=shutil.ignore_patterns("examples"))
     for template in home.glob("templates/**/*.*"):
         text = template.read_text()
@@ -61,7 +61,7 @@ def in_cluster(chart, home, *kinds):
 
 
 def pod_of(manifest):
-    """The pod that a manifest makes."""
+    """Returns the pod spec of a manifest."""
     return manifest["spec"] if manifest["kind"] == "Pod" else manifest["spec"]["template"]["spec"]
 
 
@@ -75,7 +75,7 @@ def manifests(rendered):
 
 
 def valid(path, manifest):
-    """Valid by the schema of its kind; keys that the schema does not know are faults."""
+    """Validates a manifest against the schema of its kind. Unknown keys are errors."""
     kind = manifest["kind"]
     if manifest["apiVersion"].startswith("monitoring.coreos.com/"):
         OPERATOR[kind].model_validate(manifest, extra="forbid")
@@ -88,15 +88,15 @@ def valid(path, manifest):
 
 
 def pod_policy(manifest):
-    """What a policy that says no to everything unneeded asks of a pod, and that all it names is there."""
+    """Checks that a pod meets a restrictive security policy, and that its volumes exist."""
     spec = pod_of(manifest)
     pod = spec["securityContext"]
     assert spec["automountServiceAccountToken"] is False, "a service account token is mounted"
     assert pod["runAsNonRoot"] and pod["seccompProfile"] == {"type": "RuntimeDefault"}, pod
-    assert not any(spec.get(key) for key in ("hostNetwork", "hostPID", "hostIPC")), "shares with its host"
+    assert not any(spec.get(key) for key in ("hostNetwork", "hostPID", "hostIPC")), "shares a host namespace"
     volumes = [volume["name"] for volume in spec["volumes"]]
     volumes += [claim["metadata"]["name"] for claim in manifest["spec"].get("volumeClaimTemplates", [])]
-    assert len(set(volumes)) == len(volumes), f"a volume's name stands twice: {volumes}"
+    assert len(set(volumes)) == len(volumes), f"duplicate volume name: {volumes}"
     for container in spec["containers"]:
         security = container["securityContext"]
         assert security["allowPrivilegeEscalation"] is False, container["name"]
@@ -104,30 +104,30 @@ def pod_policy(manifest):
         assert security["capabilities"] == {"drop": ["ALL"]}, container["name"]
         assert "memory" in container["resources"]["limits"] and "cpu" in container["resources"]["requests"]
         for mount in container["volumeMounts"]:
-            assert mount["name"] in volumes, f"{mount['name']} is mounted and is no volume"
+            assert mount["name"] in volumes, f"{mount['name']} is mounted but is not a volume"
         for variable in container.get("env", []):
             assert "valueFrom" in variable or "PASSWORD" not in variable["name"], variable
 
 
 def probes_reach(container, config):
-    """Every probe asks a port that the container's own configuration serves beyond loopback."""
+    """Checks that every probe uses a port that the container serves on all interfaces."""
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     host, port = config["metrics"]["listen"].rsplit(":", 1)
     for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
         if probe := container.get(kind):
             get = probe["httpGet"]
-            assert host == "0.0.0.0" and ports[get["port"]] == int(port), f"{kind} asks where nothing is served"
+            assert host == "0.0.0.0" and ports[get["port"]] == int(port), f"{kind} uses a port that is not served"
             assert get["path"] in ("/livez", "/readyz"), get
-            assert kind == "readinessProbe" or get["path"] == "/livez", f"{kind} would restart a healthy waiter"
+            assert kind == "readinessProbe" or get["path"] == "/livez", f"{kind} would restart a healthy but unready pod"
 
 
 def configuration(container, manifest, config_maps, untorn, serves):
-    """The container's own file, as it would find it, is good by `untorn check`; with `serves`, its probes are answered."""
+    """Runs `untorn check` on the container's configuration. `serves` also tests its probes."""
     spec = pod_of(manifest)
     volumes = {volume["name"]: volume for volume in spec["volumes"]}
     command, file = container["args"][0], container["args"][container["args"].index("--config") + 1]
-    with tempfile.TemporaryDirectory() as folder:
-        here = Path(folder)
+    with tempfile.TemporaryDirectory() as directory:
+        here = Path(directory)
         config = None
         for mount in container["volumeMounts"]:
             volume = volumes.get(mount["name"], {})
@@ -150,14 +150,14 @@ def configuration(container, manifest, config_maps, untorn, serves):
         for variable in container.get("env", []):
             environment[variable["name"]] = variable.get("value", "r-tablet-0")
         check = [untorn, "check", "--config", str(here / "untorn.toml")]
-        # This machine's folders and ports are not the container's.
-        here_only = {"UNTORN__DATA_DIR": str(here / "data")}
+        # Override the container's directories and ports with local ones.
+        overrides = {"UNTORN__DATA_DIR": str(here / "data")}
         listeners = [(section, "listen") for section in ("admin", "metrics", "leader", "tablet", "console")]
         for section, key in listeners + [("console", "http")]:
             if key in config.get(section, {}):
                 host = config[section][key].rsplit(":", 1)[0]
-                here_only[f"UNTORN__{section}__{key}".upper()] = f"{host}:0"
-        checked = subprocess.run(check, env=environment | here_only, capture_output=True, text=True)
+                overrides[f"UNTORN__{section}__{key}".upper()] = f"{host}:0"
+        checked = subprocess.run(check, env=environment | overrides, capture_output=True, text=True)
         assert checked.returncode == 0, f"{container['name']}: {checked.stdout}{checked.stderr}"
         if manifest["kind"] == "StatefulSet":
             probes_reach(container, config)
@@ -166,13 +166,13 @@ def configuration(container, manifest, config_maps, untorn, serves):
 
 
 def probes_answer(container, command, here, environment, untorn):
-    """The real binary with this configuration answers each probe where the kubelet would ask: not on loopback."""
+    """Checks that the real binary responds to each probe on a non-loopback address."""
     import socket
     import time
     import urllib.request
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        # Nothing is sent: this only asks which address of this machine faces others.
+        # Nothing is sent. This only finds the machine's non-loopback address.
         probe.connect(("192.0.2.1", 9))
         address = probe.getsockname()[0]
     free = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
@@ -199,18 +199,18 @@ def probes_answer(container, command, here, environment, untorn):
                     time.sleep(0.1)
     finally:
         daemon.terminate()
-        assert daemon.wait(60) == 0, "it does not end well on SIGTERM"
+        assert daemon.wait(60) == 0, "it does not exit cleanly on SIGTERM"
 
 
-def looks_right(rendered, untorn, serves=False):
-    """Everything that holds for every rendering."""
+def check_rendering(rendered, untorn, serves=False):
+    """Runs the checks that apply to every rendering. Returns the manifests by kind."""
     found = list(manifests(rendered))
     config_maps = {m["metadata"]["name"]: m["data"] for _, m in found if m["kind"] == "ConfigMap"}
     names = [(manifest["kind"], manifest["metadata"]["name"]) for _, manifest in found]
-    assert len(set(names)) == len(names), f"a manifest stands twice: {names}"
+    assert len(set(names)) == len(names), f"duplicate manifest: {names}"
     text = "".join(rendered.values())
-    assert not re.search(r"kind: (Secret|ClusterRole|Role)\b", text), "makes what it does not need"
-    assert "docs.rs" not in text, "links to a page that is not there"
+    assert not re.search(r"kind: (Secret|ClusterRole|Role)\b", text), "creates a Secret or a role"
+    assert "docs.rs" not in text, "links to a page that does not exist"
     for path, manifest in found:
         valid(path, manifest)
         if manifest["kind"] in ("StatefulSet", "Job", "Pod"):
@@ -230,13 +230,13 @@ def accepted(chart, live, case, untorn):
     lints(chart, values)
     loaded = helm.Chart.load(live)
     rendered = loaded.render(values, name="r", namespace="n")
-    kinds = looks_right(rendered, untorn, serves=case.stem in ("defaults", "bare"))
-    # An upgrade with --reuse-values has no value that is newer than the installation.
+    kinds = check_rendering(rendered, untorn, serves=case.stem in ("defaults", "bare"))
+    # An upgrade with --reuse-values lacks the values that were added since the installation.
     newer = dict.fromkeys(["serviceAccount", "openshift", "dropSlotsOnUninstall"])
     if not newer.keys() & values.keys():
-        assert loaded.render(values | newer, name="r", namespace="n") == rendered, "a value that is not there counts"
+        assert loaded.render(values | newer, name="r", namespace="n") == rendered, "a missing value changes the output"
     slots = values.get("config", {}).get("source", {}).get("kind") == "postgres" and values.get("dropSlotsOnUninstall", True)
-    assert len(kinds.get("Job", [])) == slots, "slots that nobody drops, or a job without any"
+    assert len(kinds.get("Job", [])) == slots, "the job must exist exactly if there are slots to drop"
     assert "kind: Job" not in "".join(helm.Chart.load(chart).render(values).values()), "`kubectl apply` would drop the slots"
     assert "ServiceAccount" in kinds or case.stem != "usual-names"
     everything = {"standalone", "sidecar"}
@@ -246,23 +246,23 @@ def accepted(chart, live, case, untorn):
         assert kinds["PrometheusRule"]
     if case.stem == "standalone":
         rules = [rule for group in kinds["PrometheusRule"][0]["spec"]["groups"] for rule in group["rules"]]
-        assert "UntornCertificateExpiring" not in [rule["alert"] for rule in rules], "a disabled alert is there"
+        assert "UntornCertificateExpiring" not in [rule["alert"] for rule in rules], "a disabled alert is rendered"
         runbook = values["metrics"]["rules"]["runbook"]
         assert all(rule["annotations"]["runbook_url"] == f"{runbook}#{rule['alert'].lower()}" for rule in rules)
     if case.stem == "sidecar":
-        assert "StatefulSet" not in kinds and "NetworkPolicy" not in kinds, "pods of its own"
+        assert "StatefulSet" not in kinds and "NetworkPolicy" not in kinds, "a sidecar must not create pods"
         assert kinds["PodMonitor"]
-        assert "runbook_url" not in str(kinds["PrometheusRule"]), "a link that nobody set"
+        assert "runbook_url" not in str(kinds["PrometheusRule"]), "unexpected runbook link"
     if case.stem == "usual-names":
         names = ["resources", "persistence", "podAnnotations", "podLabels", "nodeSelector", "tolerations", "affinity"]
         ours = {key: value for key, value in values.items() if key not in [*names, "extraEnv", "serviceMonitor"]}
         ours["applier"] = {name: values[name] for name in names} | {"env": values["extraEnv"]}
         ours["applier"]["persistence"] = {"size": values["persistence"]["size"]}
         ours["metrics"] = {"monitor": values["serviceMonitor"]}
-        assert loaded.render(ours, name="r", namespace="n") == rendered, "a usual name says something else than ours"
+        assert loaded.render(ours, name="r", namespace="n") == rendered, "an alias renders differently"
     if case.stem.startswith("standby"):
         applier = kinds["StatefulSet"][0]
-        assert applier["spec"]["replicas"] == 2 and "podAntiAffinity" in pod_of(applier)["affinity"], "both on one machine"
+        assert applier["spec"]["replicas"] == 2 and "podAntiAffinity" in pod_of(applier)["affinity"], "both may run on one node"
         ports = [port["port"] for rule in kinds["NetworkPolicy"][0]["spec"]["egress"] for port in rule["ports"]]
         assert ports == [*DNS, 2379 if "etcd" in case.stem else 5432, 7300], ports
     if case.stem == "postgres-replica":
@@ -278,7 +278,7 @@ def accepted(chart, live, case, untorn):
         assert named == (set() if case.stem.startswith("openshift") else users), named
     for policy in kinds.get("NetworkPolicy", []):
         rules = policy["spec"].get("ingress", []) + policy["spec"].get("egress", [])
-        assert all(isinstance(port["port"], int) for rule in rules for port in rule["ports"]), "a port by its name"
+        assert all(isinstance(port["port"], int) for rule in rules for port in rule["ports"]), "a port is given by name"
     if case.stem == "postgres-replicas":
         config = tomllib.loads(kinds["ConfigMap"][0]["data"]["untorn.toml"])
         (container,) = kinds["StatefulSet"][0]["spec"]["template"]["spec"]["containers"]
@@ -305,20 +305,20 @@ def refused(chart, case):
         helm.Chart.load(chart).render(yaml.safe_load(text), name="r", namespace="n")
     except helm.HelmError as error:
         assert PASSWORD not in str(error), "the password is printed"
-        assert expected in str(error), f"refused by another reason: {error}"
+        assert expected in str(error), f"refused for another reason: {error}"
     else:
         raise AssertionError("it is accepted")
 
 
 def example(chart, untorn):
-    """The worked example, with this chart as its dependency: untorn is a container of its pod, and never unready."""
-    with tempfile.TemporaryDirectory() as folder:
-        home = Path(folder) / "example"
+    """Checks the example chart: untorn is a container in its pod, and is never unready."""
+    with tempfile.TemporaryDirectory() as directory:
+        home = Path(directory) / "example"
         shutil.copytree(Path(chart) / "examples/replica-with-sidecar", home)
         shutil.copytree(chart, home / "charts/untorn", ignore=shutil.ignore_patterns("examples"))
         lints(home, None)
         loaded = helm.Chart.load(home)
-        kinds = looks_right(loaded.render(name="r", namespace="n"), untorn)
+        kinds = check_rendering(loaded.render(name="r", namespace="n"), untorn)
         (pods,) = kinds["StatefulSet"]
         containers = {c["name"]: c for c in pods["spec"]["template"]["spec"]["containers"]}
         assert set(containers) == {"tablets", "untorn"}
@@ -337,49 +337,49 @@ def example(chart, untorn):
 
 
 def on_openshift(chart, untorn):
-    """Where the cluster says that it is OpenShift, the chart's users are left out, and one's own stay."""
-    with tempfile.TemporaryDirectory() as folder:
-        loaded = helm.Chart.load(in_cluster(chart, Path(folder) / "untorn", OPENSHIFT))
+    """On OpenShift, the chart's default user IDs are omitted and custom ones are kept."""
+    with tempfile.TemporaryDirectory() as directory:
+        loaded = helm.Chart.load(in_cluster(chart, Path(directory) / "untorn", OPENSHIFT))
         for values, expected in (({}, {}), ({"podSecurityContext": {"fsGroup": 7}}, {"fsGroup": 7}),
                                  ({"openshift": False}, {"runAsUser": 65532, "runAsGroup": 65532, "fsGroup": 65532})):
-            (pods,) = looks_right(loaded.render(values, name="r", namespace="n"), untorn)["StatefulSet"]
+            (pods,) = check_rendering(loaded.render(values, name="r", namespace="n"), untorn)["StatefulSet"]
             context = pod_of(pods)["securityContext"]
             assert {key: context[key] for key in ("runAsUser", "runAsGroup", "fsGroup") if key in context} == expected, context
 
 
 def defaults(chart):
-    """What the usual names are compared with is what values.yaml has."""
+    """The defaults that aliases are compared with must match values.yaml."""
     text = (Path(chart) / "templates/_usual.tpl").read_text()
     known = yaml.safe_load(re.search(r'define "untorn.defaults" -}}\n(.*?)\{\{- end', text, re.S).group(1))
     values = yaml.safe_load((Path(chart) / "values.yaml").read_text())
     for of, ours in (("applier", values["applier"]), ("metrics", values["metrics"])):
         for key, value in known[of].items():
             there = {name: ours[key][name] for name in value}
-            assert there == value, f"{of}.{key}: {there}, and {value} is compared with"
+            assert there == value, f"{of}.{key}: values.yaml has {there}, the template has {value}"
 
 
 def documented(chart, untorn):
-    """The values that the chart's page shows, and the pod that it names."""
+    """Checks the values and the pod name in the chart's README."""
     page = (Path(chart) / "README.md").read_text()
     values = yaml.safe_load(re.search(r"```yaml\n(.*?)```", page, re.S).group(1))
     lints(chart, values)
-    kinds = looks_right(helm.Chart.load(chart).render(values, name="untorn", namespace="n"), untorn)
+    kinds = check_rendering(helm.Chart.load(chart).render(values, name="untorn", namespace="n"), untorn)
     pod = f"{kinds['StatefulSet'][0]['metadata']['name']}-0"
     for text in (page, (Path(chart).parent / "docs/install.md").read_text()):
-        assert f"kubectl exec {pod} -- /untorn status" in text, f"the page asks another pod than {pod}"
-    # Every value in the table is one that the chart has.
+        assert f"kubectl exec {pod} -- /untorn status" in text, f"the page does not use pod {pod}"
+    # Every value in the README's table must exist in the chart.
     has = yaml.safe_load((Path(chart) / "values.yaml").read_text())
     for row in re.findall(r"^\| (`[^|]*)", page, re.M):
         first, *others = re.findall(r"`([^`]*)`", row)
         for name in [first, *(first.rsplit(".", 1)[0] + other for other in others)]:
             value = has
             for key in name.split("."):
-                assert key in value, f"the page has a value {name}, and the chart has none"
+                assert key in value, f"the README lists {name}, which the chart lacks"
                 value = value[key]
 
 
 def composed(chart, untorn):
-    """The compose file: what its services name is there, and untorn takes its configuration."""
+    """Checks that the compose file's references exist, and that untorn accepts its configuration."""
     file = yaml.safe_load((Path(chart).parent / "examples/compose.yaml").read_text())
     services, configs = file["services"], file["configs"]
     for name, service in services.items():
@@ -387,17 +387,17 @@ def composed(chart, untorn):
     configuration = configs["untorn"]["content"]
     for url in re.findall(r"postgres://postgres@([^/]*)/", configuration):
         assert url in services, url
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "untorn.toml"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "untorn.toml"
         path.write_text(configuration)
-        here_only = {"UNTORN__DATA_DIR": folder, "UNTORN__ADMIN__LISTEN": "127.0.0.1:0", "UNTORN__METRICS__LISTEN": "127.0.0.1:0"}
-        checked = subprocess.run([untorn, "check", "--config", path], env=here_only, capture_output=True, text=True)
+        overrides = {"UNTORN__DATA_DIR": directory, "UNTORN__ADMIN__LISTEN": "127.0.0.1:0", "UNTORN__METRICS__LISTEN": "127.0.0.1:0"}
+        checked = subprocess.run([untorn, "check", "--config", path], env=overrides, capture_output=True, text=True)
         assert checked.returncode == 0 and not checked.stderr, checked
 
 
 def main(chart, untorn):
-    with tempfile.TemporaryDirectory() as folder:
-        return run(chart, in_cluster(chart, Path(folder) / "untorn", JOBS), untorn)
+    with tempfile.TemporaryDirectory() as directory:
+        return run(chart, in_cluster(chart, Path(directory) / "untorn", JOBS), untorn)
 
 
 def run(chart, live, untorn):
@@ -405,7 +405,7 @@ def run(chart, live, untorn):
     cases += [(case.stem, refused, (chart, case)) for case in sorted(HERE.glob("refused/*.yaml"))]
     cases += [("example", example, (chart, untorn)), ("README.md", documented, (chart, untorn))]
     cases += [("compose.yaml", composed, (chart, untorn))]
-    cases += [("values.yaml", defaults, (chart,)), ("its users", on_openshift, (chart, untorn))]
+    cases += [("values.yaml", defaults, (chart,)), ("user IDs", on_openshift, (chart, untorn))]
     failed = 0
     for name, check, arguments in cases:
         try:

@@ -1,8 +1,9 @@
-"""Draws a dashboard as SVG from what a Prometheus holds: every panel's own query, at the panel's own place.
+"""Draws a dashboard as SVG, by running each panel's queries against a Prometheus server.
 
     draw.py DASHBOARD PROMETHEUS FROM TO PICTURE      times in seconds since the epoch
 
-It is no Grafana, and the picture says so: lines, states, cells and numbers, with the panel's title, unit and legend.
+The result only approximates Grafana's rendering: graphs, state timelines, heatmaps and numbers,
+with each panel's title, unit and legend.
 """
 
 import json
@@ -13,14 +14,14 @@ import urllib.request
 from xml.sax.saxutils import escape
 
 COLUMN, ROW, HEAD = 50, 30, 50
-COLOURS = ["#3274d9", "#e0752d", "#299c46", "#a352cc", "#c4162a", "#8a8a00", "#1f9e9e", "#7a5c3a"]
+COLORS = ["#3274d9", "#e0752d", "#299c46", "#a352cc", "#c4162a", "#8a8a00", "#1f9e9e", "#7a5c3a"]
 NAMED = {"green": "#299c46", "orange": "#e0752d", "red": "#c4162a", "blue": "#3274d9"}
 
 
-def ask(prometheus, path, **parameters):
+def query_api(prometheus, path, **parameters):
     url = f"{prometheus}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
-    with urllib.request.urlopen(url, timeout=60) as answer:
-        return json.load(answer)["data"]["result"]
+    with urllib.request.urlopen(url, timeout=60) as response:
+        return json.load(response)["data"]["result"]
 
 
 def legend(target, labels):
@@ -31,14 +32,14 @@ def legend(target, labels):
 
 
 def series(prometheus, panel, begin, end):
-    """(legend, [(time, value)]) of every query of a panel."""
+    """Returns (legend, [(time, value)]) for every series of a panel."""
     found = []
     for target in panel["targets"]:
         query = target["expr"]
         for variable, value in (("$instance", ".*"), ("$stream", ".*"), ("$__rate_interval", "10s")):
             query = query.replace(variable, value)
         step = max(1, (end - begin) // 400)
-        for one in ask(prometheus, "query_range", query=query, start=begin, end=end, step=step):
+        for one in query_api(prometheus, "query_range", query=query, start=begin, end=end, step=step):
             points = [(time, float(value)) for time, value in one["values"]]
             found.append((legend(target, one["metric"]), [(t, v) for t, v in points if math.isfinite(v)]))
     return found
@@ -52,7 +53,7 @@ def scaled(value, by, suffixes):
     return f"{sign}{number}{suffixes[i]}"
 
 
-def shown(value, unit):
+def formatted(value, unit):
     if unit == "s":
         if abs(value) < 1:
             return scaled(value * 1000, 1000, [" ms", " s"])
@@ -72,16 +73,16 @@ def text(x, y, what, size=11, fill="#333", anchor="start", weight="normal"):
             f'font-weight="{weight}">{escape(what)}</text>')
 
 
-def threshold_colour(panel, value):
-    colour = "#333"
+def threshold_color(panel, value):
+    color = "#333"
     for step in panel["fieldConfig"]["defaults"].get("thresholds", {}).get("steps", []):
         if step["value"] is None or value >= step["value"]:
-            colour = NAMED.get(step["color"], colour)
-    return colour
+            color = NAMED.get(step["color"], color)
+    return color
 
 
 def stat(panel, found, box):
-    """The worst that the panel showed in this time, because one moment's number would show little."""
+    """Draws the panel's worst value in the period, which says more than its last value."""
     x, y, w, h = box
     unit = panel["fieldConfig"]["defaults"]["unit"]
     values = [(v, name) for name, points in found for _, v in points]
@@ -89,11 +90,11 @@ def stat(panel, found, box):
         return text(x + w / 2, y + h / 2 + 12, "none", 20, "#888", "middle")
     least = panel["title"] == "Ready"
     value, name = min(values) if least else max(values)
-    what = name if panel["options"]["textMode"] == "name" else shown(value, unit)
+    what = name if panel["options"]["textMode"] == "name" else formatted(value, unit)
     for mapping in panel["fieldConfig"]["defaults"].get("mappings", []):
         what = mapping["options"].get(f"{value:.0f}", {}).get("text", what)
-    return (text(x + w / 2, y + h / 2 + 14, what, 22, threshold_colour(panel, value), "middle", "bold")
-            + text(x + w / 2, y + h - 8, "lowest" if least else "highest in this time", 9, "#888", "middle"))
+    return (text(x + w / 2, y + h / 2 + 14, what, 22, threshold_color(panel, value), "middle", "bold")
+            + text(x + w / 2, y + h - 8, "lowest" if least else "highest", 9, "#888", "middle"))
 
 
 def lines(panel, found, box, begin, end):
@@ -105,10 +106,10 @@ def lines(panel, found, box, begin, end):
     for i in range(3):
         level = top + height * i / 2
         out.append(f'<line x1="{left}" x2="{left + width}" y1="{level:.1f}" y2="{level:.1f}" stroke="#e4e4e4"/>')
-        out.append(text(left - 6, level + 4, shown(top_value * (2 - i) / 2, unit), 10, "#666", "end"))
+        out.append(text(left - 6, level + 4, formatted(top_value * (2 - i) / 2, unit), 10, "#666", "end"))
     at = x + 12
     for i, (name, points) in enumerate(found):
-        colour = COLOURS[i % len(COLOURS)]
+        color = COLORS[i % len(COLORS)]
         part, last = [], None
         for time, value in points:
             px = left + width * (time - begin) / (end - begin)
@@ -116,9 +117,9 @@ def lines(panel, found, box, begin, end):
             gap = last is None or time - last > 5 * max(1, (end - begin) // 400)
             part.append(f'{"M" if gap else "L"}{px:.1f} {py:.1f}')
             last = time
-        out.append(f'<path d="{"".join(part)}" fill="none" stroke="{colour}" stroke-width="1.5"/>')
+        out.append(f'<path d="{"".join(part)}" fill="none" stroke="{color}" stroke-width="1.5"/>')
         if name and at < x + w - 60:
-            out.append(f'<rect x="{at}" y="{y + h - 17}" width="10" height="4" fill="{colour}"/>')
+            out.append(f'<rect x="{at}" y="{y + h - 17}" width="10" height="4" fill="{color}"/>')
             out.append(text(at + 14, y + h - 11, name, 10))
             at += 26 + 6 * len(name)
     if not found:
@@ -150,7 +151,7 @@ def states(panel, found, box, begin, end):
 
 
 def cells(found, box, begin, end):
-    """Buckets are cumulative: a cell is what its bucket has above the one below it."""
+    """Buckets are cumulative, so a cell is the difference between its bucket and the one below."""
     x, y, w, h = box
     found = sorted(((math.inf if le == "+Inf" else float(le), dict(points)) for le, points in found))
     left, top, width, height = x + 62, y + 30, w - 74, (h - 50) / max(1, len(found))
@@ -163,7 +164,7 @@ def cells(found, box, begin, end):
     for i, (le, points) in enumerate(counts):
         row = top + (len(counts) - 1 - i) * height
         if i % 3 == 0:
-            out.append(text(left - 6, row + height / 2 + 3, shown(le, "s"), 9, "#666", "end"))
+            out.append(text(left - 6, row + height / 2 + 3, formatted(le, "s"), 9, "#666", "end"))
         for time, count in points.items():
             if count > 0:
                 px = left + width * (time - begin) / (end - begin)
@@ -182,8 +183,8 @@ def main(dashboard, prometheus, begin, end, picture):
            f'font-family="Helvetica, Arial, sans-serif">',
            f'<rect width="{24 * COLUMN}" height="{height}" fill="#f4f5f5"/>',
            text(10, 24, dashboard["title"], 18, "#111", weight="bold"),
-           text(10, 42, f"{end - begin} seconds of a real daemon under the faults of the test: the panels' own queries, "
-                f"drawn by tests/helm/draw.py from Prometheus' answers. Grafana draws them in its own way.", 11, "#666")]
+           text(10, 42, f"{end - begin} seconds of a real daemon under injected faults. "
+                f"Drawn by tests/helm/draw.py from the panels' queries; Grafana's rendering differs.", 11, "#666")]
     for panel in panels:
         place = panel["gridPos"]
         box = (place["x"] * COLUMN + 4, HEAD + place["y"] * ROW + 4, place["w"] * COLUMN - 8, place["h"] * ROW - 8)

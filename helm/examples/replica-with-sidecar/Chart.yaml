@@ -1,6 +1,6 @@
 apiVersion: v2
 name: replica-with-sidecar
-description: "A worked example: a replica whose pods carry untorn as a sidecar"
+description: "An example: a replica whose pods run untorn as a sidecar"
 type: application
 version: 0.2.0
 kubeVersion: ">=1.25.0-0"

@@ -1,8 +1,10 @@
-# The database of this example is untorn's own tablet server; yours stands in its place, in templates/replica.yaml.
+# This example uses untorn's tablet server as the database. Replace it with yours in
+# templates/replica.yaml.
 image: untorn:0.2.0
 storage: 50Gi
 
-# What the chart of untorn takes. Its templates add the container, its volumes and its claim to this chart's pods.
+# The values for the untorn chart, whose templates add the container, its volumes and its volume
+# claim to this chart's pods.
 untorn:
   shape: sidecar
   probes: { readiness: live }
@@ -22,7 +24,7 @@ untorn:
           passwordSecret: { name: shard-b, key: password }
     replica:
       kind: grpc
-      # In the same pod, so it stays on loopback.
+      # The tablet server is in the same pod, so it is reached over loopback.
       tablets: [{ name: r0, url: "http://127.0.0.1:7300" }]
   metrics:
     monitor: { enabled: true }

@@ -1,4 +1,6 @@
-{{/* `helm test`: do all servers answer, and have they what the configuration says? */}}
+{{/*
+`helm test`: checks that every server responds and is set up as the configuration requires.
+*/}}
 apiVersion: v1
 kind: Pod
 metadata:
@@ -7,7 +9,7 @@ metadata:
     {{- include "untorn.labels" (dict "root" . "part" "task") | nindent 4 }}
   annotations:
     helm.sh/hook: test
-    # It stays until the next one, for `helm test --logs`.
+    # Keep the pod until the next test, for `helm test --logs`.
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   {{- include "untorn.task" (dict "root" . "args" (list "check" "--config" "/etc/untorn/untorn.toml" "--connect")) | nindent 2 }}

@@ -1,4 +1,4 @@
-# Everything that can be off is off.
+# Every optional feature is disabled.
 shape: tablets
 tabletServers: { replicas: 1, insecure: true }
 podDisruptionBudget: { enabled: false }

@@ -1,4 +1,4 @@
-# The console beyond the pod, with passwords.
+# The console accepts remote clients, with passwords.
 console:
   enabled: true
   secretName: console-tls

@@ -1,2 +1,2 @@
-# Nothing set: a replica without a source, to look at.
+# Default values: a replica without a source.
 {}

@@ -1,4 +1,5 @@
-# What people write that is odd, and right: quotes, new lines, templates that are none, names that differ little, nothing.
+# Unusual but valid values: quotes, newlines, text that looks like a template, similar names and
+# empty values.
 fullnameOverride: untorn-9
 config:
   source:

@@ -1,2 +1,2 @@
-# OpenShift, where the cluster is not asked.
+# OpenShift, selected explicitly instead of detected.
 openshift: true

@@ -1,4 +1,4 @@
-# OpenShift: users of the namespace's own, and DNS pods that listen on 5353.
+# OpenShift: user IDs assigned per namespace, and DNS pods that listen on 5353.
 podSecurityContext: { runAsUser: null, runAsGroup: null, fsGroup: null }
 config:
   source:

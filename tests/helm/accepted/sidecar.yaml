@@ -1,4 +1,4 @@
-# What untorn itself renders beside the pods of another chart.
+# The objects that this chart renders when the pods belong to another chart.
 shape: sidecar
 probes: { readiness: live }
 config:

@@ -1,4 +1,4 @@
-# Two PostgreSQL servers into a StatefulSet of its own, with everything on.
+# Two PostgreSQL servers into a standalone StatefulSet, with every feature enabled.
 image: { repository: registry.example/untorn, tag: 0.1.0 }
 imagePullSecrets: [{ name: registry }]
 config:

@@ -1,4 +1,4 @@
-# A CDC service into tablet servers beside an applier.
+# A CDC service into separate tablet servers.
 shape: tablets
 fullnameOverride: replica
 config:

@@ -1,4 +1,4 @@
-# Mutual TLS on every hop: callers of the admin address, and the applier at its tablet servers.
+# Mutual TLS for admin clients, and between the applier and its tablet servers.
 shape: tablets
 config:
   source:

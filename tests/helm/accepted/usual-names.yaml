@@ -1,4 +1,4 @@
-# The names that most charts have. Empty ones, as people copy them from other charts' values, say nothing.
+# The top-level aliases. Empty ones, as copied from other charts' values, are ignored.
 nameOverride: replication
 resources: { limits: { memory: 4Gi } }
 persistence: { enabled: true, size: 50Gi }

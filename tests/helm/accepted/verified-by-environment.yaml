@@ -1,4 +1,4 @@
-# What the environment says of TLS counts for every server.
+# TLS settings in the environment apply to every server.
 extraEnv: [{ name: PGSSLMODE, value: verify-full }]
 config:
   source:

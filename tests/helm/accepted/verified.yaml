@@ -1,4 +1,4 @@
-# Every way to reach a server that untorn itself takes.
+# Every kind of connection setting that untorn accepts.
 dropSlotsOnUninstall: false
 config:
   source:

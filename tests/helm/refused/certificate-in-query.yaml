@@ -1,5 +1,5 @@
-# refused: its url names files, which are in no pod
-# The certificate's files are mounted from certSecret; paths of one's own would be in no pod.
+# refused: url refers to files that do not exist in the pod
+# Certificate files are mounted from certSecret. Any other path would not exist in the pod.
 config:
   source:
     kind: postgres

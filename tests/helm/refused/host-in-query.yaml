@@ -1,4 +1,4 @@
-# refused: its url has no user, or names its host elsewhere
+# refused: url has no user, or specifies its host or port as a parameter
 config:
   source:
     kind: postgres

@@ -1,4 +1,4 @@
-# refused: its url has a password
+# refused: url contains a password
 config:
   source:
     kind: postgres

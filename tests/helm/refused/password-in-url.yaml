@@ -1,4 +1,4 @@
-# refused: config.source.tablets[0] (a): its url has a password
+# refused: config.source.tablets[0] (a): url contains a password
 config:
   source:
     kind: postgres

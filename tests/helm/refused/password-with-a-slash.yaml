@@ -1,2 +1,2 @@
-# refused: its url has a password
+# refused: url contains a password
 config: { source: { kind: postgres, servers: [{ name: a, url: "postgres://u:hunter2/x@a.example/app?sslmode=verify-full", publication: p, slot: s, passwordSecret: { name: a, key: k } }] } }

@@ -1,2 +1,2 @@
-# refused: its server is reached without TLS
+# refused: the connection does not use TLS
 config: { source: { kind: cdc, tablets: [{ name: a, url: "http://a:7300" }] } }

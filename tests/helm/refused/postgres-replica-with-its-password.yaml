@@ -1,4 +1,4 @@
-# refused: config.replica.tablets[0] (a): its url has a password
+# refused: config.replica.tablets[0] (a): url contains a password
 config:
   replica:
     kind: postgres

@@ -1,2 +1,2 @@
-# refused: config.source.servers[0] (a): its server is reached without TLS that verifies it
+# refused: config.source.servers[0] (a): the connection does not use verified TLS
 config: { source: { kind: postgres, servers: [{ name: a, url: "postgres://u@a.example/app", publication: p, slot: s, passwordSecret: { name: a, key: k } }] } }

@@ -1,4 +1,4 @@
-# refused: config.source: servers and tablets are two names for one list
+# refused: config.source: servers and tablets are aliases
 config:
   source:
     kind: postgres

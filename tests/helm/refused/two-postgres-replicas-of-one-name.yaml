@@ -1,4 +1,4 @@
-# refused: two servers have one name: a, a
+# refused: duplicate server name: a, a
 config:
   replica:
     kind: postgres

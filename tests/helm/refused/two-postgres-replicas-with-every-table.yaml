@@ -1,4 +1,4 @@
-# refused: a and b name no tables; all servers but one say which they have
+# refused: a and b have no tables list; at most one server may omit it
 config:
   replica:
     kind: postgres

@@ -1,2 +1,2 @@
-# refused: its url is not one of PostgreSQL
+# refused: url is not a PostgreSQL URL
 config: { source: { kind: postgres, servers: [{ name: a, url: "mysql://u:hunter2@a.example/app", publication: p, slot: s, passwordSecret: { name: a, key: k } }] } }

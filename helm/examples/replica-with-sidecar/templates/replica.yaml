@@ -30,9 +30,9 @@ metadata:
   name: {{ .Release.Name }}
 spec:
   serviceName: {{ .Release.Name }}
-  # A pod that is not ready is replaced by an upgrade, too.
+  # Lets an upgrade replace a pod even if it is not ready.
   podManagementPolicy: Parallel
-  # One pod, one applier: the schema of untorn refuses more where the log cannot be shared.
+  # Each pod runs an applier. untorn's schema allows only one unless the transaction log is shared.
   replicas: {{ .Values.untorn.applier.replicas }}
   selector:
     matchLabels:
@@ -74,7 +74,7 @@ spec:
           volumeMounts:
             - { name: tablets, mountPath: /etc/tablets, readOnly: true }
             - { name: data, mountPath: /data }
-        # Its sidecar.
+        # The untorn sidecar.
         {{- include "untorn.sidecar.container" .Subcharts.untorn | nindent 8 }}
       volumes:
         - name: tablets

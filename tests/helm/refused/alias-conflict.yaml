@@ -1,3 +1,3 @@
-# refused: resources and applier.resources are two names for one value, and differ
+# refused: resources and applier.resources are aliases but have different values
 resources: { limits: { memory: 4Gi } }
 applier: { resources: { limits: { memory: 8Gi } } }
