@@ -1,21 +1,23 @@
-# untorn as an image: one static binary in an empty root, run by nobody in particular.
+# The untorn image: one static binary in an empty root file system, run as an unprivileged user.
 #
 #   docker build -t untorn .
 #   docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/untorn:0.2.0 --push .
 #   docker run --rm -it untorn demo
-#   docker run -v ./untorn.toml:/etc/untorn/untorn.toml:ro -v untorn:/var/lib/untorn --read-only --cap-drop ALL untorn
+#   docker run -v ./untorn.toml:/etc/untorn/untorn.toml:ro -v untorn:/var/lib/untorn \
+#       --read-only --cap-drop ALL untorn
 #
-# What the parts are for, and what was proved of them: docs/install.md.
+# See docs/install.md for what the image contains and how it is tested.
 
 ARG RUST=1.95
 
-# The compiler runs on the processor that is there, also for an image of another one: emulated it would take hours.
+# The compiler runs natively, and cross-compiles for other architectures. Under emulation the build
+# would take hours.
 FROM --platform=$BUILDPLATFORM docker.io/library/rust:${RUST}-slim-bookworm AS rust
 ARG TARGETARCH
 RUN case "${TARGETARCH:-$(dpkg --print-architecture)}" in \
         amd64) machine=x86_64 ;; \
         arm64) machine=aarch64 ;; \
-        *) echo "no image for $TARGETARCH" && exit 1 ;; \
+        *) echo "unsupported architecture: $TARGETARCH" && exit 1 ;; \
     esac && \
     echo "$machine" >/machine
 
@@ -27,13 +29,14 @@ COPY src src
 COPY tests tests
 RUN find src -type f ! -name Cargo.toml -delete && find src -type d -empty -delete && \
     for crate in src src/*/; do touch "$crate/lib.rs"; done && \
-    echo 'fn main() {}' | tee src/main.rs >src/build.rs
+    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/build.rs
 
 FROM rust AS build
 ARG TARGETARCH
 WORKDIR /build
-# The C compiler for this processor is there. A target named by hand keeps the flags below from build scripts and procedural
-# macros, which must be dynamic.
+# Install a cross compiler unless the target is the native architecture. An explicit target keeps
+# the flags below from applying to build scripts and procedural macros, which must be linked
+# dynamically.
 # hadolint ignore=DL3008
 RUN machine=$(cat /machine) && tuple=$machine-unknown-linux-gnu && gcc=$machine-linux-gnu-gcc && \
     if ! command -v "$gcc"; then \
@@ -43,7 +46,7 @@ RUN machine=$(cat /machine) && tuple=$machine-unknown-linux-gnu && gcc=$machine-
     fi && \
     rustup target add "$tuple" && \
     printf '[build]\ntarget = "%s"\n[target.%s]\nlinker = "%s"\n' "$tuple" "$tuple" "$gcc" >>"$CARGO_HOME/config.toml"
-# glibc linked in: the final image has no loader and no libraries.
+# Link glibc statically, because the final image has no loader and no libraries.
 ENV RUSTFLAGS="-C target-feature=+crt-static"
 # The dependencies get their own layer, which is rebuilt only when a manifest changes.
 COPY --from=manifests /build .
@@ -56,13 +59,14 @@ ARG REVISION=unknown
 RUN touch src/*.rs src/*/lib.rs && \
     UNTORN_REVISION="${REVISION}" cargo build --release --locked --features full --bin untorn && \
     install -D target/*/release/untorn /root-of-image/untorn
-# Names are looked up in /etc/hosts first, certificates where libpq's sslrootcert=system looks, and `untorn demo` wants a
-# temporary folder.
+# Resolve names through /etc/hosts first, install the CA certificates where sslrootcert=system looks
+# for them, and create the data directory and the temporary directory that `untorn demo` needs.
 RUN install -D -m 644 /etc/ssl/certs/ca-certificates.crt -t /root-of-image/etc/ssl/certs && \
     echo 'hosts: files dns' >/root-of-image/etc/nsswitch.conf && \
     mkdir -p /data /empty
 
-# What the binary is made of, as CycloneDX: stages of their own, because they need the lock file and no code.
+# The software bill of materials, in CycloneDX format. It has its own stages, because it depends on
+# the lock file but not on the code.
 FROM --platform=$BUILDPLATFORM docker.io/library/rust:${RUST}-slim-bookworm AS cyclonedx
 RUN cargo install --locked --version 0.5.9 cargo-cyclonedx
 
@@ -77,7 +81,7 @@ FROM scratch
 ARG VERSION=0.2.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="untorn" \
-      org.opencontainers.image.description="Replicates several PostgreSQL servers into one consistent replica: whole transactions, or none of them" \
+      org.opencontainers.image.description="Replicates several PostgreSQL servers into one consistent replica, with atomic transactions" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
@@ -88,9 +92,9 @@ COPY --from=build --chown=65532:65532 /data /var/lib/untorn
 COPY --from=build --chown=65532:65532 /empty /tmp
 USER 65532:65532
 VOLUME /var/lib/untorn
-# metrics with /livez and /readyz
+# Metrics, /livez and /readyz.
 EXPOSE 9464
-# Exits 0 when the daemon answers on its admin address, which no port of the image needs to show.
+# Succeeds when the daemon responds on its admin address, which does not need to be exposed.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=6 CMD ["/untorn", "status"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/untorn"]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A bank in memory that serves untorn's change protocol. docs/cdc-source.md explains it.
+"""An in-memory bank that serves untorn's CDC protocol. See docs/cdc-source.md.
 
     pip install grpcio grpcio-tools
     examples/cdc_service.py 50051 > bank.toml &
@@ -42,14 +42,15 @@ def keyed(account: int, balance: int) -> pb.KeyedRow:
 
 
 class Bank:
-    """It keeps every record and every version. A real store forgets what all readers have acknowledged."""
+    """Keeps every record and version. A real store discards what all readers have acknowledged."""
 
     def __init__(self) -> None:
         self.lock = threading.Condition()
-        # The logs end with this process, so each start is another history.
+        # The change logs are lost when this process exits, so each start is a new history.
         self.history = os.urandom(8).hex()
         self.logs: dict[str, list[pb.CdcRecord]] = {tablet: [] for tablet in TABLETS}
-        # Each account's commit times and balances. The first ones are in no log: only a copy brings them.
+        # Each account's commit times and balances. The initial balances are not in any change log,
+        # so they reach the replica only through the initial copy.
         self.versions = {account: [(0, 1000)] for account in range(100)}
         self.clock = 0
 
@@ -78,56 +79,56 @@ class Bank:
             commit = pb.Commit(transaction=transaction, commit_hybrid_time=committed, involved=involved)
             self.append(tablet_of(payer), commit=commit)
 
-    def tell_safe_time(self) -> None:
-        # Under the lock no transaction has a commit time and records that are still to come.
+    def publish_safe_time(self) -> None:
+        # While the lock is held, every transaction with a commit time has written all its records.
         with self.lock:
             for tablet in TABLETS:
                 self.append(tablet, safe_time=pb.SafeTime(hybrid_time=self.now()))
 
     def log_of(self, tablet: str, context: grpc.ServicerContext) -> list[pb.CdcRecord]:
         if tablet not in self.logs:
-            context.abort(grpc.StatusCode.NOT_FOUND, f"no tablet {tablet!r}")
+            context.abort(grpc.StatusCode.NOT_FOUND, f"tablet {tablet!r} does not exist")
         return self.logs[tablet]
 
     def ListTablets(self, _: pb.ListTabletsRequest, __: grpc.ServicerContext) -> pb.ListTabletsResponse:
         return pb.ListTabletsResponse(tablets=TABLETS, all_tablets=TABLETS)
 
-    def GetCdcRecords(self, asked: pb.GetCdcRecordsRequest, context: grpc.ServicerContext) -> pb.GetCdcRecordsResponse:
+    def GetCdcRecords(self, request: pb.GetCdcRecordsRequest, context: grpc.ServicerContext) -> pb.GetCdcRecordsResponse:
         with self.lock:
-            log, after = self.log_of(asked.tablet, context), asked.after.index
-            self.lock.wait_for(lambda: len(log) > after, asked.wait_ms / 1000)
+            log, after = self.log_of(request.tablet, context), request.after.index
+            self.lock.wait_for(lambda: len(log) > after, request.wait_ms / 1000)
             records = log[after : after + PAGE]
         return pb.GetCdcRecordsResponse(
             history=self.history,
             records=records,
             upto=position(after + len(records)),
-            schemas=[SCHEMA] if asked.need_schemas else [],
+            schemas=[SCHEMA] if request.need_schemas else [],
             sent_at_micros=time.time_ns() // 1000,
         )
 
     def CheckTransactions(
-        self, asked: pb.CheckTransactionsRequest, context: grpc.ServicerContext
+        self, request: pb.CheckTransactionsRequest, context: grpc.ServicerContext
     ) -> pb.CheckTransactionsResponse:
         with self.lock:
-            end = position(len(self.log_of(asked.tablet, context)))
-            return pb.CheckTransactionsResponse(history=self.history, not_running=asked.transactions, as_of=end)
+            end = position(len(self.log_of(request.tablet, context)))
+            return pb.CheckTransactionsResponse(history=self.history, not_running=request.transactions, as_of=end)
 
-    def Subscribe(self, asked: pb.SubscribeRequest, context: grpc.ServicerContext) -> pb.SubscribeResponse:
+    def Subscribe(self, request: pb.SubscribeRequest, context: grpc.ServicerContext) -> pb.SubscribeResponse:
         with self.lock:
-            end = position(len(self.log_of(asked.tablet, context)))
+            end = position(len(self.log_of(request.tablet, context)))
             return pb.SubscribeResponse(history=self.history, start=end, since=self.now())
 
-    def GetRows(self, asked: pb.GetRowsRequest, context: grpc.ServicerContext) -> pb.GetRowsResponse:
+    def GetRows(self, request: pb.GetRowsRequest, context: grpc.ServicerContext) -> pb.GetRowsResponse:
         with self.lock:
-            self.log_of(asked.tablet, context)
-            if asked.hybrid_time > self.now():
-                context.abort(grpc.StatusCode.UNAVAILABLE, "that time has not come")
-            if not asked.table:
+            self.log_of(request.tablet, context)
+            if request.hybrid_time > self.now():
+                context.abort(grpc.StatusCode.UNAVAILABLE, "hybrid_time is in the future")
+            if not request.table:
                 return pb.GetRowsResponse(history=self.history, schemas=[SCHEMA])
-            first = int(asked.page or 0)
-            rest = [account for account in self.versions if account >= first and tablet_of(account) == asked.tablet]
+            first = int(request.page or 0)
+            rest = [account for account in self.versions if account >= first and tablet_of(account) == request.tablet]
             rows = [
-                keyed(account, max(version for version in self.versions[account] if version[0] <= asked.hybrid_time)[1])
+                keyed(account, max(version for version in self.versions[account] if version[0] <= request.hybrid_time)[1])
                 for account in rest[:PAGE]
             ]
             return pb.GetRowsResponse(history=self.history, rows=rows, next_page=b"%d" % rest[PAGE] if rest[PAGE:] else b"")
@@ -145,7 +146,7 @@ def main() -> None:
     while True:
         for _ in range(10):
             bank.transfer(*random.sample(range(100), 2), random.randint(1, 50))
-        bank.tell_safe_time()
+        bank.publish_safe_time()
         time.sleep(0.1)
 
 

@@ -4,7 +4,8 @@
 #   docker compose -f examples/compose.yaml exec untorn /untorn status --wait
 #   docker compose -f examples/compose.yaml exec reports psql -U postgres -c 'TABLE accounts'
 #
-# The first command compiles untorn for about ten minutes. `down --volumes` removes everything.
+# The first command compiles untorn, which takes about ten minutes. `down --volumes` removes
+# everything.
 
 x-server: &server
   image: postgres:17
@@ -52,7 +53,8 @@ configs:
     content: |
       CREATE TABLE accounts (id bigint PRIMARY KEY, owner text NOT NULL, balance bigint NOT NULL);
   untorn:
-    # The servers trust each other here: insecure, and superusers. The quick start has the rights that untorn needs.
+    # This example connects as a superuser, without passwords or TLS. docs/quickstart.md lists the
+    # privileges that untorn needs.
     content: |
       data_dir = "/var/lib/untorn"
       [source]
