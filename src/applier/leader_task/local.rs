@@ -140,8 +140,7 @@ impl LeaderTask {
         match (state.local.outcome(id), is_open) {
             (LocalOutcome::Committed(time), _) => Ok(TransactionOutcome::Committed(time)),
             _ if id.node > state.epoch => Err(Reason::Unavailable.error(
-                "only a later leader can have assigned this transaction ID; send the \
-                         request there",
+                "only a later leader can have assigned this transaction ID; send the request there",
             )),
             (_, None) => Err(Reason::UnknownTransaction.error("no transaction has this ID")),
             (_, Some(true)) => Ok(TransactionOutcome::Open),

@@ -65,14 +65,13 @@ impl Tablets {
     /// The map names a tablet that is not in the configuration.
     pub(crate) fn resolve(&self, map: &TabletMap) -> Result<Vec<Tablet>, Problem> {
         let tablets = map.tablets.iter().map(|mapped| {
-            let named =
-                self.named.iter().find(|named| named.name == mapped.name).ok_or_else(|| {
-                    format!(
-                        "replica tablet {:?} is in the transaction log's map, but not in the \
+            let Some(named) = self.named.iter().find(|named| named.name == mapped.name) else {
+                return Err(Problem::from(format!(
+                    "replica tablet {:?} is in the transaction log's map, but not in the \
                      configuration; add it to [[replica.tablets]]",
-                        mapped.name
-                    )
-                })?;
+                    mapped.name
+                )));
+            };
             let (name, leader) = (mapped.name.clone(), Arc::clone(&named.leader));
             Ok(Tablet {
                 id: mapped.id,
@@ -127,7 +126,7 @@ impl Tablet {
             let named = self.streams.iter().find(|(_, stream)| stream == first);
             let first = named.map_or_else(|| first.to_string(), |(name, _)| name.clone());
             return SessionError::Stop(format!(
-                "key {key} of {table} was written here and on {first}, in an unknown order; delete \
+                "key {key} of {table} was written here and on {first} in an unknown order; delete \
                  one of the two rows on {first} to resume this stream, or exclude the table on one \
                  of the two servers"
             ).into());

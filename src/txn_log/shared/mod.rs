@@ -1,6 +1,6 @@
 //! Transaction logs on a server that several machines can reach.
 //!
-//! [`SharedLog`] implements the rules once for all engines. An engine is a [`LogStore`]: it
+//! `SharedLog` implements the rules once for all engines. An engine is a `LogStore`: it
 //! replaces a small manifest by compare-and-set, and stores an entry only while that manifest's
 //! epoch is the highest. No engine holds a lock between requests, so a frozen or disconnected owner
 //! never blocks another process.
