@@ -41,6 +41,11 @@ impl TableReport {
             at: HybridTime::to_u64(result.at).to_string(),
         }
     }
+
+    /// Whether no row is known to differ, but some could not be settled.
+    fn is_inconclusive(&self) -> bool {
+        !self.equal && self.differences.is_empty()
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -60,13 +65,15 @@ impl VerifyReport {
     /// Returns a one-line summary.
     #[must_use]
     pub fn summary(&self) -> String {
-        let (count, differ) =
-            (self.tables.len(), self.tables.iter().filter(|table| !table.equal).count());
+        let count = self.tables.len();
+        let differ = self.tables.iter().filter(|table| !table.differences.is_empty()).count();
+        let inconclusive = self.tables.iter().filter(|table| table.is_inconclusive()).count();
         let tables = if count == 1 { "table" } else { "tables" };
-        if self.equal {
-            format!("equal: {count} {tables}")
-        } else {
-            format!("{differ} of {count} {tables} differ")
+        match (differ, inconclusive) {
+            (0, 0) => format!("equal: {count} {tables}"),
+            (0, _) => format!("inconclusive: {inconclusive} of {count} {tables}"),
+            (_, 0) => format!("{differ} of {count} {tables} differ"),
+            _ => format!("{differ} of {count} {tables} differ, {inconclusive} inconclusive"),
         }
     }
 }
@@ -81,11 +88,15 @@ impl fmt::Display for TableReport {
             return writeln!(f, "{table}: equal, {source_rows} rows");
         }
         let count = self.differences.len();
+        let finding = if self.is_inconclusive() {
+            format!("{} rows are inconclusive", self.unsettled.len())
+        } else {
+            format!("{count} rows differ")
+        };
         let more = if self.more { ", and there are more" } else { "" };
         writeln!(
             f,
-            "{table}: {count} rows differ{more} (source {source_rows} rows, replica \
-             {replica_rows})"
+            "{table}: {finding}{more} (source {source_rows} rows, replica {replica_rows})"
         )?;
         for difference in self.differences.iter().take(PRINTED_MAX) {
             writeln!(f, "  {difference}")?;
@@ -171,5 +182,31 @@ mod tests {
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["tables"][0]["differences"][0]["kind"], "missing");
         assert_eq!((&json["equal"], &json["tables"][0]["at"]), (&false.into(), &"0".into()));
+    }
+
+    #[test]
+    fn inconclusive_rows_are_not_reported_as_differences() {
+        let unsettled = vec!["id 1: it changed".to_owned(), "id 2: it changed".to_owned()];
+        let result = TableResult { unsettled, ..TableResult::default() };
+        let inconclusive = TableReport::new("public.a".into(), result, Vec::new());
+        assert_eq!(
+            inconclusive.to_string(),
+            "public.a: 2 rows are inconclusive (source 0 rows, replica 0)\n\
+             \x20 inconclusive: id 1: it changed\n\
+             \x20 inconclusive: id 2: it changed\n"
+        );
+        let report = VerifyReport::new(vec![inconclusive.clone()]);
+        assert!(!report.equal);
+        assert_eq!(report.summary(), "inconclusive: 1 of 1 table");
+
+        let extra = Difference {
+            kind: DifferenceKind::Extra,
+            key: vec![("id".into(), "3".into())],
+            servers: Vec::new(),
+            columns: Vec::new(),
+        };
+        let differing = TableReport { differences: vec![extra], ..inconclusive.clone() };
+        let report = VerifyReport::new(vec![inconclusive, differing]);
+        assert_eq!(report.summary(), "1 of 2 tables differ, 1 inconclusive");
     }
 }
