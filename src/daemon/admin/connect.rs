@@ -136,12 +136,11 @@ impl ConnectReport {
 
     /// Checks that the tablet servers serve the replica's tablets.
     async fn check_tablet_servers(&mut self, tablets: &[GrpcTabletConfig]) {
-        for (i, result) in
-            join_all(tablets.iter().map(check_tablet_server)).await.into_iter().enumerate()
-        {
+        let results = join_all(tablets.iter().map(check_tablet_server)).await;
+        for (i, (tablet, result)) in tablets.iter().zip(results).enumerate() {
             if let Err(error) = result {
                 let remedy = "start the server, or correct the name or the URL";
-                self.faults.push(&format!("replica.tablets[{i}].url"), error, remedy);
+                self.faults.push(&format!("{}[{i}].url", tablet.list_key), error, remedy);
             }
         }
     }
@@ -494,4 +493,38 @@ fn address(url: &str, tls: Option<&ClientFiles>) -> Result<Address, String> {
         .transpose()
         .map_err(|error| error.to_string())?;
     Ok(Address::new(url, keys.map(Arc::new)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Configuration, Vars};
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn errors_spell_keys_as_the_file_does() {
+        // A server that closes every connection.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+        for list in ["tablets", "servers"] {
+            let text = format!(
+                "data_dir = 'd'\n\
+                 [source]\nkind = 'cdc'\n[[source.{list}]]\nname = 'a'\nurl = '{url}'\n\
+                 [replica]\nkind = 'grpc'\n[[replica.{list}]]\nname = 'r'\nurl = '{url}'\n"
+            );
+            let config = Configuration::parse(&text, &Vars::new()).unwrap().daemon().unwrap();
+            let (SourceConfig::Cdc(sources), ReplicaConfig::Grpc(tablets)) =
+                (&config.source, &config.replica)
+            else {
+                panic!("{config:?}");
+            };
+            let mut report = ConnectReport::default();
+            report.check_cdc_services(sources, None).await;
+            report.check_tablet_servers(tablets).await;
+            let keys: Vec<_> = report.faults.list().iter().map(|error| &*error.key).collect();
+            assert_eq!(keys, [format!("source.{list}[0].url"), format!("replica.{list}[0].url")]);
+            assert_eq!(config.source.key(), format!("source.{list}"));
+        }
+    }
 }

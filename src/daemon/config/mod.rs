@@ -174,7 +174,8 @@ impl SourceConfig {
     pub fn key(&self) -> &str {
         match self {
             Self::Postgres(source) => &source.key,
-            Self::None | Self::Cdc(_) => "source.tablets",
+            Self::Cdc(tablets) => tablets.first().map_or("source.tablets", |first| &first.list_key),
+            Self::None => "source.tablets",
         }
     }
 
@@ -234,6 +235,8 @@ pub struct CdcTabletConfig {
     pub tls: Option<ClientFiles>,
     /// The tablet's name at the service.
     pub tablet: String,
+    /// The configuration key under which it is listed: `source.tablets` or `source.servers`.
+    pub list_key: String,
 }
 
 impl CdcTabletConfig {
@@ -242,7 +245,7 @@ impl CdcTabletConfig {
     /// # Errors
     /// Fails if a certificate cannot be loaded or an address is invalid.
     pub fn sources(entries: &[Self], keys: &mut Keyring) -> Result<Vec<CdcSource>, String> {
-        let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet }| {
+        let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet, .. }| {
             let keys = tls
                 .map(|files| keys.client(files))
                 .transpose()
@@ -328,6 +331,8 @@ pub struct GrpcTabletConfig {
     /// order on every tablet except the first, or on none, in which case keys are partitioned by
     /// hash.
     pub from_key: Option<String>,
+    /// The configuration key under which it is listed: `replica.tablets` or `replica.servers`.
+    pub list_key: String,
 }
 
 /// The order in which transactions of a source without a common clock are decided. A `cdc` source

@@ -15,7 +15,6 @@ use untorn_core::problem::Kind;
 use untorn_core::record::{HybridTime, OpId};
 use untorn_source::cdc::CdcSource;
 
-const KEY: &str = "source.tablets";
 /// How far a service's clock may be ahead of this machine's before a warning is given.
 const AHEAD_SECONDS: f64 = 60.0;
 /// How many tables are named in a tablet's summary. The rest are only counted.
@@ -40,6 +39,7 @@ impl ConnectReport {
         entries: &[CdcTabletConfig],
         log: Option<&Coordinator>,
     ) {
+        let Some(CdcTabletConfig { list_key, .. }) = entries.first() else { return };
         let now = Host::default().clock.now();
         let names: Vec<_> = entries.iter().map(|entry| &*entry.name).collect();
         // A failure here has already been reported as an error in the configuration or the data
@@ -59,7 +59,8 @@ impl ConnectReport {
             .collect();
         for (name, sample) in dry_run.run(&sources, &all_tablets).await {
             let index = names.iter().position(|known| *known == name);
-            let key = index.map_or_else(|| KEY.to_owned(), |index| format!("{KEY}[{index}]"));
+            let key =
+                index.map_or_else(|| list_key.clone(), |index| format!("{list_key}[{index}]"));
             self.check_sample(&key, &name, &sample, now);
             match sample.error {
                 None => self.servers.push(summary(&name, &sample, now)),
@@ -77,7 +78,7 @@ impl ConnectReport {
             }
         }
         if let Some((_, cause)) = dry_run.coordinator.lock().overdue() {
-            self.add_stream_error(KEY, SourceError::Stop(cause), StreamOrigin::Resumed);
+            self.add_stream_error(list_key, SourceError::Stop(cause), StreamOrigin::Resumed);
         }
         let is_read = |tablet: &String| {
             entries.iter().any(|entry| entry.tablet == *tablet)
@@ -93,7 +94,7 @@ impl ConnectReport {
                 log.is_none() || dry_run.coordinator.lock().state().adopted.contains_key(tablet);
             let list = if is_warning { &mut self.warnings } else { &mut self.faults };
             list.push(
-                KEY,
+                list_key,
                 format!(
                     "the service lists tablet {tablet:?}, but no entry reads it: its rows are \
                      missing until a record names it"

@@ -85,7 +85,13 @@ impl ConfigBuilder<'_> {
             }
             previous = from_key.or(previous);
             let (url, tls) = self.http_url(tablet);
-            out.push(GrpcTabletConfig { name, url, tls, from_key: from_key.map(str::to_owned) });
+            out.push(GrpcTabletConfig {
+                name,
+                url,
+                tls,
+                from_key: from_key.map(str::to_owned),
+                list_key: entries.to_owned(),
+            });
         }
         out
     }

@@ -58,9 +58,9 @@ impl ConfigBuilder<'_> {
             self.check_name(&name, &tablet.key("name"), &mut names);
         }
         match kind {
-            Some("cdc") => {
-                SourceConfig::Cdc(tablets.iter().map(|tablet| self.cdc_tablet(tablet)).collect())
-            }
+            Some("cdc") => SourceConfig::Cdc(
+                tablets.iter().map(|tablet| self.cdc_tablet(&entries, tablet)).collect(),
+            ),
             Some("postgres") => SourceConfig::Postgres(PostgresSourceConfig {
                 gid_pattern: self.gid_pattern(section),
                 clock_skew: self.duration(section, "clock_skew", Duration::from_millis(500)),
@@ -93,7 +93,7 @@ impl ConfigBuilder<'_> {
             })
     }
 
-    fn cdc_tablet(&mut self, tablet: &Section<'_>) -> CdcTabletConfig {
+    fn cdc_tablet(&mut self, entries: &str, tablet: &Section<'_>) -> CdcTabletConfig {
         let postgres_keys =
             ["publication", "slot", "password_file", "include", "exclude", "rename"];
         self.reject_keys(tablet, &postgres_keys, "source.kind = \"postgres\"");
@@ -104,6 +104,7 @@ impl ConfigBuilder<'_> {
             tls,
             tablet: tablet.text("tablet").unwrap_or(&name).to_owned(),
             name,
+            list_key: entries.to_owned(),
         }
     }
 
