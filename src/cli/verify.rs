@@ -1,9 +1,10 @@
 //! `untorn verify`.
 
 use super::{CommandError, Format, VerifyArgs};
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::verify::report::{TableReport, VerifyReport};
@@ -109,24 +110,60 @@ fn print_progress(table: &str, progress: &Progress) {
 
 /// Reads the results that an earlier run saved.
 fn load_reports(file: &Path) -> Result<Vec<TableReport>, CommandError> {
-    let text = match std::fs::read_to_string(file) {
+    let bytes = match std::fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        text => text.map_err(|error| failed(file, &error))?,
+        bytes => bytes.map_err(|error| failed(file, &error))?,
     };
-    // The last line may be truncated if that run was interrupted.
-    Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
+    // An interrupted run may have left a truncated line, even in the middle of a character.
+    let lines = bytes.split(|byte| *byte == b'\n');
+    Ok(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect())
 }
 
 /// Appends a table's result to the file as one line.
 fn append_report(file: &Path, report: &TableReport) -> Result<(), CommandError> {
     let mut line = serde_json::to_string(report)?;
     line.push('\n');
-    let opened = OpenOptions::new().create(true).append(true).open(file);
-    let written = opened
-        .and_then(|mut opened| opened.write_all(line.as_bytes()).and_then(|()| opened.sync_data()));
+    let opened = OpenOptions::new().create(true).read(true).append(true).open(file);
+    let written = opened.and_then(|mut opened| {
+        if ends_mid_line(&opened)? {
+            line.insert(0, '\n');
+        }
+        opened.write_all(line.as_bytes())?;
+        opened.sync_data()
+    });
     written.map_err(|error| failed(file, &error))
+}
+
+/// Whether the file's last line is truncated.
+fn ends_mid_line(file: &File) -> io::Result<bool> {
+    let Some(last) = file.metadata()?.len().checked_sub(1) else { return Ok(false) };
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, last)?;
+    Ok(byte != *b"\n")
 }
 
 fn failed(file: &Path, error: &io::Error) -> CommandError {
     CommandError::Failed(format!("--resume {}: {error}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use untorn_daemon::admin::verify::TableResult;
+
+    #[test]
+    fn a_truncated_line_loses_no_other_result() {
+        let report = |table: &str| TableReport::new(table.into(), TableResult::default(), vec![]);
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("verified");
+        append_report(&file, &report("first")).unwrap();
+        let complete = std::fs::read(&file).unwrap();
+        // Truncate at every byte, including the middle of a character.
+        let line = serde_json::to_vec(&report("café")).unwrap();
+        for length in 0..line.len() {
+            std::fs::write(&file, [&complete, &line[..length]].concat()).unwrap();
+            append_report(&file, &report("next")).unwrap();
+            assert_eq!(load_reports(&file).unwrap(), [report("first"), report("next")], "{length}");
+        }
+    }
 }
