@@ -159,3 +159,39 @@ pub fn print_element(value: Option<&str>, text: &mut String) {
         text.push_str(value);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reprint(text: &str) -> Result<String, ParseError> {
+        TextArray::parse(text, 8).map(|array| array.print())
+    }
+
+    #[test]
+    fn arrays_are_printed_as_postgresql_prints_them() {
+        let table = [
+            (" { } ", "{}"),
+            ("{ a , b c }", r#"{a,"b c"}"#),
+            (r#"{null,"NULL",""}"#, r#"{NULL,"NULL",""}"#),
+            (r#"{"a\"b",c\\d,e\,f}"#, r#"{"a\"b","c\\d","e,f"}"#),
+            ("{{1, 2}, {3, 4}}", "{{1,2},{3,4}}"),
+            ("[1:2]={a,b}", "{a,b}"),
+            ("[0:1][1]={{a},{b}}", "[0:1][1:1]={{a},{b}}"),
+        ];
+        for (text, expected) in table {
+            assert_eq!(reprint(text).as_deref(), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_and_oversized_arrays_are_rejected() {
+        for text in ["a", "{a", "{a,}", "{a}b", r#"{"a}"#, "{{1,2},{3}}", "{1,{2}}", "[1:3]={a,b}"]
+        {
+            assert_eq!(reprint(text), Err(ParseError::Syntax), "{text}");
+        }
+        for text in ["{{{{{{{1}}}}}}}", "{1,2,3,4,5,6,7,8,9}"] {
+            assert_eq!(reprint(text), Err(ParseError::Length), "{text}");
+        }
+    }
+}

@@ -2,12 +2,11 @@
 //! `i64::MAX` are the infinities.
 
 use super::ParseError;
-use crate::pg_text::timestamp::{self, DAYS_TO_2000};
+use super::date_time::{Date, DateTime};
+use super::timestamp::{self, DAYS_TO_2000};
 
-pub const SECOND: i64 = 1_000_000;
-pub const MINUTE: i64 = 60 * SECOND;
-pub const HOUR: i64 = 60 * MINUTE;
-pub const DAY: i64 = 24 * HOUR;
+pub use super::date_time::{DAY, HOUR, MINUTE, SECOND};
+
 /// 1970-01-01, in days since 2000.
 pub const UNIX_EPOCH: i64 = -10_957;
 /// PostgreSQL's bounds, in days: 4714 BC to 5874897 for dates, to 294276 for timestamps.
@@ -110,14 +109,14 @@ pub fn date(text: &str) -> Result<i64, ParseError> {
     match infinity(text) {
         Some(infinity) => Ok(infinity),
         None => {
-            checked_date(parse(text, |fields| fields.date.is_some())?.0).ok_or(ParseError::Range)
+            checked_date(parse(text, |fields| fields.date.is_some())?.days).ok_or(ParseError::Range)
         }
     }
 }
 
 /// Parses a time of day into microseconds, and its UTC offset (microseconds east) if it has one.
 pub fn time(text: &str) -> Result<(i64, Option<i64>), ParseError> {
-    parse(text, |fields| fields.time.is_some()).map(|(_, clock, east)| (clock, east))
+    parse(text, |fields| fields.time.is_some()).map(|parsed| (parsed.clock, parsed.east))
 }
 
 /// Parses a timestamp, and returns whether it is in UTC. It is if the type `has_zone` and the text
@@ -126,7 +125,7 @@ pub fn timestamp(text: &str, has_zone: bool) -> Result<(i64, bool), ParseError> 
     if let Some(infinity) = infinity(text) {
         return Ok((infinity, true));
     }
-    let (days, clock, east) = parse(text, |fields| fields.date.is_some())?;
+    let Parsed { days, clock, east } = parse(text, |fields| fields.date.is_some())?;
     let east = east.filter(|_| has_zone);
     Ok((
         checked_timestamp(days, clock - east.unwrap_or(0)).ok_or(ParseError::Range)?,
@@ -142,120 +141,108 @@ fn infinity(text: &str) -> Option<i64> {
         .map(|(_, time)| time)
 }
 
-/// Parses a date and time into days, microseconds of the day, and the UTC offset.
-fn parse(
-    text: &str,
-    has_required_fields: fn(&DateTimeFields) -> bool,
-) -> Result<(i64, i64, Option<i64>), ParseError> {
+/// A valid date and time.
+struct Parsed {
+    /// Days since 2000.
+    days: i64,
+    /// Microseconds since midnight.
+    clock: i64,
+    /// The UTC offset.
+    east: Option<i64>,
+}
+
+fn parse(text: &str, has_required_fields: fn(&DateTime<'_>) -> bool) -> Result<Parsed, ParseError> {
     let text = Some(text.trim_ascii()).filter(|text| !text.eq_ignore_ascii_case("epoch"));
-    let fields = Scanner(text.unwrap_or("1970-01-01 00:00Z"))
-        .date_time()
+    let fields = DateTime::parse(text.unwrap_or("1970-01-01 00:00Z"))
         .filter(has_required_fields)
         .ok_or(ParseError::Syntax)?;
-    let (days, clock) = fields.checked().ok_or(ParseError::Range)?;
-    Ok((days, clock, fields.offset))
+    let east =
+        fields.offset.map(|east| checked_offset(east).ok_or(ParseError::Syntax)).transpose()?;
+    let time = fields.time.unwrap_or_default();
+    let fraction = match time.fraction {
+        "" => 0,
+        text => (text.parse::<f64>().or(Err(ParseError::Syntax))? * 1e6).round_ties_even() as i64,
+    };
+    let clock = time.whole_micros() + fraction;
+    // A leap second and 24:00:00 are allowed.
+    if time.minutes >= 60 || time.seconds * SECOND + fraction > MINUTE || clock > DAY {
+        return Err(ParseError::Range);
+    }
+    let days = fields.date.map_or(Some(0), checked_days).ok_or(ParseError::Range)?;
+    Ok(Parsed { days, clock, east })
 }
 
-#[derive(Default)]
-struct DateTimeFields {
-    date: Option<[i64; 3]>,
-    is_before_christ: bool,
-    /// Hours, minutes and microseconds.
-    time: Option<[i64; 3]>,
-    offset: Option<i64>,
+/// Returns the days since 2000-01-01, if the date exists.
+pub(super) fn checked_days(date: Date) -> Option<i64> {
+    let (year, Date { month, day, .. }) = (date.astronomical_year(), date);
+    let exists = date.year > 0
+        && (1..=12).contains(&month)
+        && (1..=days_in_month(year, month)).contains(&day);
+    exists.then(|| days(year, month, day))
 }
 
-impl DateTimeFields {
-    fn checked(&self) -> Option<(i64, i64)> {
-        let ([written_year, month, day], [hours, minutes, micros]) =
-            (self.date.unwrap_or([2000, 1, 1]), self.time.unwrap_or_default());
-        let year = if self.is_before_christ { 1 - written_year } else { written_year };
-        let clock = hours * HOUR + minutes * MINUTE + micros;
-        let is_date = written_year > 0
-            && (1..=12).contains(&month)
-            && (1..=days_in_month(year, month)).contains(&day);
-        (is_date && minutes < 60 && micros <= MINUTE && clock <= DAY)
-            .then(|| (days(year, month, day), clock))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reprint(text: &str) -> Result<String, ParseError> {
+        timestamp(text, true).map(|(time, _)| print_timestamp(time, Some(0)))
     }
-}
 
-struct Scanner<'a>(&'a str);
-
-impl Scanner<'_> {
-    fn eat(&mut self, word: &str) -> bool {
-        let is_match =
-            self.0.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
-        if is_match {
-            self.0 = &self.0[word.len()..];
+    #[test]
+    fn timestamps_are_normalized_to_utc() {
+        let table = [
+            ("2024-02-29T23:30:00.50-05:30", "2024-03-01 05:00:00.5+00"),
+            ("20240102 3:4 GMT", "2024-01-02 03:04:00+00"),
+            ("2024-01-02 24:00:00", "2024-01-03 00:00:00+00"),
+            ("2016-12-31 23:59:60Z", "2017-01-01 00:00:00+00"),
+            ("2024-01-02 03:04:05.9999996", "2024-01-02 03:04:06+00"),
+            ("0044-03-15 12:00:00+01 BC", "0044-03-15 11:00:00+00 BC"),
+            ("0044-03-15 12:00:00 BC +0100", "0044-03-15 11:00:00+00 BC"),
+            ("294276-12-31 23:59:59.999999", "294276-12-31 23:59:59.999999+00"),
+            ("epoch", "1970-01-01 00:00:00+00"),
+            (" -Infinity ", "-infinity"),
+        ];
+        for (text, expected) in table {
+            assert_eq!(reprint(text).as_deref(), Ok(expected), "{text}");
         }
-        is_match
+        assert_eq!(
+            timestamp("2000-01-01 01:00+01", false),
+            Ok((HOUR, false)),
+            "the zone is ignored"
+        );
     }
 
-    fn digits(&self) -> usize {
-        self.0.bytes().take_while(u8::is_ascii_digit).count()
-    }
-
-    fn number(&mut self, max_digits: usize) -> Option<i64> {
-        let (digits, rest) = self.0.split_at(self.digits().min(max_digits));
-        self.0 = rest;
-        digits.parse().ok()
-    }
-
-    fn number_after(&mut self, separator: &str) -> Option<i64> {
-        if self.eat(separator) { self.number(2) } else { None }
-    }
-
-    fn skip_space(&mut self) {
-        self.0 = self.0.trim_ascii_start();
-    }
-
-    fn date_time(mut self) -> Option<DateTimeFields> {
-        let mut fields = DateTimeFields::default();
-        if self.digits() == 8 {
-            fields.date = Some([self.number(4)?, self.number(2)?, self.number(2)?]);
-        } else if self.digits() >= 4 {
-            fields.date = Some([self.number(7)?, self.number_after("-")?, self.number_after("-")?]);
+    #[test]
+    fn invalid_timestamps_are_classified() {
+        for text in
+            ["2023-02-29", "2024-13-01", "0000-01-01", "2024-01-02 24:00:01", "294277-01-01"]
+        {
+            assert_eq!(reprint(text), Err(ParseError::Range), "{text}");
         }
-        if fields.date.is_some() && self.digits() > 0 {
-            return None;
+        for text in ["", "noon", "12:00", "2024-01", "2024-01-02 03:04 x"] {
+            assert_eq!(reprint(text), Err(ParseError::Syntax), "{text}");
         }
-        self.eat("t");
-        self.skip_space();
-        if self.digits() > 0 {
-            fields.time = Some([self.number(2)?, self.number_after(":")?, self.seconds()?]);
-        }
-        self.skip_space();
-        // JDBC puts the era before the zone, PostgreSQL after it.
-        fields.is_before_christ = self.eat("bc");
-        self.skip_space();
-        if self.eat("z") || self.eat("utc") || self.eat("gmt") {
-            fields.offset = Some(0);
-        } else if self.0.starts_with(['+', '-']) {
-            fields.offset = Some(self.offset()?);
-        }
-        self.skip_space();
-        fields.is_before_christ |= !self.eat("ad") && self.eat("bc");
-        self.0.is_empty().then_some(fields)
     }
 
-    fn seconds(&mut self) -> Option<i64> {
-        if !self.eat(":") {
-            return Some(0);
+    #[test]
+    fn dates_span_the_range_of_postgresql() {
+        for text in ["4714-11-24 BC", "0001-02-29 BC", "2000-02-29", "5874897-12-31", "infinity"] {
+            assert_eq!(date(text).map(print_date).as_deref(), Ok(text));
         }
-        let whole_seconds = self.number(2)? * SECOND;
-        let Some(fraction) = self.0.strip_prefix('.') else { return Some(whole_seconds) };
-        let (fraction, rest) = self.0.split_at(1 + Scanner(fraction).digits());
-        self.0 = rest;
-        Some(whole_seconds + (fraction.parse::<f64>().ok()? * 1e6).round_ties_even() as i64)
+        for text in ["4714-11-23 BC", "1900-02-29", "5874898-01-01"] {
+            assert_eq!(date(text), Err(ParseError::Range), "{text}");
+        }
+        assert_eq!(date("1970-01-01"), Ok(UNIX_EPOCH));
+        assert_eq!(weekday(days(2024, 1, 1)), 0, "a Monday");
     }
 
-    fn offset(&mut self) -> Option<i64> {
-        let sign = if self.eat("+") || !self.eat("-") { 1 } else { -1 };
-        let hours = self.number(if self.digits() == 3 { 1 } else { 2 })?;
-        let has_colons = self.eat(":");
-        let minutes = self.number(2).unwrap_or(0);
-        let seconds = if has_colons { self.number_after(":").unwrap_or(0) } else { 0 };
-        checked_offset(sign * (hours * HOUR + minutes * MINUTE + seconds * SECOND))
-            .filter(|_| minutes < 60 && seconds < 60)
+    #[test]
+    fn times_keep_their_offset() {
+        assert_eq!(time("04:05:06.5-08"), Ok((14_706_500_000, Some(-8 * HOUR))));
+        assert_eq!(time("24:00"), Ok((DAY, None)));
+        assert_eq!(time("04:60"), Err(ParseError::Range));
+        let offsets = [0, 10 * HOUR, -330 * MINUTE, 1_172 * SECOND].map(print_offset);
+        assert_eq!(offsets, ["+00", "+10", "-05:30", "+00:19:32"]);
     }
 }

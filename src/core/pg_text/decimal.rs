@@ -108,3 +108,54 @@ impl Decimal {
         text
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_keep_their_scale() {
+        let table = [
+            ("+001.50", "1.50", "1.5"),
+            (".5", "0.5", "0.5"),
+            ("-0.00", "0.00", "0"),
+            ("1.5e3", "1500", "1500"),
+            ("-120e-4", "-0.0120", "-0.012"),
+            ("nan", "NaN", "NaN"),
+            ("-inf", "-Infinity", "-Infinity"),
+        ];
+        for (text, printed, trimmed) in table {
+            assert_eq!(canonical(text, None, false).as_deref(), Ok(printed), "{text}");
+            assert_eq!(canonical(text, None, true).as_deref(), Ok(trimmed), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_modifier_rounds_half_away_from_zero() {
+        let in_4_2 = |text| canonical(text, Some((4, 2)), false);
+        let table = [
+            ("1", "1.00"),
+            ("1.005", "1.01"),
+            ("-1.005", "-1.01"),
+            ("9.995", "10.00"),
+            ("0.005", "0.01"),
+            ("-0.004", "0.00"),
+            ("NaN", "NaN"),
+        ];
+        for (text, expected) in table {
+            assert_eq!(in_4_2(text).as_deref(), Ok(expected), "{text}");
+        }
+        assert_eq!(in_4_2("99.995"), Err(ParseError::Range));
+        assert_eq!(in_4_2("infinity"), Err(ParseError::Range));
+    }
+
+    #[test]
+    fn invalid_numbers_are_classified() {
+        for text in ["", ".", "1e", "1.2.3", "--1"] {
+            assert_eq!(canonical(text, None, false), Err(ParseError::Syntax), "{text}");
+        }
+        for text in ["1e131072", "1e-16384"] {
+            assert_eq!(canonical(text, None, false), Err(ParseError::Range), "{text}");
+        }
+    }
+}

@@ -61,3 +61,42 @@ fn is_halfway(number: f64, is_single: bool, scientific: &str) -> Option<bool> {
     let sum = |neighbor| (halved(number)? as u128).checked_add(halved(neighbor)? as u128);
     Some(neighbors.into_iter().any(|neighbor| sum(neighbor) == Some(twice)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floats_are_printed_as_postgresql_prints_them() {
+        let reprint = |text, is_single| print(parse(text, is_single).unwrap(), is_single);
+        let float8 = [
+            (" 0.10 ", "0.1"),
+            ("-0", "-0"),
+            ("1e14", "100000000000000"),
+            ("1e15", "1e+15"),
+            ("0.0001", "0.0001"),
+            ("0.00001", "1e-05"),
+            // Halfway between two neighbors.
+            ("1e23", "9.999999999999999e+22"),
+            ("nan", "NaN"),
+            ("-inf", "-Infinity"),
+        ];
+        for (text, expected) in float8 {
+            assert_eq!(reprint(text, false), expected);
+        }
+        for (text, expected) in
+            [("0.1", "0.1"), ("123456", "123456"), ("16777217", "1.6777216e+07")]
+        {
+            assert_eq!(reprint(text, true), expected);
+        }
+    }
+
+    #[test]
+    fn overflow_and_underflow_are_errors() {
+        assert_eq!(parse("1e309", false), Err(ParseError::Range));
+        assert_eq!(parse("1e-400", false), Err(ParseError::Range));
+        assert_eq!(parse("1e39", true), Err(ParseError::Range));
+        assert_eq!(parse("0e999", false), Ok(0.0));
+        assert_eq!(parse("1,5", false), Err(ParseError::Syntax));
+    }
+}

@@ -151,3 +151,36 @@ impl std::fmt::Display for Interval {
         out.write_str(&parts.join(" "))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_are_printed_as_postgresql_prints_them() {
+        let table = [
+            ("0", "00:00:00"),
+            ("14 months 3 days 4:05:06.70", "1 year 2 mons 3 days 04:05:06.7"),
+            ("1.5 years", "1 year 6 mons"),
+            ("1.5 mons", "1 mon 15 days"),
+            ("1.5 weeks", "10 days 12:00:00"),
+            ("3 4:05", "3 days 04:05:00"),
+            ("100H 90min", "101:30:00"),
+            ("-1 day 2 hours", "-1 days +02:00:00"),
+            ("@ 1 day 2 hours ago", "-1 days -02:00:00"),
+        ];
+        for (text, expected) in table {
+            assert_eq!(Interval::read(text).unwrap().to_string(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_intervals_are_classified() {
+        for text in ["", "day", "1 fortnight", "1 day 2 days"] {
+            assert_eq!(Interval::read(text), Err(ParseError::Syntax), "{text}");
+        }
+        for text in ["2147483648 days", "178956971 years"] {
+            assert_eq!(Interval::read(text), Err(ParseError::Range), "{text}");
+        }
+    }
+}

@@ -94,3 +94,32 @@ impl Printer {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documents_are_printed_as_jsonb() {
+        let table = [
+            (r#"{"bb":1,"c":[true,null],"a":2,"a":3}"#, r#"{"a": 3, "c": [true, null], "bb": 1}"#),
+            ("[1.50, 1e2, -0, {}]", "[1.50, 100, 0, {}]"),
+            (r#" "\u0041\/\n" "#, r#""A/\n""#),
+        ];
+        for (text, expected) in table {
+            assert_eq!(canonical(text, false, 100).as_deref(), Ok(expected));
+        }
+        assert_eq!(canonical("[1.50]", true, 100).as_deref(), Ok("[1.5]"));
+    }
+
+    #[test]
+    fn invalid_documents_are_classified() {
+        for text in ["", "{a: 1}", "[1,]", "1 2", "NaN"] {
+            assert_eq!(canonical(text, false, 100), Err(ParseError::Syntax), "{text}");
+        }
+        assert_eq!(canonical(r#""\u0000""#, false, 100), Err(ParseError::ZeroByte));
+        assert_eq!(canonical("[1e200, 1]", false, 100), Err(ParseError::Length));
+        let deep = "[".repeat(JSONB_DEPTH_MAX + 2) + &"]".repeat(JSONB_DEPTH_MAX + 2);
+        assert_eq!(canonical(&deep, false, usize::MAX), Err(ParseError::Length));
+    }
+}

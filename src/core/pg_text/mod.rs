@@ -5,6 +5,7 @@
 
 pub mod array;
 pub mod calendar;
+mod date_time;
 pub mod decimal;
 pub mod float;
 pub mod interval;

@@ -90,3 +90,55 @@ pub fn uuid(text: &str) -> Result<[u8; 16], ParseError> {
 pub fn print_uuid(bytes: [u8; 16]) -> String {
     [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&bytes[part])).join("-")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn integers_distinguish_overflow_from_bad_syntax() {
+        assert_eq!(integer(" -9223372036854775808 "), Ok(i64::MIN));
+        assert_eq!(integer("9223372036854775808"), Err(ParseError::Range));
+        assert_eq!(integer("1.0"), Err(ParseError::Syntax));
+    }
+
+    #[test]
+    fn a_boolean_is_any_unambiguous_prefix() {
+        assert_eq!(["t", " YES ", "on", "1"].map(boolean), [Ok(true); 4]);
+        assert_eq!(["fal", "n", "of", "0"].map(boolean), [Ok(false); 4]);
+        assert_eq!(["", "o", "truer", "10"].map(boolean), [Err(ParseError::Syntax); 4]);
+    }
+
+    #[test]
+    fn length_limits_count_characters_and_truncate_spaces() {
+        assert_eq!(at_most("äö   ", 3), Ok("äö "));
+        assert_eq!(at_most("abcd", 3), Err(ParseError::Length));
+        assert_eq!(padded("ä", 3).as_deref(), Ok("ä  "));
+    }
+
+    #[test]
+    fn bytea_accepts_the_hex_and_escape_formats() {
+        let reprint = |text| bytea(text).map(|bytes| print_bytea(&bytes));
+        assert_eq!(reprint(r"\xDE ad").as_deref(), Ok(r"\xdead"));
+        assert_eq!(reprint(r"a\\\000\377").as_deref(), Ok(r"\x615c00ff"));
+        for text in [r"\xabc", r"\xg0", r"\400", r"\"] {
+            assert_eq!(bytea(text), Err(ParseError::Syntax), "{text}");
+        }
+    }
+
+    #[test]
+    fn uuids_accept_the_documented_forms() {
+        let printed = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11";
+        let forms = [
+            "A0EEBC99-9C0B-4EF8-BB6D-6BB9BD380A11",
+            "a0eebc999c0b4ef8bb6d6bb9bd380a11",
+            "{a0eebc99-9c0b4ef8-bb6d6bb9-bd380a11}",
+        ];
+        for text in forms {
+            assert_eq!(uuid(text).map(print_uuid).as_deref(), Ok(printed), "{text}");
+        }
+        for text in [&printed[4..], "a0-eebc999c0b4ef8bb6d6bb9bd380a11"] {
+            assert_eq!(uuid(text), Err(ParseError::Syntax), "{text}");
+        }
+    }
+}

@@ -2,40 +2,52 @@
 //! PostgreSQL's internal numbers. The functions return `None` for any other text, such as
 //! `infinity`, which is then left unchanged.
 
+use super::calendar::{self, DAY, UNIX_EPOCH};
+use super::date_time::{DateTime, Time};
+
 /// Converts a `timestamp` to ISO 8601. The value has no time zone, so the result has none either.
 #[must_use]
 pub fn iso(text: &str) -> Option<String> {
-    let (text, bc) = strip_era(text);
-    let (date, time) = text.split_once(' ')?;
-    let (year, month, day) = parse_date(date, bc)?;
-    parse_time(time)?;
-    Some(format!("{}-{month:02}-{day:02}T{time}", iso_year(year)))
+    let DateTime { date: Some(date), time: Some(_), offset: None, .. } = parse_output(text)? else {
+        return None;
+    };
+    Some(format!(
+        "{}T{}",
+        iso_day(date.astronomical_year(), date.month, date.day),
+        text.split(' ').nth(1)?
+    ))
 }
 
 /// Converts a `timestamptz` in any time zone to ISO 8601 in UTC.
 #[must_use]
 pub fn iso_utc(text: &str) -> Option<String> {
-    let (text, bc) = strip_era(text);
-    let (date, time) = text.split_once(' ')?;
-    let (year, month, day) = parse_date(date, bc)?;
-    let (time, offset) = time.split_at(time.find(['+', '-'])?);
-    let (seconds, fraction) = parse_time(time)?;
-    let utc = seconds - zone(offset)?;
-    let (year, month, day) = civil_from_days(days(year, month, day) + utc.div_euclid(86_400));
-    let second = utc.rem_euclid(86_400);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    Some(format!(
-        "{}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}+00:00",
-        iso_year(year)
-    ))
+    let fields = parse_output(text)?;
+    let (date, time) = (fields.date?, fields.time?);
+    let utc = time.whole_micros() - fields.offset?;
+    let local_day = days(date.astronomical_year(), date.month, date.day);
+    let (year, month, day) = civil_from_days(local_day + utc.div_euclid(DAY));
+    let clock = calendar::print_time_of_day(utc.rem_euclid(DAY).unsigned_abs());
+    Some(format!("{}T{clock}{}+00:00", iso_day(year, month, day), time.fraction))
 }
 
 /// Converts a `date` to ISO 8601.
 #[must_use]
 pub fn iso_date(text: &str) -> Option<String> {
-    let (date, bc) = strip_era(text);
-    let (year, month, day) = parse_date(date, bc)?;
-    Some(format!("{}-{month:02}-{day:02}", iso_year(year)))
+    let DateTime { date: Some(date), time: None, offset: None, .. } = parse_output(text)? else {
+        return None;
+    };
+    Some(iso_day(date.astronomical_year(), date.month, date.day))
+}
+
+/// Parses a text in the notation that PostgreSQL prints: only the era is a word, and a single space
+/// precedes the time.
+fn parse_output(text: &str) -> Option<DateTime<'_>> {
+    let mut parts = text.strip_suffix(" BC").unwrap_or(text).splitn(2, ' ');
+    let is_numeric = |part: &str| {
+        !part.is_empty()
+            && part.bytes().all(|byte| byte.is_ascii_digit() || b"+-.:".contains(&byte))
+    };
+    DateTime::parse(text).filter(|fields| !fields.is_lenient && parts.all(is_numeric))
 }
 
 /// Returns the days since 2000-01-01 for a `date` in the years 1 to 9999.
@@ -45,8 +57,8 @@ pub fn date_number(text: &str) -> Option<i32> {
 }
 
 /// Returns the microseconds since 2000-01-01 for a `timestamp`, or for a `timestamptz` printed in
-/// UTC, in the years 1 to 9999. This runs for every row that is written, so it parses in a single
-/// pass.
+/// UTC, in the years 1 to 9999. This runs for every row that is written, so it reads fixed
+/// offsets instead of using the general parser.
 #[must_use]
 pub fn timestamp_number(text: &str) -> Option<i64> {
     let (date, rest) = text.as_bytes().split_first_chunk::<10>()?;
@@ -61,9 +73,6 @@ pub fn timestamp_number(text: &str) -> Option<i64> {
     let seconds = days_from_2000(date)? * 86_400 + hour * 3600 + minute * 60 + second;
     Some(seconds * 1_000_000 + micros(fraction)?)
 }
-
-/// Microseconds from 1970 to 2000.
-const EPOCH_MICROS: i64 = 946_684_800_000_000;
 
 /// Formats microseconds since 1970 as a human-readable time: `2026-12-23 07:40:11.5 UTC`.
 #[must_use]
@@ -82,36 +91,19 @@ pub fn utc(micros: u64) -> String {
 /// truncates finer digits.
 #[must_use]
 pub fn from_text(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let without_utc_suffix =
-        text.strip_suffix(['Z', 'z']).or_else(|| text.strip_suffix("UTC")).map(str::trim_end);
-    let (date, time) =
-        without_utc_suffix.unwrap_or(text).split_once([' ', 'T', 't']).unwrap_or((text, "00:00"));
-    let (time, offset) = time.split_at(time.find(['+', '-']).unwrap_or(time.len()));
-    let east = match offset.split_at_checked(1) {
-        None => 0,
-        Some((sign, hours)) if without_utc_suffix.is_none() => {
-            offset_seconds(hours)? * if sign == "-" { -1 } else { 1 }
-        }
-        Some(_) => return None,
+    let fields = DateTime::parse(text.trim()).filter(|fields| !fields.is_lenient)?;
+    let date = fields.date.filter(|date| date.year <= 9999)?;
+    if fields.time.is_none() && fields.offset.is_some() {
+        return None;
+    }
+    let time @ Time { hours: ..24, minutes: ..60, seconds: ..60, fraction } =
+        fields.time.unwrap_or_default()
+    else {
+        return None;
     };
-    let (clock, fraction) = time.trim_end().split_once('.').unwrap_or((time.trim_end(), "0"));
-    let seconds = if clock.len() == 5 { ":00" } else { "" };
-    let is_numeric = fraction.bytes().all(|byte| byte.is_ascii_digit());
-    let fraction = fraction.get(..6).unwrap_or(fraction);
-    let local =
-        timestamp_number(&format!("{date} {clock}{seconds}.{fraction}")).filter(|_| is_numeric)?;
-    u64::try_from(local + EPOCH_MICROS - east * 1_000_000).ok()
-}
-
-/// Parses a time zone offset `HH`, `HHMM` or `HH:MM` into seconds. It must be less than 16 hours.
-fn offset_seconds(text: &str) -> Option<i64> {
-    let (hours, minutes) = match *text.as_bytes() {
-        [h, i] => (parse_digits(&[h, i])?, 0),
-        [h, i, m, n] | [h, i, b':', m, n] => (parse_digits(&[h, i])?, parse_digits(&[m, n])?),
-        _ => return None,
-    };
-    (hours < 16 && minutes < 60).then_some(hours * 3600 + minutes * 60)
+    let clock = time.whole_micros() + micros(fraction.get(..7).unwrap_or(fraction).as_bytes())?;
+    let east = calendar::checked_offset(fields.offset.unwrap_or(0))?;
+    u64::try_from((calendar::checked_days(date)? - UNIX_EPOCH) * DAY + clock - east).ok()
 }
 
 /// Converts a fraction such as `.5` to microseconds (500,000). Returns `None` for more than six
@@ -147,40 +139,23 @@ pub const DAYS_TO_2000: i64 = 730_425;
 /// [`days`] of 1970-01-01.
 const DAYS_TO_1970: i64 = 719_468;
 
-fn strip_era(text: &str) -> (&str, bool) {
-    text.strip_suffix(" BC").map_or((text, false), |text| (text, true))
-}
-
-/// Year (astronomical: 1 BC is 0), month, day.
-fn parse_date(date: &str, bc: bool) -> Option<(i64, i64, i64)> {
-    let mut parts = date.splitn(3, '-').map(|part| part.parse::<i32>().ok().map(i64::from));
-    let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
-    Some((if bc { 1 - year } else { year }, month, day))
-}
-
-/// Returns the seconds since midnight, and the unparsed fraction including its decimal point.
-fn parse_time(time: &str) -> Option<(i64, &str)> {
-    let (whole, fraction) = time.split_at(time.find('.').unwrap_or(time.len()));
-    Some((sexagesimal(whole)?, fraction))
-}
-
-/// Parses `+05:30`, `-08` or `+00:19:32` into seconds east of UTC.
+/// Parses `+05:30`, `-08` or `+00:19:32` into seconds east of UTC. Unlike the offset of a
+/// timestamp, that of a POSIX time zone may exceed 99 hours.
 pub fn zone(offset: &str) -> Option<i64> {
     let sign = if offset.starts_with('-') { -1 } else { 1 };
-    Some(sign * sexagesimal(&offset[1..])?)
-}
-
-/// Parses `HH`, `HH:MM` or `HH:MM:SS` into seconds.
-fn sexagesimal(text: &str) -> Option<i64> {
     let mut seconds = 0;
-    for (part, unit) in text.splitn(3, ':').zip([3600, 60, 1]) {
+    for (part, unit) in offset.get(1..)?.splitn(3, ':').zip([3600, 60, 1]) {
         seconds += part.parse::<u32>().ok().map(i64::from)? * unit;
     }
-    Some(seconds)
+    Some(sign * seconds)
 }
 
-fn iso_year(year: i64) -> String {
-    if (0..=9999).contains(&year) { format!("{year:04}") } else { format!("{year:+05}") }
+fn iso_day(year: i64, month: i64, day: i64) -> String {
+    if (0..=9999).contains(&year) {
+        format!("{year:04}-{month:02}-{day:02}")
+    } else {
+        format!("{year:+05}-{month:02}-{day:02}")
+    }
 }
 
 /// Days since 0000-03-01 in the proleptic Gregorian calendar. Years begin in March, so that a leap
@@ -301,7 +276,29 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_the_output_notation_is_converted_to_iso() {
+        assert_eq!(iso("2024-01-02 03:04:05.60").as_deref(), Some("2024-01-02T03:04:05.60"));
+        assert_eq!(iso("0044-03-15 12:00:00 BC").as_deref(), Some("-0043-03-15T12:00:00"));
+        assert_eq!(iso_date("5874897-12-31").as_deref(), Some("+5874897-12-31"));
+        for text in ["2024-01-02T03:04:05+01", "2024-01-02 03:04:05Z", "20240102 03:04:05+01"] {
+            assert_eq!((iso(text), iso_utc(text), iso_date(text)), (None, None, None), "{text}");
+        }
+    }
+
     proptest! {
+        #[test]
+        fn the_fast_path_agrees_with_the_parser(
+            text in "[0-9]{4}-[01][0-9]-[0-3][0-9] ([01][0-9]|2[0-3])(:[0-5][0-9]){2}",
+            fraction in r"(\.[0-9]{1,6})?",
+        ) {
+            let date = calendar::date(&text).ok();
+            prop_assert_eq!(date_number(&text[..10]).map(i64::from), date);
+            let text = text + &fraction;
+            let parsed = calendar::timestamp(&text, false).ok().map(|(time, _)| time);
+            prop_assert_eq!(timestamp_number(&text), parsed);
+        }
+
         #[test]
         fn times_round_trip(micros in 0..4_500_000_000_000_000_u64) {
             prop_assert_eq!(from_text(&utc(micros)), Some(micros));
@@ -317,7 +314,8 @@ mod tests {
         #[test]
         fn no_text_panics(text in ".{0,40}", more in "[0-9+: .BC-]{0,40}") {
             for text in [&text, &more] {
-                let _ = (iso(text), iso_utc(text), iso_date(text), date_number(text), timestamp_number(text), from_text(text));
+                let _ = (iso(text), iso_utc(text), iso_date(text));
+                let _ = (date_number(text), timestamp_number(text), from_text(text));
             }
         }
     }
