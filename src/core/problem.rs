@@ -9,7 +9,8 @@ use std::ops::Deref;
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
         /// The class of a problem. Its name is part of the status JSON and of the metrics.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default)]
+        #[derive(Serialize, Deserialize)]
         pub enum Kind {
             $($(#[$doc])* #[serde(rename = $name)] $kind,)*
             /// Any other problem, including a kind that only a newer version knows.
@@ -355,13 +356,13 @@ mod tests {
     #[test]
     fn steps_are_printed_in_their_order_and_sql_comes_last() {
         let server = Server { name: "r".into(), label: "r (db:5432/shop)".into() };
-        let problem = server.problem(Kind::TableMissing, "table t is gone");
-        assert_eq!(problem.to_string(), "r (db:5432/shop): table t is gone");
+        let problem = server.problem(Kind::TableMissing, "table t is missing");
+        assert_eq!(problem.to_string(), "r (db:5432/shop): table t is missing");
         assert_eq!(problem.runs_sql_at(), None);
         let problem = problem.with_sql("CREATE TABLE t ();");
         assert_eq!(
             problem.to_string(),
-            "r (db:5432/shop): table t is gone; run there:\nCREATE TABLE t ();"
+            "r (db:5432/shop): table t is missing; run there:\nCREATE TABLE t ();"
         );
         assert_eq!(problem.runs_sql_at(), Some("r"));
         let problem = problem.with_remedy("restore it").with_recopy("public.t");

@@ -43,7 +43,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn waits_double_up_to_the_last_and_start_over(seed: u64, resets in proptest::collection::vec(any::<bool>(), 0..40)) {
+        fn waits_double_up_to_the_maximum_and_reset(
+            seed: u64, resets in proptest::collection::vec(any::<bool>(), 0..40),
+        ) {
             let (first, last) = (Duration::from_millis(50), Duration::from_secs(5));
             let mut backoff = Backoff::new(first, last, seed);
             let mut bound = first;

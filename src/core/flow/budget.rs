@@ -99,9 +99,15 @@ mod tests {
                     budget.acquire(stream, bytes);
                     held[stream].push(bytes);
                 }
-                prop_assert!(budget.in_use() < total + streams * 100, "one batch a stream above the total at most");
+                prop_assert!(
+                    budget.in_use() < total + streams * 100,
+                    "at most one batch per stream over the total"
+                );
                 for (stream, held) in held.iter().enumerate() {
-                    prop_assert!(!held.is_empty() || budget.may_pull(stream), "a stream without bytes may always pull");
+                    prop_assert!(
+                        !held.is_empty() || budget.may_pull(stream),
+                        "a stream without bytes may always pull"
+                    );
                 }
             }
             for (stream, held) in held.into_iter().enumerate() {

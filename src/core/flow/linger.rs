@@ -49,14 +49,18 @@ mod tests {
         let mut linger = Linger::default();
         assert_eq!(linger.interval(), Duration::ZERO);
         linger.observe(&committed_and_sent(1_000, 5_000));
-        assert_eq!(linger.interval(), Duration::ZERO, "as late as any");
+        assert_eq!(linger.interval(), Duration::ZERO, "the delay is no longer than usual");
         linger.observe(&committed_and_sent(1_000, 9_000));
         assert_eq!(linger.interval(), Duration::from_millis(2));
         linger.observe(&SourceBatch::default());
-        assert_eq!(linger.interval(), Duration::ZERO, "what commits nothing is not held");
+        assert_eq!(linger.interval(), Duration::ZERO, "an entry without commits is not delayed");
         linger.observe(&committed_and_sent(1_000, 3_600_000_000));
         assert_eq!(linger.interval(), LINGER_MAX);
         linger.observe(&committed_and_sent(5_000, 1_000));
-        assert_eq!(linger.interval(), Duration::ZERO, "a clock that went back holds nothing up");
+        assert_eq!(
+            linger.interval(),
+            Duration::ZERO,
+            "a clock that went backwards causes no delay"
+        );
     }
 }

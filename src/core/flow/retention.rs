@@ -120,11 +120,11 @@ mod tests {
         assert_eq!(forecast.observe(60_000, &safe(0)), [], "once");
         assert_eq!(forecast.observe(70_000, &safe(100 * GIB)), []);
         let slowly = safe(100 * GIB - 1000);
-        assert_eq!(forecast.observe(80_000, &slowly), [], "years are no warning");
+        assert_eq!(forecast.observe(80_000, &slowly), [], "years of headroom cause no warning");
         assert_eq!(
             forecast.observe(90_000, &safe(50 * GIB)),
             [Warning::LostIn { seconds: 10 }],
-            "it begins anew"
+            "the forecast restarts"
         );
     }
 

@@ -82,12 +82,12 @@ impl Window {
     pub fn reported(&mut self, checkpoint: OpId) -> Result<usize, String> {
         let Some(sent) = self.reporting.pop_front() else {
             return Err(format!(
-                "the log answered checkpoint {checkpoint}, but nothing was reported"
+                "the transaction log returned checkpoint {checkpoint}, but nothing was reported"
             ));
         };
         if checkpoint != sent.upto {
             return Err(format!(
-                "the log answered checkpoint {checkpoint} to a report up to {}",
+                "the transaction log returned checkpoint {checkpoint} for a report up to {}",
                 sent.upto
             ));
         }
@@ -127,7 +127,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reports_come_back_in_the_order_of_batches(steps in proptest::collection::vec(0_u8..3, 0..200)) {
+        fn reports_come_back_in_the_order_of_batches(
+            steps in proptest::collection::vec(0_u8..3, 0..200),
+        ) {
             let mut window = Window::new(OpId::ZERO, 3);
             let (mut next, mut reported) = (1, 1);
             for step in steps {
@@ -148,8 +150,9 @@ mod tests {
                 }
                 let [received, durable, checkpointed] = window.positions();
                 prop_assert!(received >= durable && durable >= checkpointed);
-                let on_their_way = window.storing.iter().chain(&window.reporting);
-                prop_assert_eq!(on_their_way.map(|sent| sent.bytes).sum::<usize>(), 10 * (next - reported) as usize);
+                let in_flight = window.storing.iter().chain(&window.reporting);
+                let bytes: usize = in_flight.map(|sent| sent.bytes).sum();
+                prop_assert_eq!(bytes, 10 * (next - reported) as usize);
                 prop_assert!(window.reporting.len() <= 3);
             }
         }
@@ -162,7 +165,7 @@ mod tests {
         window.received(OpId::new(0, 2));
         window.storing(OpId::new(0, 2), 1);
         window.stored();
-        assert!(!window.may_store(), "the only report is on its way");
+        assert!(!window.may_store(), "the only report is in flight");
         assert!(window.reported(OpId::new(0, 1)).is_err());
     }
 }

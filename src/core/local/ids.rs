@@ -58,11 +58,42 @@ impl IncreasingClock {
             return Ok(());
         }
         Err(Reason::ClockOffset.error(format!(
-            "this node gives no transaction ids: its clock is {} s behind the times in the log, \
-             and local.max_clock_offset is {} s; set the clock, or raise that key if it was the \
-             earlier clock that was wrong",
+            "this node cannot assign transaction IDs: its clock is {} s behind the times in the \
+             transaction log, and local.max_clock_offset is {} s; correct the clock, or raise \
+             that setting if the earlier clock was wrong",
             behind / 1_000_000,
             max_offset.as_secs()
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reading(wall_seconds: u64, monotonic_seconds: u64) -> ClockReading {
+        ClockReading {
+            wall: HybridTime::from_micros(wall_seconds * 1_000_000),
+            monotonic: Duration::from_secs(monotonic_seconds),
+        }
+    }
+
+    #[test]
+    fn the_clock_runs_at_half_speed_until_the_wall_clock_catches_up() {
+        let mut clock = IncreasingClock::starting_after(HybridTime::MIN, reading(100, 0));
+        assert!(clock.read(reading(100, 0)) < clock.read(reading(100, 0)));
+        // The wall clock is set back by ten seconds.
+        let seconds = [reading(90, 0), reading(100, 10), reading(120, 30)]
+            .map(|now| clock.read(now).micros() / 1_000_000);
+        assert_eq!(seconds, [100, 105, 120]);
+    }
+
+    #[test]
+    fn a_wall_clock_that_is_too_far_behind_is_rejected() {
+        let mut clock = IncreasingClock::starting_after(reading(100, 0).wall, reading(0, 0));
+        let (max_offset, oldest) = (Duration::from_secs(10), 90 - LOCAL_IDS_AHEAD.as_secs());
+        assert_eq!(clock.check(reading(oldest, 0), max_offset), Ok(()));
+        let error = clock.check(reading(oldest - 1, 0), max_offset).unwrap_err();
+        assert_eq!(error.reason, Reason::ClockOffset);
     }
 }

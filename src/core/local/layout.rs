@@ -17,6 +17,13 @@ pub type Values = Vec<Option<Bytes>>;
 
 type Cells<'a> = SmallVec<[Option<Cow<'a, str>>; 8]>;
 
+/// Which of a key's columns must be given.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyPart {
+    Complete,
+    Prefix,
+}
+
 /// A local table with its parsed column types.
 #[derive(PartialEq, Eq, Debug)]
 pub struct LocalLayout {
@@ -60,7 +67,7 @@ impl LocalLayout {
             > LOCAL_DEFAULTS_BYTES_MAX
         {
             return bad(format!(
-                "the defaults of table {name} have more than {LOCAL_DEFAULTS_BYTES_MAX} bytes"
+                "the defaults of table {name} exceed the limit of {LOCAL_DEFAULTS_BYTES_MAX} bytes"
             ));
         }
         let mut names = BTreeSet::new();
@@ -72,7 +79,7 @@ impl LocalLayout {
             let column_type = ColumnType::named(&column.type_name)?;
             if column.key && !column_type.has_order() {
                 return bad(format!(
-                    "column {:?} cannot be part of the key: untorn does not order values of type \
+                    "column {:?} cannot be part of the key: untorn has no sort order for type \
                      {column_type}",
                     column.name
                 ));
@@ -94,25 +101,25 @@ impl LocalLayout {
         if values.len() != self.types.len() {
             let (name, columns) = (&self.table.name, self.types.len());
             return Err(Reason::BadRequest.error(format!(
-                "{name} has {columns} columns, and the row has {} values",
+                "{name} has {columns} columns, but the row has {} values",
                 values.len()
             )));
         }
         let cells =
             values.iter().enumerate().map(|(index, value)| self.cell(index, value.as_deref()));
-        self.write(&cells.collect::<Result<Cells<'_>, _>>()?, false)
+        self.write(&cells.collect::<Result<Cells<'_>, _>>()?)
     }
 
     /// # Errors
     /// The values do not match the key's columns.
     pub fn delete(&self, key: &[Bytes]) -> Result<LocalWrite, LocalError> {
-        self.write(&self.key_cells(key, true)?, true)
+        Ok(LocalWrite { is_delete: true, ..self.write(&self.key_cells(key, KeyPart::Complete)?)? })
     }
 
     /// # Errors
     /// The values do not match the key's columns.
     pub fn key(&self, key: &[Bytes]) -> Result<Key, LocalError> {
-        self.encode_key(&self.key_cells(key, true)?)
+        self.encode_key(&self.key_cells(key, KeyPart::Complete)?)
     }
 
     /// Encodes the leading columns of a key as a bound of a scan.
@@ -120,7 +127,7 @@ impl LocalLayout {
     /// # Errors
     /// The values do not match the key's columns.
     pub fn bound(&self, columns: &[Bytes]) -> Result<Key, LocalError> {
-        self.encode_key(&self.key_cells(columns, false)?)
+        self.encode_key(&self.key_cells(columns, KeyPart::Prefix)?)
     }
 
     /// Returns the text values of a packed row's key columns.
@@ -131,12 +138,12 @@ impl LocalLayout {
         cells.map(|(_, cell)| Bytes::copy_from_slice(cell.unwrap_or_default())).collect()
     }
 
-    fn key_cells<'a>(&self, key: &'a [Bytes], is_complete: bool) -> Result<Cells<'a>, LocalError> {
+    fn key_cells<'a>(&self, key: &'a [Bytes], part: KeyPart) -> Result<Cells<'a>, LocalError> {
         let columns = self.table.columns.iter().filter(|column| column.key).count();
-        if key.len() > columns || is_complete && key.len() < columns {
+        if key.len() > columns || part == KeyPart::Complete && key.len() < columns {
             let name = &self.table.name;
             return Err(Reason::BadRequest.error(format!(
-                "the key of {name} has {columns} columns, and {} values were given",
+                "the key of {name} has {columns} columns, but {} values were given",
                 key.len()
             )));
         }
@@ -189,7 +196,7 @@ impl LocalLayout {
         Ok(Key::from_columns(sorted.iter().map(|bytes| &bytes[..])))
     }
 
-    fn write(&self, cells: &Cells<'_>, is_delete: bool) -> Result<LocalWrite, LocalError> {
+    fn write(&self, cells: &Cells<'_>) -> Result<LocalWrite, LocalError> {
         let bytes = cells.iter().flatten().map(|text| text.len()).sum();
         let key = self.encode_key(cells)?;
         self.check_size("row", bytes, LOCAL_ROW_BYTES_MAX)?;
@@ -199,7 +206,12 @@ impl LocalLayout {
             cells.iter().map(|cell| cell.as_deref().map(str::as_bytes)),
             &mut row,
         );
-        Ok(LocalWrite { table: self.id(), key: key.0[..].into(), row: row[..].into(), is_delete })
+        Ok(LocalWrite {
+            table: self.id(),
+            key: key.0[..].into(),
+            row: row[..].into(),
+            is_delete: false,
+        })
     }
 
     fn check_size(&self, what: &str, bytes: usize, limit: usize) -> Result<(), LocalError> {
@@ -207,7 +219,7 @@ impl LocalLayout {
             return Ok(());
         }
         Err(Reason::TooLarge.error(format!(
-            "a {what} of {} has {bytes} bytes, above the limit of {limit}",
+            "a {what} of {} has {bytes} bytes, which exceeds the limit of {limit}",
             self.table.name
         )))
     }
@@ -218,8 +230,80 @@ fn check_name(what: &str, name: &str) -> Result<(), LocalError> {
         return Ok(());
     }
     Err(Reason::BadRequest.error(format!(
-        "the name of a {what} must have 1 to {LOCAL_NAME_BYTES_MAX} bytes and no zero byte; one \
-         has {}",
+        "the name of a {what} must have 1 to {LOCAL_NAME_BYTES_MAX} bytes and no zero byte; found \
+         {} bytes",
         name.len()
     )))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    fn column(name: &str, type_name: &str, key: bool) -> LocalColumn {
+        LocalColumn {
+            name: name.into(),
+            type_name: type_name.into(),
+            key,
+            ..LocalColumn::default()
+        }
+    }
+
+    /// Returns the table `(id integer PRIMARY KEY, note text)`.
+    pub(in crate::local) fn notes() -> LocalLayout {
+        layout(vec![column("id", "integer", true), column("note", "text", false)])
+    }
+
+    fn layout(columns: Vec<LocalColumn>) -> LocalLayout {
+        let columns = LocalLayout::validate_columns("t", columns).unwrap();
+        LocalLayout::of(LocalTable { id: TableId::FIRST_LOCAL, name: "t".into(), columns }).unwrap()
+    }
+
+    #[test]
+    fn invalid_definitions_are_rejected() {
+        let id = || column("id", "int4", true);
+        let table = [
+            (vec![column("id", "int4", false)], "needs a key"),
+            (vec![id(), id()], "two columns"),
+            (vec![column("id", "jsonb", true)], "cannot be part of the key"),
+            (vec![id(), column("", "text", false)], "the name of a column"),
+            (vec![id(); LOCAL_COLUMNS_MAX + 1], "at most"),
+        ];
+        for (columns, expected) in table {
+            let error = LocalLayout::validate_columns("t", columns).unwrap_err();
+            assert!(error.message.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn equal_keys_address_the_same_row() {
+        let notes = notes();
+        let put = notes.put(&[Some("007".into()), Some("a".into())]).unwrap();
+        let delete = notes.delete(&["+7".into()]).unwrap();
+        assert_eq!(put.key, delete.key);
+        assert!(delete.is_delete && !put.is_delete);
+        assert_eq!(notes.key_texts(&delete.row), ["7"]);
+    }
+
+    #[test]
+    fn keys_sort_by_value_and_after_their_prefix() {
+        let pairs = layout(vec![column("a", "int4", true), column("b", "text", true)]);
+        let key = |a: &'static str, b: &'static str| pairs.key(&[a.into(), b.into()]).unwrap();
+        let bound = pairs.bound(&["10".into()]).unwrap();
+        let keys = [key("-1", "z"), key("9", "z"), bound, key("10", "a"), key("10", "ab")];
+        assert!(keys.is_sorted_by(|a, b| a < b));
+        assert_eq!(pairs.key(&["10".into()]).unwrap_err().reason, Reason::BadRequest);
+    }
+
+    #[test]
+    fn invalid_rows_have_a_reason() {
+        let reason = |values: &[Option<Bytes>]| notes().put(values).unwrap_err().reason;
+        assert_eq!(reason(&[Some("1".into())]), Reason::BadRequest);
+        assert_eq!(reason(&[None, None]), Reason::NullValue);
+        assert_eq!(reason(&[Some("one".into()), None]), Reason::BadValue);
+        let names = layout(vec![column("name", "text", true)]);
+        let key = |bytes| names.key(&["x".repeat(bytes).into()]).map_err(|error| error.reason);
+        assert!(key(LOCAL_KEY_BYTES_MAX).is_ok());
+        assert_eq!(key(LOCAL_KEY_BYTES_MAX + 1), Err(Reason::TooLarge));
+    }
 }

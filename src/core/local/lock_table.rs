@@ -15,9 +15,10 @@ use rustc_hash::FxHashMap;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// How many released row locks are examined per tick (about two milliseconds of work), and per
-/// newly requested lock.
-const PRUNE_LIMITS: (usize, usize) = (16_384, 2);
+/// How many released row locks are examined per tick: about two milliseconds of work.
+const PRUNED_PER_TICK: usize = 16_384;
+/// How many released row locks are examined per newly requested lock.
+const PRUNED_PER_LOCK: usize = 2;
 /// The memory overhead of a commit, in addition to its writes.
 const COMMIT_BYTES: usize = 1 << 10;
 
@@ -108,11 +109,10 @@ impl LockTable {
     #[must_use]
     pub fn new(settings: LocalSettings, state: &State, now: ClockReading) -> Self {
         let (last, horizon) = (state.local.last(), state.local.horizon);
-        let above = if planted(Bug::IdsFollowClock) {
-            HybridTime::MIN
-        } else {
-            horizon.ids_below.max(state.time)
-        };
+        let mut above = horizon.ids_below.max(state.time);
+        if planted(Bug::IdsFollowClock) {
+            above = HybridTime::MIN;
+        }
         Self {
             settings,
             node: state.epoch,
@@ -151,7 +151,7 @@ impl LockTable {
         let snapshot = match at {
             None => self.visible,
             Some(time) if time > self.clock.read(now).max(safe).max(self.decided.time) => {
-                return Err(Reason::TimeNotKept.error(format!("the time {time} has not come yet")));
+                return Err(Reason::TimeNotKept.error(format!("the time {time} is in the future")));
             }
             Some(time) => ReadPoint { position: self.decided.position, time },
         };
@@ -173,14 +173,16 @@ impl LockTable {
         }
         Err(Reason::Expired.error(format!(
             "the transaction was open for longer than {:?} (local.max_transaction_duration), and \
-             is aborted; begin another",
+             was aborted; begin a new one",
             self.settings.max_transaction_duration
         )))
     }
 
     fn expire(&mut self, now: ClockReading) {
-        let is_expired =
-            |open: &OpenTransaction| open.deadline < now.monotonic && !planted(Bug::NeverExpires);
+        if planted(Bug::NeverExpires) {
+            return;
+        }
+        let is_expired = |open: &OpenTransaction| open.deadline < now.monotonic;
         while let Some(first) = self.open.first_entry().filter(|first| is_expired(first.get())) {
             self.locks.release(first.remove().keys);
         }
@@ -219,7 +221,7 @@ impl LockTable {
         keys: &[KeyHash],
     ) -> Result<LockResult, LocalError> {
         self.check_open(ticket, now)?;
-        self.prune(keys.len() * PRUNE_LIMITS.1);
+        self.prune(keys.len() * PRUNED_PER_LOCK);
         let snapshot = self.open.get(&ticket).map_or(HybridTime::MIN, |open| open.snapshot);
         let (mut conflicts, mut new) = (Vec::new(), Vec::with_capacity(keys.len()));
         for (index, &key) in keys.iter().enumerate() {
@@ -228,15 +230,21 @@ impl LockTable {
                 continue;
             }
             let before = self.last_commit(lock);
-            let is_invisible = |commit: &&Commit| {
-                commit.at.time > snapshot && !planted(Bug::UpdateIsLost)
-                    || commit.at.time == snapshot && planted(Bug::ShownWriteConflicts)
-            };
-            if let Some(holder) =
-                self.open.get(&lock.last).filter(|_| !planted(Bug::SecondWriterGoesOn))
-            {
+            let mut holder = self.open.get(&lock.last);
+            if planted(Bug::SecondWriterGoesOn) {
+                holder = None;
+            }
+            let last_commit = self.commits.get(&before);
+            let mut newer_commit = last_commit.filter(|commit| commit.at.time > snapshot);
+            if planted(Bug::UpdateIsLost) {
+                newer_commit = None;
+            }
+            if planted(Bug::ShownWriteConflicts) {
+                newer_commit = last_commit.filter(|commit| commit.at.time >= snapshot);
+            }
+            if let Some(holder) = holder {
                 conflicts.push(WriteConflict { index, winner: holder.id, has_committed: false });
-            } else if let Some(commit) = self.commits.get(&before).filter(is_invisible) {
+            } else if let Some(commit) = newer_commit {
                 conflicts.push(WriteConflict { index, winner: commit.id, has_committed: true });
             } else {
                 self.locks.set(key, RowLock { last: ticket, before });
@@ -246,8 +254,11 @@ impl LockTable {
         if let Some(open) = self.open.get_mut(&ticket) {
             open.keys.append(&mut new);
         }
-        let is_checked = self.evicted.time <= snapshot || planted(Bug::ForgottenWritesUnchecked);
-        Ok(LockResult { conflicts, unchecked: (!is_checked).then_some(self.evicted.position) })
+        let mut unchecked = (self.evicted.time > snapshot).then_some(self.evicted.position);
+        if planted(Bug::ForgottenWritesUnchecked) {
+            unchecked = None;
+        }
+        Ok(LockResult { conflicts, unchecked })
     }
 
     fn last_commit(&self, lock: RowLock) -> Ticket {
@@ -260,7 +271,10 @@ impl LockTable {
         let Some(commit) = commit else {
             return Lookup::Stored(self.evicted.position.min(snapshot.position));
         };
-        let is_visible = commit.at.time <= snapshot.time || planted(Bug::SnapshotMoves);
+        let mut is_visible = commit.at.time <= snapshot.time;
+        if planted(Bug::SnapshotMoves) {
+            is_visible = true;
+        }
         match commit
             .writes
             .get(table, key)
@@ -319,7 +333,7 @@ impl LockTable {
         let oldest = self.oldest_snapshot();
         self.evict_while(|_, first| first.at.position <= applied && first.at.time <= oldest);
         self.written.retain(|_, position| *position > self.evicted.position);
-        self.prune(PRUNE_LIMITS.0);
+        self.prune(PRUNED_PER_TICK);
     }
 
     fn evict_while(&mut self, can_evict: impl Fn(&Self, &Commit) -> bool) {
@@ -413,5 +427,116 @@ impl LockTable {
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.locks.len() + self.commits.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local::layout::tests::notes;
+    use crate::record::LocalWrite;
+    use std::sync::Arc;
+
+    const TABLE: TableId = TableId::FIRST_LOCAL;
+    const NOW: ClockReading =
+        ClockReading { wall: HybridTime::from_micros(1_000), monotonic: Duration::ZERO };
+
+    fn new_table(settings: LocalSettings) -> LockTable {
+        LockTable::new(settings, &State::default(), NOW)
+    }
+
+    fn write(id: u32) -> LocalWrite {
+        notes().put(&[Some(id.to_string().into()), None]).unwrap()
+    }
+
+    fn begin(table: &mut LockTable) -> (Ticket, ReadPoint) {
+        table.begin(NOW, None, HybridTime::MIN).unwrap()
+    }
+
+    fn lock(table: &mut LockTable, ticket: Ticket, id: u32) -> LockResult {
+        table.lock_rows(ticket, NOW, &[KeyHash::of(TABLE, &write(id).key)]).unwrap()
+    }
+
+    /// Writes one row in a new transaction, and commits it durably at this position.
+    fn commit(table: &mut LockTable, id: u32, position: u64) {
+        let (ticket, _) = begin(table);
+        assert_eq!(lock(table, ticket, id), LockResult::default());
+        let mut writes = Writes::default();
+        writes.insert(&Arc::new(notes()), write(id));
+        let at = ReadPoint { position: LogPosition(position), time: table.time(NOW) };
+        table.committed(ticket, at, &[TABLE], writes);
+        table.make_visible(at);
+    }
+
+    #[test]
+    fn a_key_stays_locked_until_its_writer_ends() {
+        let mut table = new_table(LocalSettings::default());
+        let ((first, _), (second, _)) = (begin(&mut table), begin(&mut table));
+        let (id, _) = table.assign_id(first, NOW).unwrap();
+        assert_eq!(lock(&mut table, first, 1).conflicts, []);
+        assert_eq!(lock(&mut table, first, 1).conflicts, [], "its own lock");
+        let conflict = WriteConflict { index: 0, winner: Some(id), has_committed: false };
+        assert_eq!(lock(&mut table, second, 1).conflicts, [conflict]);
+        assert_eq!(lock(&mut table, second, 2).conflicts, []);
+        assert!(table.abort(first));
+        assert_eq!(lock(&mut table, second, 1).conflicts, []);
+    }
+
+    #[test]
+    fn a_commit_conflicts_with_older_snapshots_and_is_visible_to_newer_ones() {
+        let mut table = new_table(LocalSettings::default());
+        let (older, older_snapshot) = begin(&mut table);
+        commit(&mut table, 1, 5);
+        let (newer, newer_snapshot) = begin(&mut table);
+        let LocalWrite { key, row, .. } = write(1);
+        assert_eq!(table.look_up(older_snapshot, TABLE, &key), Lookup::Stored(LogPosition(0)));
+        assert_eq!(table.look_up(newer_snapshot, TABLE, &key), Lookup::Known(Some(row)));
+        assert_eq!(table.scan_position(newer_snapshot, TABLE), LogPosition(5));
+        assert!(lock(&mut table, older, 1).conflicts[0].has_committed);
+        assert_eq!(lock(&mut table, newer, 1).conflicts, []);
+    }
+
+    #[test]
+    fn evicted_commits_must_be_checked_at_the_tablets() {
+        let mut table = new_table(LocalSettings { recent_bytes: 0, ..LocalSettings::default() });
+        let (older, _) = begin(&mut table);
+        commit(&mut table, 1, 5);
+        commit(&mut table, 2, 6);
+        let expected = LockResult { conflicts: Vec::new(), unchecked: Some(LogPosition(5)) };
+        assert_eq!(lock(&mut table, older, 1), expected);
+    }
+
+    #[test]
+    fn an_expired_transaction_no_longer_retains_commits_or_locks() {
+        let settings = LocalSettings::default();
+        let deadline = ClockReading { monotonic: settings.max_transaction_duration, ..NOW };
+        let mut table = new_table(settings);
+        let (older, _) = begin(&mut table);
+        commit(&mut table, 1, 5);
+        table.tick(deadline, LogPosition(5));
+        assert_eq!((table.open_transactions(), table.entry_count()), (1, 2));
+        let later =
+            ClockReading { monotonic: deadline.monotonic + Duration::from_micros(1), ..NOW };
+        assert_eq!(table.check_open(older, later).unwrap_err().reason, Reason::Expired);
+        table.tick(later, LogPosition(5));
+        assert_eq!((table.open_transactions(), table.entry_count()), (0, 0));
+    }
+
+    #[test]
+    fn an_id_needs_a_durable_horizon_and_the_next_owner_assigns_higher_ones() {
+        let mut table = new_table(LocalSettings::default());
+        let (ticket, _) = begin(&mut table);
+        let (id, is_allowed) = table.assign_id(ticket, NOW).unwrap();
+        assert!(!is_allowed);
+        let horizon = table.horizon(NOW);
+        assert_eq!(horizon.ended_below, id, "the open transaction is not aborted");
+        table.allow(&horizon);
+        assert_eq!(table.assign_id(ticket, NOW), Ok((id, true)));
+
+        let mut state = State::default();
+        state.local.horizon = horizon;
+        let mut next = LockTable::new(LocalSettings::default(), &state, NOW);
+        let (ticket, _) = begin(&mut next);
+        assert!(next.assign_id(ticket, NOW).unwrap().0.time > horizon.ids_below);
     }
 }

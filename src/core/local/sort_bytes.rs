@@ -36,3 +36,41 @@ pub(super) fn decimal(text: &str) -> SortBytes {
 pub(super) fn timestamp(text: &str) -> SortBytes {
     text.trim_end_matches("+00").as_bytes().into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn the_encodings_never_change() {
+        assert_eq!(integer(0)[..], [0x80]);
+        assert_eq!(integer(256)[..], [0x82, 1, 0]);
+        assert_eq!(integer(-2)[..], [0x7E, 0xFE]);
+        assert_eq!(decimal("1.5")[..], [4, 0x81, 1, b'1', b'5', 1]);
+        assert_eq!(decimal("-1.5")[..], [2, 0x7E, 0xFE, !b'1', !b'5', 0xFE]);
+        assert_eq!(&timestamp("2000-01-01 00:00:00+00")[..], b"2000-01-01 00:00:00");
+    }
+
+    #[test]
+    fn decimals_and_timestamps_sort_as_in_postgresql() {
+        let numbers = "-Infinity -10 -1.51 -1.5 -0.01 0 1e-05 0.1 1.5 1.51 9 10 1e+15 Infinity NaN";
+        assert!(numbers.split(' ').map(decimal).is_sorted_by(|a, b| a < b));
+        let times = [
+            "-infinity",
+            "0001-01-01 00:00:00+00",
+            "0001-01-01 00:00:00.000001+00",
+            "9999-12-31 23:59:59+00",
+            "infinity",
+        ];
+        assert!(times.map(timestamp).is_sorted_by(|a, b| a < b));
+    }
+
+    proptest! {
+        #[test]
+        fn integers_keep_their_order(a: i64, b: i64, shifts in [0..64_u32, 0..64]) {
+            let (a, b) = (a >> shifts[0], b >> shifts[1]);
+            prop_assert_eq!(integer(a).cmp(&integer(b)), a.cmp(&b));
+        }
+    }
+}

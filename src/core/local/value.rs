@@ -12,8 +12,10 @@ use std::fmt;
 
 /// Maximum characters of a value that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 64;
-/// The longest `varchar` and the highest precision of `numeric`, as in PostgreSQL.
-const MODIFIER_MAX: (u32, u32) = (10 << 20, 1_000);
+/// The longest `varchar`, as in PostgreSQL.
+const LENGTH_MAX: u32 = 10 << 20;
+/// The highest precision of `numeric`, as in PostgreSQL.
+const PRECISION_MAX: u32 = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Scalar {
@@ -77,7 +79,8 @@ impl ColumnType {
         let scalar = Scalar::named(element.unwrap_or(&words).trim_end()).ok_or_else(|| {
             let known = NAMES.map(|(_, names)| names[0]).join(", ");
             Reason::BadRequest.error(format!(
-                "a table of one's own has no type {}; it has {known}, and arrays of these",
+                "local tables do not support type {}; the supported types are {known}, and arrays \
+                 of these",
                 quoted(name)
             ))
         })?;
@@ -96,8 +99,9 @@ impl ColumnType {
     /// The value is not valid for this type.
     pub fn canonical(self, value: &[u8], is_key: bool) -> Result<Cow<'_, str>, LocalError> {
         let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
-        let text =
-            text.ok_or_else(|| Reason::BadValue.error("a value is not UTF-8, or has a zero byte"))?;
+        let text = text.ok_or_else(|| {
+            Reason::BadValue.error("a value is not valid UTF-8, or contains a zero byte")
+        })?;
         let canonical = match self.is_array {
             true => self.scalar.canonical_array(text).map(Cow::Owned),
             false => self.scalar.canonical(text, is_key),
@@ -141,7 +145,7 @@ impl Scalar {
             .split(',')
             .map(|number| number.trim().parse().ok())
             .collect();
-        let (length, precision) = (1..=MODIFIER_MAX.0, 1..=MODIFIER_MAX.1);
+        let (length, precision) = (1..=LENGTH_MAX, 1..=PRECISION_MAX);
         match (scalar, &numbers?[..]) {
             (Self::Varchar(_), [max_length]) if length.contains(max_length) => {
                 Some(Self::Varchar(Some(*max_length)))
@@ -241,8 +245,74 @@ impl fmt::Display for ColumnType {
         write!(f, "{}{name}", if self.is_array { "_" } else { "" })?;
         match self.scalar {
             Scalar::Numeric(Some((digits, scale))) => write!(f, "({digits},{scale})"),
-            Scalar::Varchar(Some(most)) | Scalar::Char(most) => write!(f, "({most})"),
+            Scalar::Varchar(Some(length)) | Scalar::Char(length) => write!(f, "({length})"),
             _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value(type_name: &str, text: &str) -> Result<String, Reason> {
+        let canonical = ColumnType::named(type_name).unwrap().canonical(text.as_bytes(), false);
+        canonical.map(Cow::into_owned).map_err(|error| error.reason)
+    }
+
+    fn key(type_name: &str, text: &str) -> Result<String, Reason> {
+        let canonical = ColumnType::named(type_name).unwrap().canonical(text.as_bytes(), true);
+        canonical.map(Cow::into_owned).map_err(|error| error.reason)
+    }
+
+    #[test]
+    fn type_names_are_normalized() {
+        let table = [
+            ("INTEGER", "int4"),
+            ("double  precision", "float8"),
+            ("decimal (12, 2)", "numeric(12,2)"),
+            ("character varying(5)[]", "_varchar(5)"),
+            ("char", "bpchar(1)"),
+            ("timestamp with time zone", "timestamptz"),
+        ];
+        for (name, expected) in table {
+            let column_type = ColumnType::named(name).unwrap();
+            assert_eq!(column_type.to_string(), expected);
+            assert_eq!(ColumnType::named(expected), Ok(column_type));
+        }
+        for name in ["point", "varchar(0)", "numeric(1001)", "int4(1)"] {
+            assert_eq!(ColumnType::named(name).unwrap_err().reason, Reason::BadRequest, "{name}");
+        }
+    }
+
+    #[test]
+    fn values_get_the_text_that_postgresql_prints() {
+        assert_eq!(value("int2", " +007 ").as_deref(), Ok("7"));
+        assert_eq!(value("int2", "-32768").as_deref(), Ok("-32768"));
+        assert_eq!(value("bool[]", "{yes, NULL}").as_deref(), Ok("{t,NULL}"));
+        assert_eq!(value("json", r#"{"b":1,  "a":2}"#).as_deref(), Ok(r#"{"b":1,  "a":2}"#));
+        assert_eq!(
+            value("timestamptz", "2024-01-02 03:04+01").as_deref(),
+            Ok("2024-01-02 02:04:00+00")
+        );
+    }
+
+    #[test]
+    fn invalid_values_have_a_reason() {
+        assert_eq!(value("int2", "32768"), Err(Reason::OutOfRange));
+        assert_eq!(value("int2", "one"), Err(Reason::BadValue));
+        assert_eq!(value("text", "a\0b"), Err(Reason::BadValue));
+        assert_eq!(value("varchar(2)", "abc"), Err(Reason::TooLong));
+    }
+
+    #[test]
+    fn keys_are_normalized_further() {
+        assert_eq!(value("numeric", "1.50").as_deref(), Ok("1.50"));
+        assert_eq!(key("numeric", "1.50").as_deref(), Ok("1.5"));
+        assert_eq!(key("float8", "-0").as_deref(), Ok("0"));
+        for text in ["10000-01-01", "0001-01-01 BC"] {
+            assert_eq!(value("date", text).as_deref(), Ok(text));
+            assert_eq!(key("date", text), Err(Reason::OutOfRange));
         }
     }
 }

@@ -148,3 +148,61 @@ impl Writes {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local::layout::tests::notes;
+
+    fn put(id: &'static str, note: &'static str) -> LocalWrite {
+        notes().put(&[Some(id.into()), Some(note.into())]).unwrap()
+    }
+
+    fn insert(writes: &mut Writes, write: LocalWrite) {
+        writes.insert(&Arc::new(notes()), write);
+    }
+
+    #[test]
+    fn the_last_write_of_a_key_wins() {
+        let mut writes = Writes::default();
+        let delete = notes().delete(&["2".into()]).unwrap();
+        for write in [put("2", "old"), put("1", "old"), put("1", "newer"), delete.clone()] {
+            insert(&mut writes, write);
+        }
+        assert_eq!(Vec::from_iter(writes.iter()), [put("1", "newer"), delete.clone()]);
+        assert_eq!(writes.get(delete.table, &delete.key).unwrap().visible_row(), None);
+        assert_eq!(
+            writes.bytes(),
+            writes.iter().map(|write| Writes::bytes_of(&write)).sum::<usize>()
+        );
+    }
+
+    #[test]
+    fn a_rollback_restores_the_writes_and_their_size() {
+        let mut writes = Writes::default();
+        insert(&mut writes, put("1", "kept"));
+        let (outer, bytes) = (writes.savepoint(), writes.bytes());
+        insert(&mut writes, put("1", "replaced"));
+        let inner = writes.savepoint();
+        insert(&mut writes, put("1", "replaced again"));
+        insert(&mut writes, put("2", "new"));
+        writes.roll_back_to(inner);
+        assert_eq!(Vec::from_iter(writes.iter()), [put("1", "replaced")]);
+        writes.roll_back_to(outer);
+        assert_eq!(
+            (Vec::from_iter(writes.iter()), writes.bytes()),
+            (vec![put("1", "kept")], bytes)
+        );
+        writes.roll_back_to(Savepoint::default());
+        assert!(writes.is_empty() && writes.bytes() == 0);
+    }
+
+    #[test]
+    fn a_scan_does_not_see_later_writes() {
+        let mut writes = Writes::default();
+        insert(&mut writes, put("1", "a"));
+        let scanned = Arc::clone(writes.of(notes().id()).unwrap());
+        insert(&mut writes, put("2", "b"));
+        assert_eq!((scanned.len(), writes.iter().count()), (1, 2));
+    }
+}

@@ -37,7 +37,7 @@ pub fn collectable(
         .map(|s| s.time);
     let index_of =
         |from: &dyn Fn(&VersionMeta) -> bool| versions().position(from).unwrap_or(remaining.len());
-    let first = settled.map_or(remaining.len(), |settled| {
+    let mut first = settled.map_or(remaining.len(), |settled| {
         // If every version of the transaction at that time is visible to all readers and dead, the
         // key is deleted for all of them.
         let mut of_settled = versions().filter(|s| s.time == settled);
@@ -49,7 +49,9 @@ pub fn collectable(
             index_of(&|s| s.time < settled).max(keep_versions)
         }
     });
-    let first = if planted(Bug::CollectsTooMuch) { first.min(1) } else { first };
+    if planted(Bug::CollectsTooMuch) {
+        first = first.min(1);
+    }
     dropped.extend(remaining.iter().skip(first));
     dropped.sort_unstable();
     dropped
@@ -145,18 +147,23 @@ mod tests {
     prop_compose! {
         // Copied rows have times 1 and 2, and position 0; commits are later.
         fn worlds()(
-            stamps in prop::collection::vec((1..12_u64, 1..9_u64, 0..3_u32, prop::bool::ANY), 0..12),
+            stamps in prop::collection::vec(
+                (1..12_u64, 1..9_u64, 0..3_u32, prop::bool::ANY),
+                0..12,
+            ),
             truncations in prop::collection::vec((3..12_u64, 1..9_u64, 0..3_u32), 0..4),
-            switches in prop::collection::btree_map(0..3_u32, (3..12_u64, 1..9_u64, 1..3_u64), 0..3),
+            switches in
+                prop::collection::btree_map(0..3_u32, (3..12_u64, 1..9_u64, 1..3_u64), 0..3),
         ) -> World {
             let at = |time: u64, position: u64| LogPosition(if time <= 2 { 0 } else { position });
-            let mut chain: Vec<VersionMeta> = stamps.into_iter().map(|(time, position, stream, deleted)| VersionMeta {
+            let chain = stamps.into_iter().map(|(time, position, stream, deleted)| VersionMeta {
                 time: HybridTime::from_u64(time),
                 position: at(time, position),
                 stream: SourceTabletId(stream),
                 deleted: deleted && time > 2,
                 xid: 0,
-            }).collect();
+            });
+            let mut chain: Vec<VersionMeta> = chain.collect();
             chain.sort_by_key(|s| (std::cmp::Reverse(s.time), s.stream));
             chain.dedup_by_key(|s| (s.time, s.stream));
             let truncations = truncations.into_iter().map(|(time, position, stream)| {
@@ -190,13 +197,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_chain_shows_what_the_rules_say(world in worlds(), position in 0..10_u64, time in 0..13_u64) {
+        fn a_chain_follows_the_visibility_rules(
+            world in worlds(), position in 0..10_u64, time in 0..13_u64,
+        ) {
             let at = point(position, time);
             prop_assert_eq!(world.picked(at), world.visible(at));
         }
 
         #[test]
-        fn the_head_of_a_history_is_what_is_shown(world in worlds(), position in 0..10_u64, time in 0..13_u64) {
+        fn the_head_of_a_history_is_the_visible_version(
+            world in worlds(), position in 0..10_u64, time in 0..13_u64,
+        ) {
             let at = point(position, time);
             let events = history(TABLE, &world.chain, at, &world.known());
             let head = match events.first() {
@@ -206,25 +217,30 @@ mod tests {
             // If two streams wrote in one transaction and one of them truncated its row, any live
             // version may represent it.
             if let Some(shown) = world.visible(at) {
-                let head = head.expect("a shown row heads its history");
+                let head = head.expect("a visible row is the head of its history");
                 prop_assert_eq!(world.chain[head].time, world.chain[shown].time);
             }
         }
 
         #[test]
         fn collection_changes_no_read_at_or_above_the_horizon(
-            world in worlds(), horizon in (0..10_u64, 2..13_u64), above in (0..6_u64, 0..6_u64), keep in 0..4_usize,
+            world in worlds(), horizon in (0..10_u64, 2..13_u64),
+            above in (0..6_u64, 0..6_u64), keep in 0..4_usize,
         ) {
             // Nothing commits at or before the horizon's time any more: all such commits were
             // decided before the horizon.
             let horizon_point = point(horizon.0, horizon.1);
             let mut world = world;
             for stamp in &mut world.chain {
-                if stamp.time <= horizon_point.time { stamp.position = stamp.position.min(horizon_point.position); }
+                if stamp.time <= horizon_point.time {
+                    stamp.position = stamp.position.min(horizon_point.position);
+                }
             }
             let dropped = collectable(TABLE, &world.chain, horizon_point, keep, &world.known());
             if world.truncations.is_empty() && world.visible(horizon_point).is_some() {
-                let is_replaced = |index: usize| world.known().is_replaced(TABLE, &world.chain[index], horizon_point);
+                let is_replaced = |index: usize| {
+                    world.known().is_replaced(TABLE, &world.chain[index], horizon_point)
+                };
                 prop_assert!(dropped.iter().all(|&index| index >= keep || is_replaced(index)));
             }
             let at = point(horizon.0 + above.0, horizon.1 + above.1);
@@ -262,7 +278,7 @@ mod tests {
         assert_eq!(
             collected(&chain, point(39, 39), &truncations),
             [0_usize; 0],
-            "it may still be shown"
+            "it may still become visible"
         );
         assert_eq!(collected(&chain, point(40, 40), &truncations), [2, 3]);
         truncations.switch(TABLE, SourceTabletId(1), switch(50, 50, None));
@@ -320,7 +336,7 @@ mod tests {
         assert_eq!(
             world(&continued),
             (events, vec![2]),
-            "a number says nothing about what came after the copy was shown"
+            "an xid does not affect writes after the copy became visible"
         );
         truncations.insert(TABLE, SourceTabletId(1), truncation(32, 7));
         assert_eq!(

@@ -41,8 +41,12 @@ impl LocalRetention {
     pub fn status(&self, newer: usize, ended: Option<HybridTime>) -> LocalVersionStatus {
         let Some(ended) = ended else { return LocalVersionStatus::Current };
         if newer < self.max_versions.max(1) && ended > self.aged {
-            LocalVersionStatus::Recent
-        } else if ended > self.pinned && !planted(Bug::SnapshotCollected) {
+            return LocalVersionStatus::Recent;
+        }
+        if planted(Bug::SnapshotCollected) {
+            return LocalVersionStatus::Collectable;
+        }
+        if ended > self.pinned {
             LocalVersionStatus::Pinned
         } else {
             LocalVersionStatus::Collectable

@@ -27,11 +27,17 @@ impl VersionMeta {
     #[must_use]
     pub fn is_in_or_after_copy(&self, base: HybridTime) -> bool {
         if self.position > LogPosition(0) {
+            if planted(Bug::CopiedRowsAlone) {
+                return false;
+            }
             // A write that committed exactly at the copy's source time takes the place of its
             // copied row.
-            return self.time >= base && !planted(Bug::CopiedRowsAlone);
+            return self.time >= base;
         }
-        self.time == base || (planted(Bug::OldCopyStays) && self.time < base)
+        if planted(Bug::OldCopyStays) {
+            return self.time <= base;
+        }
+        self.time == base
     }
 }
 
@@ -71,7 +77,10 @@ impl SwitchAt {
 }
 
 fn sees(at: ReadPoint, time: HybridTime, position: LogPosition) -> bool {
-    time <= at.time && (position <= at.position || planted(Bug::ReadIgnoresPosition))
+    if planted(Bug::ReadIgnoresPosition) {
+        return time <= at.time;
+    }
+    time <= at.time && position <= at.position
 }
 
 /// The effect of truncations and switches on a version.
@@ -260,7 +269,10 @@ impl Truncations {
         base: HybridTime,
         (time, xid): (HybridTime, u32),
     ) -> bool {
-        let applies = xid != 0 && time > base && !planted(Bug::CopiedTwice);
+        if planted(Bug::CopiedTwice) {
+            return false;
+        }
+        let applies = xid != 0 && time > base;
         applies && self.snapshot(table, stream, base).is_some_and(|snapshot| snapshot.contains(xid))
     }
 
@@ -363,14 +375,11 @@ impl Truncations {
         if self.by_origin.is_empty() {
             return VersionStatus::Valid;
         }
-        let of_origin = if planted(Bug::TruncatesAllStreams) {
-            self.by_origin
-                .iter()
-                .find(|((of, _), _)| *of == table)
-                .map(|(_, truncations)| truncations)
-        } else {
-            self.by_origin.get(&(table, version.stream))
-        };
+        let mut of_origin = self.by_origin.get(&(table, version.stream));
+        if planted(Bug::TruncatesAllStreams) {
+            let of_any_stream = self.by_origin.iter().find(|((of, _), _)| *of == table);
+            of_origin = of_any_stream.map(|(_, truncations)| truncations);
+        }
         let of_origin = of_origin.map_or(&[][..], Vec::as_slice);
         let first_later = of_origin.partition_point(|truncation| truncation.time <= version.time);
         let is_in_copy = |t: &Truncation| {
@@ -404,59 +413,61 @@ pub struct Chain<'a> {
     table: TableId,
     at: ReadPoint,
     truncations: &'a Truncations,
-    best: Option<(HybridTime, bool)>,
-    /// The best version's position.
+    best: Option<BestVersion>,
+}
+
+/// The best version offered so far.
+#[derive(Clone, Copy, Debug)]
+struct BestVersion {
+    time: HybridTime,
     position: LogPosition,
+    /// Whether it is a row: neither a delete nor truncated.
+    is_live: bool,
 }
 
 impl<'a> Chain<'a> {
     /// Starts a search for one key of `table`.
     #[must_use]
     pub fn new(table: TableId, at: ReadPoint, truncations: &'a Truncations) -> Self {
-        Self { table, at, truncations, best: None, position: LogPosition(0) }
+        Self { table, at, truncations, best: None }
     }
 
     /// Offers the next version.
     #[inline]
     pub fn offer(&mut self, version: &VersionMeta) -> Offer {
-        if planted(Bug::LastAppliedWins)
-            && self.best.is_some()
-            && sees(self.at, version.time, version.position)
-        {
-            if self.position < version.position {
-                self.position = version.position;
-                self.best = Some((version.time, !version.deleted));
+        let VersionMeta { time, position, deleted, .. } = *version;
+        if planted(Bug::LastAppliedWins) && self.best.is_some() && sees(self.at, time, position) {
+            if self.best.is_some_and(|best| best.position < position) {
+                self.best = Some(BestVersion { time, position, is_live: !deleted });
                 return Offer::Best;
             }
             return Offer::Skipped;
         }
-        if self.best.is_some_and(|(time, _)| version.time < time) {
+        if self.best.is_some_and(|best| time < best.time) {
             return Offer::Done;
         }
-        if !sees(self.at, version.time, version.position) {
+        if !sees(self.at, time, position) {
             return Offer::Skipped;
         }
         let status = self.truncations.status(self.table, version, self.at);
-        let live = !version.deleted && status == VersionStatus::Valid;
-        if planted(Bug::DeleteBeatsWrite) && self.best.is_some() && version.deleted {
-            self.best = Some((version.time, false));
+        let is_live = !deleted && status == VersionStatus::Valid;
+        if planted(Bug::DeleteBeatsWrite) && self.best.is_some() && deleted {
+            self.best = Some(BestVersion { time, position, is_live: false });
             return Offer::Best;
         }
-        match (status, self.best) {
-            (VersionStatus::Superseded, _) | (_, Some((_, true))) => Offer::Skipped,
-            (_, Some((_, false))) if !live => Offer::Skipped,
-            _ => {
-                self.best = Some((version.time, live));
-                self.position = version.position;
-                Offer::Best
-            }
+        // Among versions of the same time, the first live one wins, or else the first.
+        let is_better = self.best.is_none_or(|best| is_live && !best.is_live);
+        if status == VersionStatus::Superseded || !is_better {
+            return Offer::Skipped;
         }
+        self.best = Some(BestVersion { time, position, is_live });
+        Offer::Best
     }
 
     /// Whether the best version offered is a live row: neither a delete nor truncated.
     #[must_use]
     pub fn has_row(&self) -> bool {
-        self.best.is_some_and(|(_, live)| live)
+        self.best.is_some_and(|best| best.is_live)
     }
 }
 

@@ -13,6 +13,7 @@ const MUTANTS_MAX: usize = 1 << 13;
 
 /// The mutant that is enabled in this process; 0 means none. Tests set it through an environment
 /// variable.
+#[expect(clippy::disallowed_methods, reason = "only test builds have mutants")]
 static ON: LazyLock<AtomicU32> = LazyLock::new(|| {
     let named = std::env::var("UNTORN_MUTANT").ok().and_then(|number| number.parse().ok());
     AtomicU32::new(named.unwrap_or_default())

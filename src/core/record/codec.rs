@@ -15,8 +15,8 @@ const HEADER: usize = 5;
 pub enum CodecError {
     /// Written by a newer untorn.
     #[error(
-        "format version {found} is newer than {known}, the newest this untorn reads; run the \
-         newer one"
+        "format version {found} is newer than {known}, the newest that this untorn can read; run \
+         a newer untorn"
     )]
     Newer {
         /// The version in the bytes.
@@ -26,8 +26,8 @@ pub enum CodecError {
     },
     /// Written by an older untorn, in a format that this one cannot read.
     #[error(
-        "format version {found} is older than {oldest}, the oldest this untorn reads; run the \
-         untorn that wrote it, or begin with an empty data_dir and a new copy"
+        "format version {found} is older than {oldest}, the oldest that this untorn can read; run \
+         the untorn that wrote it, or start with an empty data_dir and a new copy"
     )]
     Older {
         /// The version in the bytes.

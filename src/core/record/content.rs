@@ -120,11 +120,11 @@ mod tests {
         let of = |names: &[&str], cells: &[Cell]| Key::of_content("a", &columns(names), cells);
         let row = of(&["x", "y"], &[text("1"), text("2")]);
         assert_eq!(row, of(&["y", "new", "x"], &[text("2"), Cell::Null, text("1")]));
-        assert_ne!(row, of(&["y", "x"], &[text("1"), text("2")]), "values that changed places");
+        assert_ne!(row, of(&["y", "x"], &[text("1"), text("2")]), "swapped values");
         assert_ne!(
             row,
             of(&["x", "y", "new"], &[text("1"), text("2"), text("")]),
-            "NULL is not the empty text"
+            "NULL is not the empty string"
         );
         assert_ne!(
             row,
@@ -149,7 +149,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_row_s_key_shares_its_content_and_ends_itself(cells in prop::collection::vec(".{0,9}", 0..4), at: u64, nth: u64) {
+        fn a_row_key_is_its_content_followed_by_its_origin(
+            cells in prop::collection::vec(".{0,9}", 0..4), at: u64, nth: u64,
+        ) {
             let names: Vec<String> = (0..cells.len()).map(|n| n.to_string()).collect();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let cells: Vec<Cell> = cells.iter().map(|cell| text(cell)).collect();
@@ -158,11 +160,14 @@ mod tests {
             prop_assert!(Key::is_content(&content.0) && !Key::is_content(&row.0));
             prop_assert_eq!(Key::routing_part(&row.0), &content.0[..]);
             prop_assert_eq!(row.columns().map(|columns| columns.len()), Some(2));
-            prop_assert!(content.with_origin(at, nth) < content.with_origin(at.saturating_add(1), 0) || at == u64::MAX);
+            let next = content.with_origin(at.saturating_add(1), 0);
+            prop_assert!(content.with_origin(at, nth) < next || at == u64::MAX);
         }
 
         #[test]
-        fn no_key_of_columns_is_taken_for_a_content(columns in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..3)) {
+        fn a_column_key_is_never_mistaken_for_a_content_key(
+            columns in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..3),
+        ) {
             let key = Key::from_columns(columns.iter().map(Vec::as_slice));
             prop_assert_eq!(Key::routing_part(&key.0), &key.0[..]);
         }

@@ -8,7 +8,8 @@ use std::fmt;
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        #[derive(Serialize, Deserialize)]
         pub struct $name(pub $inner);
 
         impl fmt::Display for $name {
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gid_that_reads_like_an_ordinary_transaction_is_another_one() {
+    fn a_gid_is_distinct_from_an_ordinary_transaction_of_the_same_name() {
         let ordinary = SourceTransactionId::ordinary("shard-a", 755);
         let gid = SourceTransactionId::first(b"shard-a:755");
         assert_ne!(ordinary, gid);
@@ -186,7 +187,11 @@ mod tests {
             (ordinary.to_string(), gid.to_string()),
             ("shard-a:755".into(), "shard-a:755".into())
         );
-        assert_eq!(&ordinary.id[..], b"shard-a\x00755", "these bytes stand in logs");
+        assert_eq!(
+            &ordinary.id[..],
+            b"shard-a\x00755",
+            "these bytes are stored in transaction logs"
+        );
         assert_eq!(SourceTransactionId::first(b"gid\0").to_string(), "67696400");
     }
 }

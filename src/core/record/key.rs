@@ -98,7 +98,8 @@ mod tests {
     proptest! {
         #[test]
         fn columns_come_back_and_order_is_kept(a: Vec<Vec<u8>>, b: Vec<Vec<u8>>) {
-            let (ka, kb) = (Key::from_columns(a.iter().map(Vec::as_slice)), Key::from_columns(b.iter().map(Vec::as_slice)));
+            let ka = Key::from_columns(a.iter().map(Vec::as_slice));
+            let kb = Key::from_columns(b.iter().map(Vec::as_slice));
             prop_assert_eq!(ka.columns(), Some(a.clone()));
             prop_assert_eq!(a == b, ka == kb);
             if a.len() == b.len() {

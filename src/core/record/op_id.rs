@@ -51,7 +51,7 @@ impl fmt::Debug for OpId {
 
 /// The error for a string that is not a valid position.
 #[derive(Debug, thiserror::Error)]
-#[error("not a position of the form `term.index`: {0:?}")]
+#[error("invalid position {0:?}: expected `term.index`")]
 pub struct ParseOpIdError(String);
 
 impl FromStr for OpId {

@@ -233,7 +233,10 @@ mod tests {
     proptest! {
         #[test]
         fn a_packed_row_is_a_stored_one(schema_version: u32, cells: Vec<Option<Vec<u8>>>) {
-            let cells = cells.into_iter().map(|cell| cell.map_or(Cell::Null, |text| Cell::Text(text.into()))).collect();
+            let cells = cells
+                .into_iter()
+                .map(|cell| cell.map_or(Cell::Null, |text| Cell::Text(text.into())))
+                .collect();
             let row = Row { schema_version, cells };
             prop_assert_eq!(row.packed(), postcard::to_stdvec(&row).unwrap());
             prop_assert_eq!(PackedCells::of(&row.packed()).into_row(), row);

@@ -65,7 +65,7 @@ pub struct ChunkBatch {
     pub puller: Epoch,
     /// The connection that delivered it. A new connection ID makes the tablet discard the unadopted
     /// chunks that it staged for this stream's other connections, as
-    /// [`untorn_api::tablet::TabletLeader::announce_puller`] does.
+    /// `TabletLeader::announce_puller` does.
     pub connection: u64,
     /// The transaction's ID within that connection.
     pub xid: u32,

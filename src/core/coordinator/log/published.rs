@@ -98,7 +98,7 @@ mod tests {
             scope: String::new(),
         };
         assert!(!known.needs_copy_for(&columns));
-        assert!(!known.needs_copy_for(&columns[..1]), "a column that is gone");
+        assert!(!known.needs_copy_for(&columns[..1]), "a dropped column");
         let with = |column| [&columns[..], &[column]].concat();
         assert!(
             !known.needs_copy_for(&with(column(3, "note", 25, false))),
@@ -115,7 +115,7 @@ mod tests {
         );
         assert!(
             known.needs_copy_for(&[columns[0].clone(), column(3, "body", 25, false)]),
-            "dropped and added anew"
+            "dropped and added again"
         );
         assert!(
             !known.needs_copy_for(&[columns[0].clone(), column(3, "other", 25, false)]),
@@ -139,9 +139,9 @@ mod tests {
         assert!(!known.changes_row_content(&columns));
         assert!(
             !changes_with(column(0, "note", 25, false)),
-            "a column that is gone by now, and was there when this was written"
+            "a column that was dropped after the row was written"
         );
-        assert!(changes_with(column(3, "note", 25, false)), "dropped and added anew");
+        assert!(changes_with(column(3, "note", 25, false)), "dropped and added again");
         assert!(changes_with(column(2, "text", 25, false)), "renamed");
         assert!(changes_with(column(2, "note", 1043, false)), "retyped");
         assert!(known.changes_row_content(&columns[..1]), "dropped");
@@ -151,7 +151,7 @@ mod tests {
         let undescribed = PublishedTable { columns: Vec::new(), ..known.clone() };
         assert!(
             !undescribed.changes_row_content(&columns) && !known.changes_row_content(&[]),
-            "nobody has looked yet"
+            "the publication has not been checked yet"
         );
     }
 }

@@ -214,39 +214,39 @@ mod tests {
         assert_eq!(Scope::parse(&known.to_string()), known);
         assert!(!known.lacks(&known));
         assert!(known.lacks(&Scope { sent: "", ..known }), "more rows");
-        assert!(known.lacks(&Scope { since: "2.t", ..known }), "it was taken out and put in again");
+        assert!(
+            known.lacks(&Scope { since: "2.t", ..known }),
+            "removed from the publication and added again"
+        );
         assert!(
             !known.lacks(&Scope { publication: "8", since: "2.t", ..known }),
             "another publication"
         );
-        assert!(
-            !known.lacks(&Scope { columns: "10", ..known }),
-            "a column that may not be NULL any more"
-        );
-        assert!(!known.lacks(&Scope { file: "3:6", ..known }), "vacuumed in full, or emptied");
+        assert!(!known.lacks(&Scope { columns: "10", ..known }), "a column became NOT NULL");
+        assert!(!known.lacks(&Scope { file: "3:6", ..known }), "VACUUM FULL or TRUNCATE");
         assert!(
             known.lacks(&Scope { columns: "10", file: "3:6", ..known }),
             "a column of another type"
         );
         assert!(
             !known.lacks(&Scope { columns: "10", file: "4:7", ..known }),
-            "its oldest partition is another one"
+            "a different oldest partition"
         );
         let types = |types| known.lacks(&Scope { types, ..known });
         assert!(
             !types("16400:e01a2beef,16500:c2.23") && !types("16500:c2.23"),
-            "a new label; a column that is gone"
+            "a new label; a dropped column"
         );
         assert!(
             types("16400:e01ff,16500:c2.23") && types("16400:e01a2,16500:c3.23"),
-            "another label; an attribute more"
+            "a different label; an added attribute"
         );
         let other =
             |before, types| Scope { types: before, ..known }.lacks(&Scope { types, ..known });
         assert!(other("names-class:7.ab.8.cd", "names-class:7.ab.8.ce"), "a table is renamed");
         assert!(
             !other("names-class:7.ab.8.cd", "names-class:8.cd.9.ef"),
-            "one is gone, one is new"
+            "one was dropped, and one added"
         );
         assert!(
             other("7:e01,renames:3", "7:e0102,renames:4"),

@@ -109,20 +109,20 @@ mod tests {
     }
 
     #[test]
-    fn a_new_owner_is_no_gap() {
+    fn a_new_owner_is_not_a_gap() {
         assert!(is_gap("name", "10.700", "10.701") && !is_gap("name", "10.700", "11.701"));
         assert!(is_gap("options", "10.700", "10.701") && !is_gap("options", "10.700", "10.700"));
     }
 
     #[test]
-    fn truncate_is_no_gap_and_neither_is_vacuum_full_with_a_toast_table() {
+    fn truncate_is_not_a_gap_and_neither_is_vacuum_full_with_a_toast_table() {
         assert!(is_gap("storage", "5.7.t", "9.8.t") && !is_gap("storage", "5.7.t", "5.8.t"));
         assert!(is_gap("storage", "0.7.f", "0.8.t") && !is_gap("storage", "0.7.t", "0.8.f"));
         assert!(!is_gap("storage", "0.7.t", "9.7.t"), "its first column that can be large");
     }
 
     #[test]
-    fn an_empty_partition_is_no_gap() {
+    fn an_empty_partition_is_not_a_gap() {
         assert!(!is_gap("partitions", "", "1-7") && !is_gap("partitions", "1-7", "1-7+.2-8"));
         assert!(is_gap("partitions", "1-7", "1-7.2-8+") && is_gap("partitions", "1-7.2-8", "2-8"));
         assert!(is_gap("partitions", "1-7", "1-9"), "detached, and attached again");

@@ -83,10 +83,8 @@ impl<'a> Laggards<'a> {
             state.streams.iter().find(|record| !record.left && self.is_needed(record, saturation))
         };
         let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
-        let unresponsive = self
-            .queries
-            .has_unresponsive_server()
-            .then_some("a source server that does not answer");
+        let unresponsive =
+            self.queries.has_unresponsive_server().then_some("an unresponsive source server");
         let copy = state.generation.is_joining().then_some("the copy");
         let overdue = || state.overdue().map(|(_, stream)| state.stream_name(stream));
         tablet

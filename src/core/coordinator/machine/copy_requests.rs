@@ -1,11 +1,25 @@
 //! Requesting a copy of a stream's part of a table, along with everything that must be hidden or
 //! copied with it.
 
-use super::distributed::hide;
+use super::distributed::{Hide, hide};
 use super::pending_log::PendingLog;
 use super::replacing::ReplacementRules;
 use crate::coordinator::log::Item;
 use crate::record::{HybridTime, OpId, SourceTabletId};
+
+/// What happens to a table part's visible rows until its new copy replaces them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OldRows {
+    Keep,
+    /// They no longer match the table.
+    Hide,
+}
+
+impl OldRows {
+    pub(super) fn hidden_if(must_hide: bool) -> Self {
+        if must_hide { Self::Hide } else { Self::Keep }
+    }
+}
 
 pub(super) struct CopyRequests<'a> {
     pub(super) log: &'a mut PendingLog,
@@ -14,17 +28,17 @@ pub(super) struct CopyRequests<'a> {
 }
 
 impl CopyRequests<'_> {
-    /// Requests a copy. Hides the visible rows until then if they no longer match the table.
+    /// Requests a copy, which may start once the stream is decided up to `after`.
     pub(super) fn request_copy(
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
         table: &str,
         after: OpId,
-        must_hide: bool,
+        old_rows: OldRows,
     ) {
-        if must_hide || self.is_visible_without_key(stream, table) {
-            hide(self.log, now, stream, table, false);
+        if old_rows == OldRows::Hide || self.is_visible_without_key(stream, table) {
+            hide(self.log, now, stream, table, Hide::UntilCopied);
         }
         self.log.add(now, Item::CopyAsked { stream, table: table.to_owned(), after });
     }
@@ -33,17 +47,13 @@ impl CopyRequests<'_> {
     /// during a recopy cannot belong to both copies. (Clients that read a replica server directly
     /// see none of those writes before the copy is visible.)
     fn is_visible_without_key(&self, stream: SourceTabletId, table: &str) -> bool {
-        let is_visible = self
-            .log
-            .state()
-            .table_copy(stream, table)
-            .is_some_and(|copy| copy.visible_base.is_some());
-        let version =
-            self.log.state().table_copy(stream, table).map_or(0, |copy| copy.relation_version.1);
-        let known = self.log.state().tables.find(table);
+        let state = self.log.state();
+        let Some(copy) = state.table_copy(stream, table) else { return false };
+        let (_, version) = copy.relation_version;
+        let known = state.tables.find(table);
         let columns =
             known.and_then(|(_, known)| known.columns(version).or_else(|| known.newest()));
-        is_visible
+        copy.visible_base.is_some()
             && !self.read_directly
             && columns.is_some_and(|columns| columns.iter().all(|c| !c.key))
     }
@@ -60,7 +70,7 @@ impl CopyRequests<'_> {
         for other in rules.copied_with(stream, table) {
             let after =
                 self.log.state().table_copy(other, table).map_or(OpId::ZERO, |copy| copy.after);
-            self.request_copy(now, other, table, after, false);
+            self.request_copy(now, other, table, after, OldRows::Keep);
         }
     }
 }

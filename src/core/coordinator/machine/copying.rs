@@ -1,6 +1,7 @@
 //! The life cycle of copies: requested, started, durable, visible. `state/copies.rs` has the rule
 //! and its reasons.
 
+use super::copy_requests::OldRows;
 use super::replacing::ReadyCopy;
 use super::{Coordinator, Promise, distributed};
 use crate::coordinator::log::{CommitOrder, CopyState, Item, PublishedTable, Scope};
@@ -38,7 +39,7 @@ impl Coordinator {
     ) -> Result<Promise<HybridTime>, Refused> {
         self.check_puller(stream, puller)?;
         for table in tables {
-            self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, true);
+            self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, OldRows::Hide);
             self.log.add(
                 now,
                 Item::Published {
@@ -128,8 +129,8 @@ impl Coordinator {
         (base, snapshot, rows): (HybridTime, OpId, u64),
     ) -> Result<Promise<()>, Refused> {
         self.check_puller(stream, puller)?;
-        let copy = self.state().table_copy(stream, table);
-        if copy.is_some_and(|copy| matches!(copy.state, CopyState::Running { base: running, .. } if running == base)) {
+        let current = self.state().table_copy(stream, table).map(|copy| copy.state);
+        if matches!(current, Some(CopyState::Running { base: running, .. }) if running == base) {
             let state = CopyState::Done { base, snapshot, rows };
             self.log.add(now, Item::Copy { stream, table: table.to_owned(), state });
             self.pullers.flush_heads(&mut self.log, now);
@@ -153,25 +154,26 @@ impl Coordinator {
             done.filter_map(|(stream, copy)| Some((stream, copy.table.clone(), copy.as_ready()?)));
         let mut ready = Vec::new();
         for (stream, table, (base, snapshot)) in done.collect::<Vec<_>>() {
-            if self.blockers.is_decided_upto(self.log.state(), stream, snapshot)
-                || planted(Bug::CopyShownAtOnce)
-            {
-                ready.push((stream, table, base));
+            let mut is_ready = self.blockers.is_decided_upto(self.log.state(), stream, snapshot);
+            if planted(Bug::CopyShownAtOnce) {
+                is_ready = true;
+            }
+            if is_ready {
+                ready.push(ReadyCopy { stream, table, base });
             }
         }
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
         let mut eligible: Vec<_> = ready
             .iter()
-            .filter(|(_, table, _)| self.replacement_rules().awaited(table, &ready).is_none())
+            .filter(|copy| self.replacement_rules().awaited(&copy.table, &ready).is_none())
             .collect();
         if self.replacement_rules().replaces_tables() {
-            eligible.sort_by_key(|(_, table, _)| table);
+            eligible.sort_by_key(|copy| &copy.table);
         }
-        for parts in eligible.chunk_by(|(_, one, _), (_, next, _)| one == next) {
+        for parts in eligible.chunk_by(|one, next| one.table == next.table) {
             let mut time = self.log.next_time(now);
-            let to_item = |(stream, table, base): &&ReadyCopy| {
-                let item =
-                    Item::CopyShown { stream: *stream, table: table.clone(), base: *base, time };
+            let to_item = |copy: &&ReadyCopy| {
+                let item = copy.visible_from(time);
                 time = time.next();
                 item
             };
@@ -179,7 +181,7 @@ impl Coordinator {
             if self.replacement_rules().replaces_tables() {
                 self.log.add_together(now, items);
             } else {
-                items.for_each(|shown| self.log.add(now, shown));
+                items.for_each(|item| self.log.add(now, item));
             }
         }
         self.settle(now);

@@ -74,10 +74,12 @@ impl Decider<'_> {
             self.log.add(now, Item::SafeTime { time });
             self.read_points.establish(ReadPoint { position: self.log.state().position, time });
         }
-        let is_readable = self.may_serve_readers()
-            || (planted(Bug::ReadersBeforeFirstCut)
-                && matches!(self.log.state().start, StartPhase::FirstCut { .. }));
-        if is_readable {
+        if self.may_serve_readers() {
+            self.read_points.open_from(self.log.state().position);
+        }
+        if planted(Bug::ReadersBeforeFirstCut)
+            && matches!(self.log.state().start, StartPhase::FirstCut { .. })
+        {
             self.read_points.open_from(self.log.state().position);
         }
     }
@@ -88,7 +90,11 @@ impl Decider<'_> {
         let Some(transaction) = state.transactions.get(id).filter(|t| t.decision.is_none()) else {
             return;
         };
-        if transaction.doomed && !planted(Bug::AbortIsCommit) {
+        let mut must_abort = transaction.doomed;
+        if planted(Bug::AbortIsCommit) {
+            must_abort = false;
+        }
+        if must_abort {
             return self.abort(now, id);
         }
         if state.markers.total() > 0 {
@@ -98,10 +104,12 @@ impl Decider<'_> {
                 Readiness::Lacks(member, missing) => self.await_other(member, missing),
             };
         }
-        let blocks = |missing: &Missing| {
-            !transaction.doomed && (self.has_gate || !matches!(missing, Missing::Applying(_)))
-        };
-        match state.missing(transaction).filter(blocks) {
+        let blocks = |missing: &Missing| self.has_gate || !matches!(missing, Missing::Applying(_));
+        let mut missing = state.missing(transaction).filter(blocks);
+        if planted(Bug::AbortIsCommit) && transaction.doomed {
+            missing = None;
+        }
+        match missing {
             None => self.decide(now, id, Outcome::Commit(self.commit_time(transaction, now))),
             Some(missing) => self.await_other(id, missing),
         }
@@ -171,11 +179,11 @@ impl Decider<'_> {
     /// time in the log, close to the source's.
     fn commit_time(&self, transaction: &Transaction, now: HybridTime) -> HybridTime {
         let source_time = transaction.commit.as_ref().map_or(now, |commit| commit.time);
+        if planted(Bug::TimesOfServers) {
+            return source_time;
+        }
         match self.log.state().commit_order {
             CommitOrder::CommonClock => source_time,
-            CommitOrder::Ordered | CommitOrder::Atomic if planted(Bug::TimesOfServers) => {
-                source_time
-            }
             CommitOrder::Ordered | CommitOrder::Atomic => {
                 self.log.state().last_time.next().max(source_time.min(now))
             }
@@ -186,31 +194,29 @@ impl Decider<'_> {
     /// common clock this is the time of the last commit or, before the first commit, the time at
     /// which the start phase completed: later commits are assigned later times.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
-        if self.is_without_source && self.log.state().streams.is_empty() {
+        let state = self.log.state();
+        if self.is_without_source && state.streams.is_empty() {
             return self.local_safe_time(now);
         }
-        if self.log.state().commit_order != CommitOrder::CommonClock {
-            let nothing_yet = self.log.state().last_time == HybridTime::MIN;
-            let time = if nothing_yet { now } else { self.log.state().last_time };
-            return (self.may_serve_readers() && !self.log.state().streams.is_empty())
-                .then_some(time);
+        if state.commit_order != CommitOrder::CommonClock {
+            let nothing_yet = state.last_time == HybridTime::MIN;
+            let time = if nothing_yet { now } else { state.last_time };
+            return (self.may_serve_readers() && !state.streams.is_empty()).then_some(time);
         }
-        if self.log.state().generation.is_joining()
-            || !self.log.state().generation.doubted.is_empty()
-        {
+        if state.generation.is_joining() || !state.generation.doubted.is_empty() {
             return None;
         }
-        let mut live = self.log.state().streams.iter().filter(|stream| !stream.left).peekable();
-        live.peek()?;
-        let reported = live.map(|s| s.has_safe_time.then_some(s.safe_time));
-        let reported = if planted(Bug::SafeTimeIsLargest) {
-            reported.max()??
-        } else if planted(Bug::SafeTimeWithoutSilent) {
-            reported.flatten().min()?
-        } else {
-            reported.min()??
-        };
-        let undecided = self.log.state().undecided.first().map(|(time, _)| time.previous());
+        // A stream that has reported nothing gives `None`, which is less than any time.
+        let by_stream = || state.live_streams().map(|s| s.has_safe_time.then_some(s.safe_time));
+        let mut reported = by_stream().min()?;
+        if planted(Bug::SafeTimeIsLargest) {
+            reported = by_stream().max()?;
+        }
+        if planted(Bug::SafeTimeWithoutSilent) {
+            reported = by_stream().flatten().min();
+        }
+        let reported = reported?;
+        let undecided = state.undecided.first().map(|(time, _)| time.previous());
         Some(undecided.map_or(reported, |time| time.min(reported)))
     }
 

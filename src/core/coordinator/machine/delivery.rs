@@ -119,8 +119,8 @@ impl Delivery {
 
     /// Delivers one entry's decisions to the affected tablets.
     fn deliver_entry(&mut self, state: &State, outputs: &mut VecDeque<Output>) {
-        for work in state.work.at(self.through) {
-            for tablet in state.affected_tablets(&work.1) {
+        for work @ (_, item) in state.work.at(self.through) {
+            for tablet in state.affected_tablets(item) {
                 let window = self.tablets.entry(tablet).or_default();
                 if window.held_back_at.is_none() {
                     window.deliver(state, tablet, work, outputs);
@@ -143,12 +143,12 @@ impl Delivery {
             else {
                 continue;
             };
-            for work in state.work.after(reached) {
-                let is_full = window.outstanding.len() >= self.window_size && work.0 > reached;
-                if is_full || work.0 > self.through {
+            for work @ (position, _) in state.work.after(reached) {
+                let is_full = window.outstanding.len() >= self.window_size && *position > reached;
+                if is_full || *position > self.through {
                     break;
                 }
-                reached = work.0;
+                reached = *position;
                 window.deliver(state, tablet, work, outputs);
             }
             window.held_back_at = (window.outstanding.len() >= self.window_size).then_some(reached);
@@ -158,7 +158,10 @@ impl Delivery {
 
 /// Returns the position up to which decisions may be delivered: the durable position.
 fn deliverable_through(log: &PendingLog) -> LogPosition {
-    if planted(Bug::AppliedBeforeDurable) { log.state().position } else { log.durable() }
+    if planted(Bug::AppliedBeforeDurable) {
+        return log.state().position;
+    }
+    log.durable()
 }
 
 impl Coordinator {

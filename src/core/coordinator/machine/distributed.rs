@@ -27,29 +27,42 @@ pub(super) fn is_distributed(state: &State, table: &str) -> bool {
         .any(|record| !record.left && distribution(state, record.stream, table).is_some())
 }
 
+/// How long a stream's part of a table stays hidden.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hide {
+    UntilCopied,
+    /// The part is removed, so readers do not wait for it to return.
+    Permanently,
+}
+
 /// Hides a stream's part of a table, and the other parts that must not be visible without it.
 pub(super) fn hide(
     log: &mut PendingLog,
     now: HybridTime,
     stream: SourceTabletId,
     table: &str,
-    is_removed: bool,
+    how: Hide,
 ) {
     let is_visible =
         log.state().table_copy(stream, table).is_some_and(|copy| copy.visible_base.is_some());
     let time = log.next_time(now);
-    let hidden = |stream, gone| Item::CopyHidden { stream, table: table.to_owned(), time, gone };
+    let hidden = |stream, how| Item::CopyHidden {
+        stream,
+        table: table.to_owned(),
+        time,
+        gone: how == Hide::Permanently,
+    };
     if !is_visible || !is_distributed(log.state(), table) {
-        return log.add(now, hidden(stream, is_removed));
+        return log.add(now, hidden(stream, how));
     }
-    let mut items = vec![hidden(stream, is_removed)];
+    let mut items = vec![hidden(stream, how)];
     for (other, _) in replacing::parts(log.state(), table)
         .filter(|(other, copy)| other.stream != stream && copy.visible_base.is_some())
     {
         // The next check of that stream's publication sets the position that it must reach first.
         let request =
             Item::CopyAsked { stream: other.stream, table: table.to_owned(), after: OpId::MAX };
-        items.extend([hidden(other.stream, false), request]);
+        items.extend([hidden(other.stream, Hide::UntilCopied), request]);
     }
     log.add_together(now, items);
 }
@@ -64,10 +77,10 @@ pub(super) fn hide_tables_with_shards_on(
         distribution(log.state(), stream, table)
             .is_some_and(|of| of.shard_groups.contains(&of.group))
     };
-    let copies = log.state().stream(stream).map_or(&[][..], |record| &record.copies);
+    let copies = log.state().copies(stream);
     for table in copies.iter().map(|copy| copy.table.clone()).filter(has_shards).collect::<Vec<_>>()
     {
-        hide(log, now, stream, &table, false);
+        hide(log, now, stream, &table, Hide::UntilCopied);
     }
 }
 
@@ -78,19 +91,18 @@ pub(super) fn make_distributed_visible(
     copies: &mut Vec<ReadyCopy>,
 ) {
     let mut copies: Vec<_> =
-        copies.extract_if(.., |(_, table, _)| is_distributed(log.state(), table)).collect();
-    copies.sort_by(|(_, one, _), (_, other, _)| one.cmp(other));
-    for parts in copies.chunk_by(|(_, one, _), (_, next, _)| one == next) {
+        copies.extract_if(.., |copy| is_distributed(log.state(), &copy.table)).collect();
+    copies.sort_by(|one, other| one.table.cmp(&other.table));
+    for parts in copies.chunk_by(|one, next| one.table == next.table) {
         let is_ready = |record: &StreamRecord, _: &TableCopy| {
-            parts.iter().any(|(of, ..)| *of == record.stream)
+            parts.iter().any(|part| part.stream == record.stream)
         };
         if parts
             .first()
-            .is_some_and(|(_, table, _)| why_incomplete(log.state(), table, is_ready).is_none())
+            .is_some_and(|part| why_incomplete(log.state(), &part.table, is_ready).is_none())
         {
             let time = log.next_time(now);
-            let to_item = |(stream, table, base)| Item::CopyShown { stream, table, base, time };
-            log.add_together(now, parts.iter().cloned().map(to_item));
+            log.add_together(now, parts.iter().map(|part| part.visible_from(time)));
         }
     }
 }
@@ -107,7 +119,8 @@ pub(super) fn why_incomplete(
         let name = record.name.as_str();
         // A publication check from before a move may have arrived after the stream reported the
         // move.
-        let is_current = [0, copy.published.relation].contains(&copy.relation_version.0);
+        let (relation, _) = copy.relation_version;
+        let is_current = [0, copy.published.relation].contains(&relation);
         if !(copy.is_complete() || is_current && is_ready(record, copy)) {
             return Some(replacing::waiting_message(table, name));
         }
@@ -115,14 +128,14 @@ pub(super) fn why_incomplete(
             |own: &Distribution| parts.iter().all(|(_, other)| other.placement == own.placement);
         let Some(own) = distribution(state, record.stream, table).filter(agrees) else {
             return Some(format!(
-                "{table} is shown once {name} agrees with the other servers on where its shards \
-                 are; if that is no node of the same Citus cluster, rename or exclude the table \
-                 there"
+                "{table} becomes visible once {name} agrees with the other servers on where its \
+                 shards are; if it is not a node of the same Citus cluster, rename or exclude the \
+                 table there"
             ));
         };
         if let Some((other, _)) = parts.iter().find(|(_, other)| other.group == own.group) {
             return Some(format!(
-                "{table} is not shown: {other} and {name} are both Citus group {}, and hold the \
+                "{table} is not visible: {other} and {name} are both Citus group {}, and hold the \
                  same shards; remove one of them from the source",
                 own.group
             ));
@@ -135,7 +148,7 @@ pub(super) fn why_incomplete(
         .iter()
         .find(|group| parts.iter().all(|(_, part)| part.group != **group))?;
     Some(format!(
-        "{table} is not shown: no source server has brought the shards of Citus group {missing}; \
+        "{table} is not visible: no source server provides the shards of Citus group {missing}; \
          add that node to the source (untorn check --connect names it)"
     ))
 }

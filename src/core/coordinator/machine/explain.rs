@@ -2,7 +2,8 @@
 //! (rule "say why").
 
 use super::naming::find_by_name;
-use super::{Coordinator, distributed, replacing};
+use super::replacing::{self, ReadyCopy};
+use super::{Coordinator, distributed};
 use crate::coordinator::log::{CommitOrder, Outcome};
 use crate::coordinator::state::{
     CutEvent, Missing, State, StreamRecord, TableCopy, Transaction, TransactionStatus,
@@ -243,7 +244,7 @@ impl Coordinator {
             commit_known: commit.is_some(),
             involved: involved.collect(),
             text: waits_for.map_or_else(
-                || "it waits for nothing".to_owned(),
+                || "it is not waiting for anything".to_owned(),
                 |wait| self.describe(transaction, wait),
             ),
             waits_for,
@@ -312,7 +313,7 @@ impl Coordinator {
         let lacking = |prefix: &str| {
             let marked = state.markers.open_of(self.groups.root(state, transaction.id));
             let suffix = if self.queries.has_unresponsive_server() {
-                "; no part is given up while a server does not answer"
+                "; no part is abandoned while a server is not responding"
             } else {
                 ""
             };
@@ -332,8 +333,8 @@ impl Coordinator {
                         format!("it is committed, and replica tablet {name} is still applying it")
                     }
                     Some((at, cause)) if before(at) => format!(
-                        "it is committed, and counts as applied when replica tablet {name} \
-                         continues, which refuses a later transaction: {cause}"
+                        "it is committed, and counts as applied once replica tablet {name} \
+                         continues; the tablet rejects a later transaction: {cause}"
                     ),
                     Some((_, cause)) => format!(
                         "it is committed, but replica tablet {name} cannot continue: {cause}"
@@ -342,7 +343,8 @@ impl Coordinator {
             }
             Wait::Copy(stream) => {
                 format!(
-                    "the initial copy of {} still runs, and nothing is shown until it is complete",
+                    "the initial copy of {} is still running, and nothing is visible until it is \
+                     complete",
                     name(stream)
                 )
             }
@@ -389,7 +391,7 @@ impl Coordinator {
                     }
                 }
                 Missing::StartFence(None) => {
-                    "a server has no slot yet, and nothing is shown until every server has one"
+                    "a server has no slot yet, and nothing is visible until every server has one"
                         .into()
                 }
                 Missing::StartFence(Some(stream)) => format!(
@@ -402,7 +404,8 @@ impl Coordinator {
                 }
                 Missing::Discovery(Some(stream)) => {
                     format!(
-                        "{} may hold a part of it, and its stream has not come far enough to tell",
+                        "{} may hold a part of it, and its stream has not advanced far enough to \
+                         tell",
                         name(stream)
                     )
                 }
@@ -421,7 +424,7 @@ impl Coordinator {
                 }
                 Missing::Cut(stream, None) => {
                     format!(
-                        "the stream of {} has not come far enough for a consistent cut",
+                        "the stream of {} has not advanced far enough for a consistent cut",
                         name(stream)
                     )
                 }
@@ -435,7 +438,7 @@ impl Coordinator {
                 Missing::Part => lacking(""),
                 Missing::OtherPart(part) => {
                     format!(
-                        "it is shown together with transaction {}, which waits{}",
+                        "it becomes visible together with transaction {}, which is waiting{}",
                         other(part),
                         lacking(": ")
                     )
@@ -456,14 +459,14 @@ impl Coordinator {
         if state.commit_order != CommitOrder::CommonClock {
             return None;
         }
-        let live = state.streams.iter().filter(|s| !s.left);
+        let live = state.live_streams();
         live.min_by_key(|s| (s.has_safe_time, s.safe_time)).map(|s| s.stream)
     }
 
     /// Returns the log's information about every stream that has not left.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamView> {
-        let live = self.state().streams.iter().filter(|s| !s.left);
+        let live = self.state().live_streams();
         live.map(|s| StreamView {
             stream: s.stream,
             name: s.name.clone(),
@@ -483,16 +486,15 @@ impl Coordinator {
 
     /// Describes what a finished copy of the stream needs from other streams.
     fn copy_awaited(&self, stream: &StreamRecord) -> Option<String> {
-        let ready = stream.copies.iter().filter_map(|copy| Some((copy, copy.as_ready()?.0)));
-        ready.into_iter().find_map(|(copy, base)| {
+        stream.copies.iter().find_map(|copy| {
+            let (base, _) = copy.as_ready()?;
             if distributed::is_distributed(self.state(), &copy.table) {
                 return distributed::why_incomplete(self.state(), &copy.table, |_, copy| {
                     copy.as_ready().is_some()
                 });
             }
-            let other = self
-                .replacement_rules()
-                .awaited(&copy.table, &[(stream.stream, copy.table.clone(), base)])?;
+            let ready = ReadyCopy { stream: stream.stream, table: copy.table.clone(), base };
+            let other = self.replacement_rules().awaited(&copy.table, &[ready])?;
             Some(replacing::waiting_message(&copy.table, &other.name))
         })
     }

@@ -4,23 +4,20 @@
 use super::recopying::RecopiedTables;
 use super::{Coordinator, Subscription};
 use crate::coordinator::log::{CdcItem, CopyState, Item};
-use crate::coordinator::state::{ReadPoint, StreamRecord};
+use crate::coordinator::state::ReadPoint;
 use crate::record::{HybridTime, OpId, SourceTabletId, matches_table};
 use std::collections::BTreeSet;
 
 impl Coordinator {
-    pub(super) fn live(&self) -> impl Iterator<Item = &StreamRecord> {
-        self.state().streams.iter().filter(|record| !record.left)
-    }
-
     /// Starts a generation: every stream leaves, and joins again under the same name.
     pub(super) fn begin_generation(&mut self, now: HybridTime) {
         let first = self.state().streams.len() as u32;
-        let joined = self.live().zip(first..).map(|(record, id)| Item::StreamJoined {
-            stream: SourceTabletId(id),
-            name: record.name.clone(),
-            at: HybridTime::MIN,
-        });
+        let joined =
+            self.state().live_streams().zip(first..).map(|(record, id)| Item::StreamJoined {
+                stream: SourceTabletId(id),
+                name: record.name.clone(),
+                at: HybridTime::MIN,
+            });
         let started = Item::Cdc(CdcItem::GenerationBegun { first: SourceTabletId(first) });
         let items: Vec<_> = [started].into_iter().chain(joined).collect();
         self.log.add_together(now, items);
@@ -53,10 +50,10 @@ impl Coordinator {
     pub(super) fn copy_wait_reason(&self) -> Option<String> {
         let generation = &self.state().generation;
         (generation.is_joining() && generation.copy.is_none()).then(|| {
-            match self.live().find(|record| record.slot.is_none()) {
+            match self.state().live_streams().find(|record| record.slot.is_none()) {
                 Some(record) => format!("the copy begins when {} has subscribed", record.name),
                 None => {
-                    "the copy begins when the replica tablets have applied what was decided before"
+                    "the copy begins when the replica tablets have applied all earlier decisions"
                         .to_owned()
                 }
             }
@@ -69,7 +66,8 @@ impl Coordinator {
         let safe = state.safe.map_or(HybridTime::MIN, |(_, safe)| safe);
         match (&generation.copy, generation.joining) {
             (None, Some(joining))
-                if state.transactions.is_empty() && self.live().all(|s| s.slot.is_some()) =>
+                if state.transactions.is_empty()
+                    && self.state().live_streams().all(|s| s.slot.is_some()) =>
             {
                 let time = joining.since.max(safe);
                 self.log.add(now, Item::Cdc(CdcItem::CopyNamed { time, tables: Vec::new() }));
@@ -77,7 +75,8 @@ impl Coordinator {
             _ if !generation.doubted.is_empty() => {}
             (Some(copy), _)
                 if self
-                    .live()
+                    .state()
+                    .live_streams()
                     .all(|s| generation.to_copy(s).is_none() && s.safe_time >= copy.time) =>
             {
                 let time = copy.time.max(safe);
@@ -149,7 +148,7 @@ impl Coordinator {
     ) -> Result<RecopiedTables, String> {
         let state = self.state();
         if let Some(name) = stream.filter(|name| state.stream_named(name).is_none()) {
-            return Err(format!("there is no source tablet {name:?}"));
+            return Err(format!("source tablet {name:?} does not exist"));
         }
         let known = state.tables.all().filter_map(|id| Some(state.tables.get(id)?.name.clone()));
         let mut tables: Vec<String> =
@@ -158,7 +157,7 @@ impl Coordinator {
         let is_intact = !state.generation.is_joining() && state.disputes.skipped().is_empty();
         match (table, state.safe.filter(|_| is_intact)) {
             (Some(table), _) if tables.is_empty() => {
-                return Err(format!("no table {table} is replicated"));
+                return Err(format!("table {table} is not replicated"));
             }
             (Some(_), Some((_, safe))) => self.start_table_copy(now, safe, tables.clone())?,
             _ => {
@@ -167,7 +166,8 @@ impl Coordinator {
             }
         }
         Ok(self
-            .live()
+            .state()
+            .live_streams()
             .flat_map(|record| tables.iter().map(|table| (record.name.clone(), table.clone())))
             .collect())
     }
@@ -179,12 +179,14 @@ impl Coordinator {
         mut tables: Vec<String>,
     ) -> Result<(), String> {
         if let Some(part) = self
-            .live()
+            .state()
+            .live_streams()
             .flat_map(|record| &record.copies)
             .find(|part| part.visible_base == Some(time) && tables.contains(&part.table))
         {
             return Err(format!(
-                "{} is a copy of the source's newest safe time: nothing has come since",
+                "{} was already copied at the source's latest safe time, and nothing has arrived \
+                 since",
                 part.table
             ));
         }
@@ -192,7 +194,8 @@ impl Coordinator {
         tables.sort_unstable();
         tables.dedup();
         let started = self
-            .live()
+            .state()
+            .live_streams()
             .flat_map(|record| tables.iter().map(|table| running(record.stream, table, time)));
         let mut items: Vec<_> = started.collect();
         items.push(Item::Cdc(CdcItem::CopyNamed { time, tables }));

@@ -45,7 +45,11 @@ impl Coordinator {
         let (message, name) =
             (self.state().incidents.rewound.get(&stream)?, self.state().stream_name(stream));
         let problem = Server::named(name).problem(Kind::SourceRewound, message);
-        Some(problem.with_remedy("if the former server is back, `untorn retry` checks it again"))
+        Some(
+            problem.with_remedy(
+                "if the original server is back, run `untorn retry` to check it again",
+            ),
+        )
     }
 
     /// Handles an operator's retry: the histories of rewound servers are checked again.

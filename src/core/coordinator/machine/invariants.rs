@@ -53,15 +53,16 @@ pub fn safe_time(state: &State) -> Option<String> {
 /// are still in the state.
 #[must_use]
 pub fn work(state: &State) -> Option<String> {
-    let (front, back) = (state.work.all().front()?, state.work.all().back()?);
-    if front.0 > back.0 || back.0 > state.position {
-        return Some(format!("I3: work from {} to {}, log at {}", front.0, back.0, state.position));
+    let (first, oldest) = state.work.all().front()?;
+    let (last, _) = state.work.all().back()?;
+    if first > last || *last > state.position {
+        return Some(format!("I3: work from {first} to {last}, log at {}", state.position));
     }
-    match &front.1 {
+    match oldest {
         WorkItem::Decided(id)
             if state.transactions.get(*id).is_none_or(|t| t.decision.is_none()) =>
         {
-            Some(format!("I3: the work of {id} is waited for, and it is not held as decided"))
+            Some(format!("I3: work is queued for {id}, which is missing or undecided"))
         }
         _ => None,
     }
@@ -83,7 +84,7 @@ pub fn gate(state: &State) -> Option<String> {
             None => !commit.discovered || t.branches.iter().any(|b| !b.applying && !b.bystander),
         }
     })?;
-    Some(format!("I4: {} ({}) is committed and its gate is not open", bad.id, bad.source))
+    Some(format!("I4: {} ({}) is committed although its gate is not open", bad.id, bad.source))
 }
 
 /// I5: `undecided` contains exactly the transactions with a Commit record and no decision.
@@ -91,8 +92,9 @@ pub fn gate(state: &State) -> Option<String> {
 pub fn undecided(state: &State) -> Option<String> {
     let waiting =
         state.transactions.iter().filter(|t| t.decision.is_none() && t.commit.is_some()).count();
-    (waiting != state.undecided.len())
-        .then(|| format!("I5: {waiting} wait, {} are noted", state.undecided.len()))
+    (waiting != state.undecided.len()).then(|| {
+        format!("I5: {waiting} transactions are waiting, but {} are indexed", state.undecided.len())
+    })
 }
 
 /// I6: transactions that are finished, acknowledged and at or before safe time are evicted
@@ -109,7 +111,7 @@ pub fn evicted(state: &State) -> Option<String> {
         };
         t.applied && below_safe && state.is_acknowledged(t)
     })?;
-    Some(format!("I6: {} ({}) is finished and still held", retained.id, retained.source))
+    Some(format!("I6: {} ({}) is finished but was not evicted", retained.id, retained.source))
 }
 
 /// I7: secondary indexes refer only to transactions that are in the state and belong in that index.
@@ -118,7 +120,7 @@ pub fn evicted(state: &State) -> Option<String> {
 pub fn indexes(state: &State) -> Option<String> {
     let lookup = |id: &TransactionId| state.transactions.get(*id);
     let bad = |what: &str, id: &TransactionId| {
-        Some(format!("I7: {what} {id}, which does not belong there"))
+        Some(format!("I7: the index of {what} has a stale entry for {id}"))
     };
     let reused = state
         .reused
@@ -126,22 +128,22 @@ pub fn indexes(state: &State) -> Option<String> {
         .flat_map(|later| later.iter())
         .find(|id| lookup(id).is_none_or(|t| t.source.incarnation == 0));
     if let Some(id) = reused {
-        return bad("later uses of ids name", &id);
+        return bad("reused IDs", &id);
     }
     if let Some(id) = state.by_branch.values().find(|id| !state.is_undecided(**id)) {
-        return bad("undecided branches name", id);
+        return bad("undecided branches", id);
     }
     if let Some((_, id)) =
         state.above_safe.iter().find(|(_, id)| lookup(id).is_none_or(|t| t.decision.is_none()))
     {
-        return bad("finished transactions above safe time name", id);
+        return bad("finished transactions above safe time", id);
     }
     let mut parts = state.markers.undecided().flat_map(|marked| &marked.parts);
     if let Some(part) = parts.find(|part| !state.is_undecided(part.transaction)) {
-        return bad("undecided marked transactions name", &part.transaction);
+        return bad("undecided marked transactions", &part.transaction);
     }
     let stale = state.not_running.keys().find(|id| !state.is_undecided(**id));
-    stale.and_then(|id| bad("transactions that may not run any more name", id))
+    stale.and_then(|id| bad("possible orphans", id))
 }
 
 /// I8: the decisions in flight to a replica tablet exceed its window by at most those of one entry
@@ -149,7 +151,7 @@ pub fn indexes(state: &State) -> Option<String> {
 #[must_use]
 pub fn windows(coordinator: &Coordinator) -> Option<String> {
     let (tablet, outstanding) = coordinator.overfull()?;
-    Some(format!("I8: {outstanding} decisions are on their way to replica tablet {tablet}"))
+    Some(format!("I8: {outstanding} decisions are in flight to replica tablet {tablet}"))
 }
 
 /// I9: a reader at `latest` sees everything that is durably decided, and nothing else.
@@ -158,7 +160,7 @@ pub fn latest(coordinator: &Coordinator) -> Option<String> {
     let latest = coordinator.latest().filter(|_| !coordinator.is_between_generations());
     let latest = latest.filter(|latest| latest.position != coordinator.durable())?;
     Some(format!(
-        "I9: latest is {}, and the log is durable up to {}",
+        "I9: latest is {}, but the transaction log is durable up to {}",
         latest.position,
         coordinator.durable()
     ))
@@ -168,18 +170,18 @@ pub fn latest(coordinator: &Coordinator) -> Option<String> {
 /// acknowledged to the source, and the tablets have applied everything.
 #[must_use]
 pub fn leaked(state: &State) -> Option<String> {
-    let streams = || state.streams.iter().filter(|stream| !stream.left);
+    let streams = || state.live_streams();
     let counts = [
-        ("pieces of work", state.work.all().len()),
-        ("ids that were used again", state.reused.len()),
+        ("work items", state.work.all().len()),
+        ("reused IDs", state.reused.len()),
         ("undecided commits", state.undecided.len() + state.above_safe.len()),
         ("branches", state.by_branch.len()),
         ("orphans", state.not_running.len()),
-        ("places in the cut", streams().map(|stream| stream.cut_queue.len()).sum()),
-        ("mentions of transactions", streams().map(|stream| stream.unacknowledged.len()).sum()),
-        ("commits to be discovered", state.discovery.unproved.len()),
+        ("cut events", streams().map(|stream| stream.cut_queue.len()).sum()),
+        ("unacknowledged positions", streams().map(|stream| stream.unacknowledged.len()).sum()),
+        ("unproved commits", state.discovery.unproved.len()),
         ("waiting writers", state.agenda.awaited_count()),
     ];
     let (what, count) = counts.into_iter().find(|(_, count)| *count > 0)?;
-    Some(format!("{count} {what} are left, and no transaction"))
+    Some(format!("{count} {what} remain although there are no transactions"))
 }

@@ -1,7 +1,8 @@
 //! Handling of streams that join a log after its start phase, and of streams that leave it.
 
+use super::Coordinator;
+use super::distributed::{self, Hide};
 use super::replacing::was_visible;
-use super::{Coordinator, distributed};
 use crate::coordinator::log::{CommitOrder, CopyState, Item};
 use crate::coordinator::state::{Joining, StartPhase, StreamRecord, TableCopy};
 use crate::planted::{Bug, planted};
@@ -24,7 +25,7 @@ impl Coordinator {
     pub fn handle_configured(&mut self, now: HybridTime, names: &[&str]) -> Vec<String> {
         let removed = self.unconfigured(names);
         for (stream, _) in &removed {
-            self.remove_stream(now, *stream, true);
+            self.remove_stream(now, *stream, Hide::Permanently);
         }
         for name in names {
             self.handle_stream_joined(now, name);
@@ -38,7 +39,8 @@ impl Coordinator {
     /// they are visible again ([`crate::coordinator::State::unreadable`]).
     pub(super) fn rejoin(&mut self, now: HybridTime, stream: SourceTabletId) {
         let name = self.state().stream_name(stream).to_owned();
-        self.remove_stream(now, stream, !self.was_ever_visible(&name));
+        let how = if self.was_ever_visible(&name) { Hide::UntilCopied } else { Hide::Permanently };
+        self.remove_stream(now, stream, how);
         self.handle_stream_joined(now, &name);
         self.settle(now);
     }
@@ -49,14 +51,14 @@ impl Coordinator {
         of_name.any(|stream| stream.copies.iter().any(was_visible))
     }
 
-    /// Makes a stream leave, and hides its rows from this entry on. `is_permanent` means that
-    /// readers do not wait for its tables to return.
-    fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, is_permanent: bool) {
+    /// Makes a stream leave, and hides its rows from this entry on.
+    fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, how: Hide) {
         distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
         let time = self.log.next_time(now);
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         for table in copies.iter().map(|copy| copy.table.clone()).collect::<Vec<_>>() {
-            self.log.add(now, Item::CopyHidden { stream, table, time, gone: is_permanent });
+            self.log
+                .add(now, Item::CopyHidden { stream, table, time, gone: how == Hide::Permanently });
         }
         self.log.add(now, Item::StreamLeft { stream });
     }
@@ -67,7 +69,7 @@ impl Coordinator {
         if self.state().start != StartPhase::Complete {
             return;
         }
-        let active = self.state().streams.iter().filter(|s| !s.left);
+        let active = self.state().live_streams();
         let joining_streams: Vec<_> =
             active.filter_map(|s| Some((s.stream, s.joining.clone()?))).collect();
         for (stream, joining) in joining_streams {
@@ -97,7 +99,7 @@ impl Coordinator {
         stream: SourceTabletId,
         mut upto: Vec<(SourceTabletId, OpId)>,
     ) -> bool {
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         // A copy may already be visible if a join was interrupted between two entries, which
         // earlier versions allowed.
         let is_copied = copies.iter().all(|copy| copy.as_ready().is_some() || copy.is_complete());
@@ -105,28 +107,25 @@ impl Coordinator {
             !distributed::is_distributed(self.state(), &copy.table)
                 && self.replacement_rules().awaited(&copy.table, &[]).is_some()
         });
-        upto.extend(copies.iter().filter_map(|copy| Some((stream, copy.as_ready()?.1))));
+        let ready = copies.iter().filter_map(TableCopy::as_ready);
+        upto.extend(ready.map(|(_, snapshot)| (stream, snapshot)));
         upto.retain(|(stream, _)| self.state().stream(*stream).is_some_and(|record| !record.left));
-        let mut upto = upto.into_iter();
-        is_copied
-            && !waits
-            && !self.first_copies_wait_for_parts()
-            && (planted(Bug::JoinShownAtOnce)
-                || upto.all(|(stream, at)| {
-                    self.blockers.is_decided_upto(self.log.state(), stream, at)
-                }))
+        if !is_copied || waits || self.first_copies_wait_for_parts() {
+            return false;
+        }
+        if planted(Bug::JoinShownAtOnce) {
+            return true;
+        }
+        upto.into_iter()
+            .all(|(stream, at)| self.blockers.is_decided_upto(self.log.state(), stream, at))
     }
 
     fn make_stream_visible(&mut self, now: HybridTime, stream: SourceTabletId) {
         let time = self.log.next_time(now);
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         let to_item = |copy: &TableCopy| {
-            Some(Item::CopyShown {
-                stream,
-                table: copy.table.clone(),
-                base: copy.as_ready()?.0,
-                time,
-            })
+            let (base, _) = copy.as_ready()?;
+            Some(Item::CopyShown { stream, table: copy.table.clone(), base, time })
         };
         // Its part of a distributed table becomes visible later, together with the other parts.
         let copies =

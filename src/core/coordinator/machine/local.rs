@@ -24,8 +24,8 @@ pub struct LocalSettings {
     pub max_clock_offset: Duration,
     /// The memory limit for all uncommitted writes, in bytes.
     pub memory: usize,
-    /// See [`crate::limits::LOCAL_RECENT_BYTES`]. The simulator uses smaller values for this and for
-    /// `record_bytes`.
+    /// See [`crate::limits::LOCAL_RECENT_BYTES`]. The simulator uses smaller values for this and
+    /// for `record_bytes`.
     pub recent_bytes: usize,
     /// See [`crate::limits::LOCAL_RECORD_BYTES`].
     pub record_bytes: usize,
@@ -89,9 +89,9 @@ impl Coordinator {
         let local_table =
             self.state().local.tables.values().find(|own| have_same_schema(&own.name, name))?;
         Some(format!(
-            "the source brings {name}, and its schema is that of the tables of one's own, such \
-             as {}: leave the table out at the source, or drop those and set local.schema to \
-             another name",
+            "source table {name} is in the same schema as the local tables, such as {}: exclude \
+             the table at the source, or drop the local tables and set local.schema to another \
+             name",
             local_table.name
         ))
     }

@@ -54,8 +54,10 @@ pub(super) struct PartsTimer {
     /// The same for a completed round that some stream has not passed yet, with the round's
     /// positions.
     completed: Option<(ObservedCounts, RoundPositions)>,
-    /// A slot count, and the first round that was passed for that many slots.
-    round_after_slots: (usize, RoundPositions),
+    /// The highest slot count for which a round was passed.
+    passed_slots: usize,
+    /// The first round that was passed for that many slots.
+    passed_round: RoundPositions,
     /// Whether a server failed to respond to the last round.
     is_stopped: bool,
 }
@@ -83,8 +85,7 @@ impl PartsTimer {
         let lacks_parts =
             || state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
         self.is_stopped
-            || self.completed.is_none()
-                && (self.due.slots > self.round_after_slots.0 || lacks_parts())
+            || self.completed.is_none() && (self.due.slots > self.passed_slots || lacks_parts())
     }
 
     pub(super) fn round_requested(&mut self, state: &State) {
@@ -112,8 +113,9 @@ impl PartsTimer {
         };
         let (observed, positions) =
             self.completed.take_if(|(_, positions)| positions.iter().all(is_passed))?;
-        if observed.slots > self.round_after_slots.0 {
-            self.round_after_slots = (observed.slots, positions);
+        if observed.slots > self.passed_slots {
+            self.passed_slots = observed.slots;
+            self.passed_round = positions;
         }
         Some(observed.marked)
     }
@@ -150,9 +152,10 @@ impl Coordinator {
         if !self.expects_markers() {
             return false;
         }
-        let (state, (slots, positions)) = (self.log.state(), &self.queries.parts.round_after_slots);
-        let mut live = positions.iter().filter(|(stream, _)| state.head(*stream).is_some());
-        *slots < ObservedCounts::now(state).slots
+        let (state, timer) = (self.log.state(), &self.queries.parts);
+        let mut live =
+            timer.passed_round.iter().filter(|(stream, _)| state.head(*stream).is_some());
+        timer.passed_slots < ObservedCounts::now(state).slots
             || !live.all(|(stream, at)| self.blockers.is_decided_upto(state, *stream, *at))
     }
 
@@ -165,8 +168,8 @@ impl Coordinator {
         for _ in report.facts.extract_if(.., |fact| matches!(fact, Fact::Marked { .. })) {
             let server = self.state().stream_name(report.stream);
             let message = format!(
-                "{server} sends markers, which have no effect; start over with replica.release = \
-                 \"atomic\""
+                "{server} sends markers, which have no effect; reinitialize with replica.release \
+                 = \"atomic\""
             );
             self.log.agenda().marker_errors.push_back((MarkerError::Ignored, message));
         }

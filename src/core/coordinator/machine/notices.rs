@@ -113,7 +113,7 @@ impl Coordinator {
         self.check_puller(stream, puller)?;
         if self.state().commit_order != CommitOrder::CommonClock {
             return Err(Refused::Inconsistent(
-                "this log reads PostgreSQL servers, and no CDC service".into(),
+                "this transaction log is for PostgreSQL sources, not for a CDC service".into(),
             ));
         }
         let mut result = NoticeResult::default();
@@ -127,8 +127,8 @@ impl Coordinator {
                     Some(subscription) => self.subscribe(now, stream, subscription),
                     None if successors.is_empty() => {
                         return Err(Refused::Inconsistent(
-                            "the CDC service names only tablets that have ended in \
-                             `all_tablets`; correct it there"
+                            "the CDC service lists only tablets that have ended in `all_tablets`; \
+                             fix the service"
                                 .into(),
                         ));
                     }
@@ -143,7 +143,12 @@ impl Coordinator {
                 let is_doubted = |other: &&StreamRecord| {
                     other.stream != stream && !(is_first && other.identity == identity)
                 };
-                let streams = self.live().filter(is_doubted).map(|other| other.stream).collect();
+                let streams = self
+                    .state()
+                    .live_streams()
+                    .filter(is_doubted)
+                    .map(|other| other.stream)
+                    .collect();
                 let slot = Item::Slot { stream, start: OpId::ZERO, identity };
                 self.log.add_together(now, [Item::Cdc(CdcItem::Doubted { streams }), slot]);
             }
@@ -178,12 +183,12 @@ impl Coordinator {
     ) -> Result<Vec<(String, SourceTabletId)>, Refused> {
         let mut known: std::collections::BTreeMap<_, _> =
             self.state().current_streams().into_iter().collect();
-        let live = self.state().streams.iter().filter(|record| !record.left).count();
+        let live = self.state().live_streams().count();
         let new = names.iter().filter(|name| !known.contains_key(*name)).count();
         if live + new > STREAMS_MAX {
             return Err(Refused::Inconsistent(format!(
-                "the CDC service names {new} new tablets beside {live}, and untorn reads \
-                 {STREAMS_MAX} at most; let the service carry several tablets in one stream"
+                "the CDC service announces {new} new tablets in addition to {live}, which exceeds \
+                 the limit of {STREAMS_MAX}; make the service carry several tablets in one stream"
             )));
         }
         let mut stream_id = |name: &String| {

@@ -9,7 +9,9 @@
 //! A replica tablet may also lack a row that a change needs: rows of an attached partition, or rows
 //! admitted by a wider filter, were never sent. In that case the table is recopied automatically.
 
-use super::{Coordinator, Promise, distributed};
+use super::copy_requests::OldRows;
+use super::distributed::{self, Hide};
+use super::{Coordinator, Promise};
 use crate::coordinator::log::{CdcItem, CopyState, Item};
 use crate::coordinator::state::Refused;
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TableId};
@@ -42,14 +44,14 @@ impl Coordinator {
             Some(CopyState::Done { snapshot, .. }) if end.is_some_and(|end| end <= snapshot) => {}
             Some(_) if auto_copy => {
                 let after = copy.map_or(OpId::ZERO, |copy| copy.after);
-                self.copy_requests().request_copy(now, stream, table, after, true);
+                self.copy_requests().request_copy(now, stream, table, after, OldRows::Hide);
                 self.copy_requests().request_other_parts(now, stream, table);
                 self.settle(now);
                 return Ok(self.log.promise(()));
             }
             _ => {
                 return Err(Refused::Inconsistent(format!(
-                    "changes of {table} cannot be told, and no copy has them"
+                    "changes to {table} cannot be replicated, and no copy contains them"
                 )));
             }
         }
@@ -57,10 +59,10 @@ impl Coordinator {
             // Hiding a part discards all of its older data, including a copy that is waiting to
             // become visible.
             if copy.state == CopyState::Pending {
-                distributed::hide(&mut self.log, now, stream, table, false);
+                distributed::hide(&mut self.log, now, stream, table, Hide::UntilCopied);
             } else {
                 let after = copy.after;
-                self.copy_requests().request_copy(now, stream, table, after, true);
+                self.copy_requests().request_copy(now, stream, table, after, OldRows::Hide);
             }
             self.settle(now);
         }
@@ -87,7 +89,13 @@ impl Coordinator {
         {
             let after = copy.after;
             let must_hide = !self.replacement_rules().replaces_tables();
-            self.copy_requests().request_copy(now, stream, name, after, must_hide);
+            self.copy_requests().request_copy(
+                now,
+                stream,
+                name,
+                after,
+                OldRows::hidden_if(must_hide),
+            );
             self.copy_requests().request_other_parts(now, stream, name);
             self.settle(now);
         }

@@ -57,9 +57,9 @@ impl Coordinator {
         let mut mismatches = Vec::new();
         if self.is_commit_order_changed() && !self.state().streams.is_empty() {
             mismatches.push(format!(
-                "this log was made for {}, and the configuration has {}: set source.kind and \
-                 replica.release as they were, or begin with an empty data_dir and log (tables \
-                 of one's own are lost by that)",
+                "this transaction log was created for {}, but the configuration has {}: restore \
+                 the previous source.kind and replica.release, or start with an empty data_dir \
+                 and transaction log (this deletes all local tables)",
                 as_configured(self.state().commit_order),
                 as_configured(self.settings.commit_order)
             ));
@@ -68,12 +68,12 @@ impl Coordinator {
             self.state().map.tablets.iter().map(|t| (t.name.clone(), t.from_key.clone())).collect();
         if !known.is_empty() && known != tablets {
             let names = |all: &[(String, Option<Vec<u8>>)]| {
-                all.iter().map(|t| t.0.clone()).collect::<Vec<_>>().join(", ")
+                all.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
             };
             mismatches.push(format!(
-                "the log's map has {} replica tablets ({}), the configuration has {} ({}): rows \
-                 would be routed elsewhere; set replica.tablet_count or [[replica.tablets]] as \
-                 they were",
+                "the transaction log has {} replica tablets ({}), but the configuration has {} \
+                 ({}): rows would be routed elsewhere; restore the previous replica.tablet_count \
+                 or [[replica.tablets]]",
                 known.len(),
                 names(&known),
                 tablets.len(),
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(
             open(with(CommitOrder::CommonClock, true), None),
             Ok(CommitOrder::Ordered),
-            "it is only looked at"
+            "opening without a source keeps the commit order"
         );
         assert!(
             open(with(CommitOrder::CommonClock, false), None)

@@ -59,7 +59,7 @@ impl PendingLog {
         if entry.position != next {
             let found = entry.position;
             return Err(CodecError::Damaged(format!(
-                "the log's entry {next} says that it is entry {found}"
+                "expected entry {next} of the transaction log, found entry {found}"
             )));
         }
         self.state.apply_entry(entry);

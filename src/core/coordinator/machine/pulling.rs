@@ -161,7 +161,7 @@ impl Coordinator {
         report.head = *head;
         if report.acknowledged > upto {
             return Err(Refused::Inconsistent(format!(
-                "stream {} says that it acknowledged {} to its source, and its checkpoint is \
+                "stream {} reports that it acknowledged {} to its source, but its checkpoint is \
                  {upto}",
                 record.name, report.acknowledged
             )));
@@ -203,10 +203,9 @@ impl Coordinator {
     /// Whether a copy, or a joining stream, waits for this stream to advance before it can start or
     /// become visible.
     fn copies_wait_for(&self, stream: SourceTabletId, head: OpId) -> bool {
-        let mut fences =
-            self.state().streams.iter().filter(|s| !s.left).filter_map(StreamRecord::open_fence);
+        let mut fences = self.state().live_streams().filter_map(StreamRecord::open_fence);
         let waits = fences.any(|fence| fence.waits_for_head(stream, head));
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         let blocks_start = |copy: &TableCopy| {
             copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after
         };
@@ -254,8 +253,8 @@ mod tests {
         let refused = machine.check_slot_owner("shard-a", "slot \"a\"").unwrap_err().to_string();
         assert_eq!(
             refused,
-            "shard-a: slot \"a\" was not made by this untorn: its data in /data is new; the slot \
-             probably belongs to the data of another folder: start untorn where its data is. \
+            "shard-a: slot \"a\" was not created by this untorn: its data in /data is new; the \
+             slot probably belongs to another data directory: start untorn with that directory. \
              Only if nobody needs the slot, drop it: untorn source drop --config FILE --server \
              shard-a"
         );

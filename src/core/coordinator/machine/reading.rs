@@ -23,9 +23,9 @@ impl ReadPoints {
     pub(super) fn establish(&mut self, point: ReadPoint) {
         if planted(Bug::SafeTimeBeforeDurable) {
             self.safe = Some(point);
-        } else {
-            self.pending.push_back(point);
+            return;
         }
+        self.pending.push_back(point);
     }
 
     pub(super) fn handle_durable(&mut self, position: LogPosition) {
@@ -58,8 +58,10 @@ impl Coordinator {
             });
         }
         let is_open = self.read_points.readable_from.is_some_and(|from| from <= self.durable());
-        let position =
-            if planted(Bug::LatestBeforeDurable) { self.state().position } else { self.durable() };
+        let mut position = self.durable();
+        if planted(Bug::LatestBeforeDurable) {
+            position = self.state().position;
+        }
         (self.state().streams.is_empty() || is_open)
             .then_some(ReadPoint { position, time: HybridTime::MAX })
     }

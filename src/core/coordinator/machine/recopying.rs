@@ -1,5 +1,6 @@
 //! Copies requested by an operator (`untorn recopy`).
 
+use super::copy_requests::OldRows;
 use super::{Coordinator, Promise};
 use crate::coordinator::log::CommitOrder;
 use crate::coordinator::state::StreamRecord;
@@ -40,54 +41,41 @@ impl Coordinator {
         let requested =
             copies.filter(|(_, copy)| table.is_none_or(|name| matches_table(name, &copy.table)));
         let mut requested: Vec<_> =
-            requested.map(|(s, copy)| (s.stream, s.name.clone(), copy.table.clone())).collect();
+            requested.map(|(s, copy)| (s.stream, copy.table.clone())).collect();
         if requested.is_empty() {
-            let at = |stream: &str| format!(" of source tablet {stream:?}");
-            return Err(match table {
-                Some(table) => {
-                    let names = self
-                        .state()
-                        .streams
-                        .iter()
-                        .filter(|s| !s.left)
-                        .flat_map(|s| &s.copies)
-                        .map(|copy| &copy.table);
-                    let similar = names
-                        .filter(|name| *name != table)
-                        .find(|name| name.rsplit('.').next() == table.rsplit('.').next());
-                    let hint = similar.map(|name| format!("; there is {name}")).unwrap_or_default();
-                    format!(
-                        "no table {table}{} is replicated{hint}",
-                        stream.map_or_else(String::new, at)
-                    )
-                }
-                None => format!(
-                    "there is no source tablet {:?}, or it has no tables",
-                    stream.unwrap_or_default()
-                ),
-            });
+            return Err(self.describe_unknown(stream, table));
         }
-        let other_parts = |(stream, _, table): &(SourceTabletId, String, String)| {
-            let others = self.replacement_rules().copied_with(*stream, table).into_iter();
-            others
-                .map(|other| (other, self.state().stream_name(other).to_owned(), table.clone()))
-                .collect::<Vec<_>>()
-        };
-        let others: Vec<_> = requested.iter().flat_map(other_parts).collect();
-        requested.extend(others);
+        for (stream, table) in requested.clone() {
+            let others = self.replacement_rules().copied_with(stream, &table);
+            requested.extend(others.into_iter().map(|other| (other, table.clone())));
+        }
         requested.sort_unstable();
         requested.dedup();
-        for (stream, _, table) in &requested {
+        for (stream, table) in &requested {
             // A pending or running copy is also requested again, because some of its rows may have
             // been read before the event that prompted this request.
             let after =
                 self.state().table_copy(*stream, table).map_or(OpId::ZERO, |copy| copy.after);
-            self.copy_requests().request_copy(now, *stream, table, after, false);
+            self.copy_requests().request_copy(now, *stream, table, after, OldRows::Keep);
         }
         self.settle(now);
-        Ok(self
-            .log
-            .promise(requested.into_iter().map(|(_, stream, table)| (stream, table)).collect()))
+        let named = |(stream, table)| (self.state().stream_name(stream).to_owned(), table);
+        Ok(self.log.promise(requested.into_iter().map(named).collect()))
+    }
+
+    /// Returns the error message for a request that matches no table part.
+    fn describe_unknown(&self, stream: Option<&str>, table: Option<&str>) -> String {
+        let Some(table) = table else {
+            let stream = stream.unwrap_or_default();
+            return format!("source tablet {stream:?} does not exist, or has no tables");
+        };
+        let names = self.state().live_streams().flat_map(|s| &s.copies).map(|copy| &copy.table);
+        let similar = names
+            .filter(|name| *name != table)
+            .find(|name| name.rsplit('.').next() == table.rsplit('.').next());
+        let hint = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        let of = stream.map(|stream| format!(" of source tablet {stream:?}")).unwrap_or_default();
+        format!("table {table}{of} is not replicated{hint}")
     }
 
     /// Rejoins a stopped stream, with a new slot.
@@ -104,12 +92,11 @@ impl Coordinator {
         let was_visible = self.was_ever_visible(&name);
         if self.settings.read_directly && self.state().safe.is_some() && was_visible {
             return Err(format!(
-                "the replica is a PostgreSQL server, whose readers would see parts of \
-                 transactions while source tablet {name:?} joins anew; start over as `untorn \
-                 status` says"
+                "the replica is a PostgreSQL server, whose readers would see partial transactions \
+                 while source tablet {name:?} rejoins; reinitialize as `untorn status` describes"
             ));
         }
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         let tables = copies.iter().map(|copy| (name.clone(), copy.table.clone())).collect();
         self.rejoin(now, stream);
         Ok(self.log.promise(tables))

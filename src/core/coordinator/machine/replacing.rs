@@ -9,11 +9,23 @@
 //!   become visible in one entry. So a part that is copied for the first time is not discarded by
 //!   another part's copy, and does not block it either.
 
+use crate::coordinator::log::Item;
 use crate::coordinator::state::{State, StreamRecord, TableCopy, TableEvent};
 use crate::record::{HybridTime, LogPosition, SourceTabletId};
 
-/// A copy that is ready to be made visible: its stream, its table and its base.
-pub(super) type ReadyCopy = (SourceTabletId, String, HybridTime);
+/// A copy that is ready to be made visible.
+pub(super) struct ReadyCopy {
+    pub(super) stream: SourceTabletId,
+    pub(super) table: String,
+    pub(super) base: HybridTime,
+}
+
+impl ReadyCopy {
+    /// Returns the item that makes the copy visible from this time on.
+    pub(super) fn visible_from(&self, time: HybridTime) -> Item {
+        Item::CopyShown { stream: self.stream, table: self.table.clone(), base: self.base, time }
+    }
+}
 
 /// Whether a part was ever visible. Its rows stay in place when it is hidden.
 pub(super) fn was_visible(copy: &TableCopy) -> bool {
@@ -22,7 +34,7 @@ pub(super) fn was_visible(copy: &TableCopy) -> bool {
 
 /// Returns the message for a copy that waits for another stream's copy.
 pub(super) fn waiting_message(table: &str, other: &str) -> String {
-    format!("{table} is shown once {other} has copied its part of it, too")
+    format!("{table} becomes visible once {other} has also copied its part of it")
 }
 
 /// Returns the fully joined streams that have a part of the table, each with the state of that
@@ -69,7 +81,7 @@ impl<'a> ReplacementRules<'a> {
     /// rows, and is not in `ready`.
     pub(super) fn awaited(&self, table: &str, ready: &[ReadyCopy]) -> Option<&'a StreamRecord> {
         let is_ready =
-            |stream| ready.iter().any(|(known, of, _)| (*known, of.as_str()) == (stream, table));
+            |stream| ready.iter().any(|copy| copy.stream == stream && copy.table == table);
         let awaited = |(stream, copy): &(&StreamRecord, &TableCopy)| {
             was_visible(copy) && !copy.is_complete() && !is_ready(stream.stream)
         };

@@ -23,7 +23,7 @@ pub struct SkipResult {
 pub fn dispute_remedies(stream: &str, transaction: &SourceTransactionId) -> String {
     let (recopy, skip) =
         (command("recopy --server", stream), command("skip", &transaction.to_string()));
-    format!("copy the source again (`{recopy}`), or give the transaction up (`{skip}`)")
+    format!("copy the source again (`{recopy}`), or skip the transaction (`{skip}`)")
 }
 
 impl Coordinator {
@@ -38,12 +38,12 @@ impl Coordinator {
         let stream = self.state().stream_name(dispute.stream);
         let remedies = if self.is_committed(&dispute.transaction) {
             format!(
-                "it is committed already; let the service take the record back, or copy the \
+                "it is already committed; make the service withdraw the record, or copy the \
                  source again (`untorn recopy --server {stream}`)"
             )
         } else {
             format!(
-                "let the service correct the record, {}",
+                "make the service correct the record, {}",
                 dispute_remedies(stream, &dispute.transaction)
             )
         };
@@ -61,12 +61,12 @@ impl Coordinator {
         let (transaction, stream) = self.state().overdue()?;
         let (record, source) = (self.state().stream(stream)?, &transaction.source);
         let cause = format!(
-            "stream {} has promised by SafeTime (at or below {}) that all of transaction \
-             {source} has come, but writes or its Applying record are missing",
+            "stream {} has promised by SafeTime (at or before {}) that all of transaction \
+             {source} has arrived, but writes or its Applying record are missing",
             record.name, record.checkpoint
         );
         let remedy = format!(
-            "let the service send them or correct the Commit record, {}",
+            "make the service send them or correct the Commit record, {}",
             dispute_remedies(&record.name, source)
         );
         Some((stream, Problem::new(Kind::SourceError, cause).with_remedy(remedy)))

@@ -97,7 +97,7 @@ impl SourceQueries {
                 streams: state.counted_streams().collect(),
             });
         }
-        let mut live = state.streams.iter().filter(|stream| !stream.left).peekable();
+        let mut live = state.live_streams().peekable();
         let is_ready_to_start = state.start == StartPhase::Slots
             && live.peek().is_some()
             && live.all(|s| s.slot.is_some());
@@ -219,7 +219,7 @@ fn check_orphans(state: &State, now: HybridTime, outputs: &mut VecDeque<Output>)
         let passed = state.not_running.get(&transaction.id);
         let carrier = state.carrier(transaction);
         let carries = |stream: SourceTabletId| carrier.is_none_or(|carrier| carrier == stream);
-        let live = state.streams.iter().filter(|s| !s.left).map(|s| s.stream);
+        let live = state.live_streams().map(|s| s.stream);
         for stream in
             live.filter(|s| carries(*s) && !passed.is_some_and(|passed| passed.contains(s)))
         {

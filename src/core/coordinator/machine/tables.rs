@@ -1,7 +1,9 @@
 //! Table definitions from streams and publications: which changes require a copy, and which hide
 //! the rows until it is finished.
 
-use super::{Coordinator, Promise, distributed};
+use super::copy_requests::OldRows;
+use super::distributed::{self, Hide};
+use super::{Coordinator, Promise};
 use crate::coordinator::log::{
     CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, RelationInfo, Scope,
 };
@@ -72,13 +74,13 @@ impl Coordinator {
         &mut self,
         now: HybridTime,
         table: TableId,
-        reported: (u32, u32),
+        reported @ (reported_version, _): (u32, u32),
         is_known: bool,
     ) {
         let newest = self.state().tables.source_versions.get(&table).copied();
         let (source_version, version) = match newest {
             // Most tables only ever have their first version.
-            _ if reported.0 > newest.map_or(1, |(highest, _)| highest) => reported,
+            _ if reported_version > newest.map_or(1, |(highest, _)| highest) => reported,
             Some(newest) if !is_known => newest,
             _ => return,
         };
@@ -97,14 +99,15 @@ impl Coordinator {
         RelationInfo { relation, content }: &RelationInfo,
     ) -> bool {
         let copy = self.state().table_copy(stream, name);
-        let is_content_changed = copy.is_some_and(|copy| {
+        let mut is_content_changed = copy.is_some_and(|copy| {
             // On a server that is read directly, existing rows are located by the columns that they
             // actually have.
             let is_content = !self.replacement_rules().replaces_tables() || !copy.is_complete();
-            is_content
-                && copy.published.changes_row_content(content)
-                && !planted(Bug::ContentForgotten)
+            is_content && copy.published.changes_row_content(content)
         });
+        if planted(Bug::ContentForgotten) {
+            is_content_changed = false;
+        }
         let before = copy.map(|copy| copy.relation_version);
         if before == Some((*relation, version)) && !is_content_changed {
             return false;
@@ -131,7 +134,13 @@ impl Coordinator {
             self.copy_requests().request_other_parts(now, stream, name);
             // The next publication check sets the position that the stream must reach first.
             let must_hide = is_different_table || !self.replacement_rules().replaces_tables();
-            self.copy_requests().request_copy(now, stream, name, OpId::MAX, must_hide);
+            self.copy_requests().request_copy(
+                now,
+                stream,
+                name,
+                OpId::MAX,
+                OldRows::hidden_if(must_hide),
+            );
         }
         self.add_columns(now, stream, name, content);
         self.log.add(
@@ -151,12 +160,12 @@ impl Coordinator {
         name: &str,
         relation: u32,
     ) {
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         let former =
             copies.iter().filter(|copy| copy.published.relation == relation && copy.table != name);
         for table in former.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
             self.copy_requests().request_other_parts(now, stream, &table);
-            self.copy_requests().request_copy(now, stream, &table, OpId::MAX, false);
+            self.copy_requests().request_copy(now, stream, &table, OpId::MAX, OldRows::Keep);
         }
     }
 
@@ -220,18 +229,18 @@ impl Coordinator {
         if !self.copies_per_stream() {
             return Ok(self.log.promise(Vec::new()));
         }
-        let known = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let known = self.state().copies(stream);
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
         let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
         for table in removed.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
-            distributed::hide(&mut self.log, now, stream, &table, true);
+            distributed::hide(&mut self.log, now, stream, &table, Hide::Permanently);
         }
         for table in tables {
             self.handle_published_table(now, stream, flushed, table);
         }
         self.pullers.flush_heads(&mut self.log, now);
         self.settle(now);
-        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().copies(stream);
         let waiting = copies.iter().filter(|copy| !matches!(copy.state, CopyState::Done { .. }));
         let waiting: Vec<_> = waiting.map(|copy| (copy.table.clone(), copy.after)).collect();
         let may_begin = waiting
@@ -273,7 +282,7 @@ impl Coordinator {
                 stream,
                 &table.name,
                 flushed,
-                required.must_hide,
+                OldRows::hidden_if(required.must_hide),
             );
         }
         if is_changed {

@@ -132,7 +132,8 @@ impl State {
             Item::Spoken { stream, table, relation, version } => {
                 let mut before = 0;
                 if let Some(copy) = self.table_copy_mut(*stream, table) {
-                    before = std::mem::replace(&mut copy.relation_version, (*relation, *version)).1;
+                    (_, before) = copy.relation_version;
+                    copy.relation_version = (*relation, *version);
                 }
                 self.apply_columns(table, before, *version);
             }
@@ -502,8 +503,12 @@ impl State {
         }
         // The "Rolled back" rule in `uses`: the branch leaves its transaction, which continues with
         // the other branches.
-        let index = found.branches.iter().position(|b| b.stream == stream && b.opened == opened);
-        if let Some(index) = index.filter(|_| !planted(Bug::RolledBackBranchStays)) {
+        let mut index =
+            found.branches.iter().position(|b| b.stream == stream && b.opened == opened);
+        if planted(Bug::RolledBackBranchStays) {
+            index = None;
+        }
+        if let Some(index) = index {
             let branch = found.branches.remove(index);
             self.by_branch.remove(&branch.id());
             self.work.push(
@@ -639,7 +644,14 @@ impl State {
         let head = |s: SourceTabletId| {
             streams.get(s.0 as usize).filter(|r| !r.left).map_or(OpId::MAX, |r| r.head)
         };
-        if !fence.is_passed(head, Bug::FenceWithoutPrepared) && !planted(Bug::FenceAtOnce) {
+        let mut is_passed = fence.is_passed(head);
+        if planted(Bug::FenceWithoutPrepared) {
+            is_passed = fence.is_reached(head);
+        }
+        if planted(Bug::FenceAtOnce) {
+            is_passed = true;
+        }
+        if !is_passed {
             return;
         }
         let fence = fence.fence().clone();

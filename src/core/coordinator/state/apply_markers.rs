@@ -38,7 +38,7 @@ impl State {
                 marked.parts.iter().filter_map(|part| self.transactions.get(part.transaction));
             let visible = Vec::from_iter(parts.map(|part| part.source.to_string())).join(", ");
             let message = format!(
-                "{}, which is given up; readers see the rest: {visible}",
+                "{}, which is abandoned; readers see the rest: {visible}",
                 marked.describe_missing()
             );
             self.incidents.record_partial(marked.id.clone().unwrap_or_default(), message.clone());

@@ -4,13 +4,19 @@
 
 use super::counts::{Counts, Tally, lists};
 use super::{Carried, Refused, State, StreamRecord, Transaction};
-use crate::coordinator::log::{CommitOrder, Fact, InvolvedStream, Involvement, Outcome, Report};
+use crate::coordinator::log::{
+    ApplyingFact, CommitOrder, Fact, InvolvedStream, Involvement, Outcome, Report,
+};
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId};
 use rustc_hash::FxHashMap;
 
 /// A Commit record's time, and the streams that it lists.
-type CommitContent<'a> = (HybridTime, Option<&'a [InvolvedStream]>);
+#[derive(Clone, Copy, PartialEq)]
+struct CommitContent<'a> {
+    time: HybridTime,
+    listed: Option<&'a [InvolvedStream]>,
+}
 
 /// The effect of the report's own facts that precede the one being checked.
 #[derive(Default)]
@@ -51,11 +57,16 @@ impl State {
     /// Rejects a report that is inconsistent or out of order. Returns its stream.
     pub(crate) fn check_report(&self, report: &Report) -> Result<&StreamRecord, Refused> {
         let stream = self.active_stream(report.stream)?;
-        if report.puller != stream.puller && !planted(Bug::StalePullerReports) {
+        let mut is_fenced = report.puller != stream.puller;
+        let mut is_out_of_order = report.follows != stream.checkpoint;
+        if planted(Bug::StalePullerReports) && is_fenced {
+            is_fenced = false;
+            is_out_of_order = false;
+        }
+        if is_fenced {
             return Err(Refused::Fenced { held: stream.puller });
         }
-        let stale = planted(Bug::StalePullerReports) && report.puller != stream.puller;
-        if report.follows != stream.checkpoint && !stale {
+        if is_out_of_order {
             return Err(Refused::OutOfOrder { held: stream.checkpoint, follows: report.follows });
         }
         if report.upto < report.follows {
@@ -86,14 +97,7 @@ impl State {
         let stream = report.stream;
         match fact {
             Fact::Branch { transaction, opened, records, applying, .. } => {
-                let expected = applying.as_ref().and_then(|applying| applying.records);
-                self.check_branch(
-                    report,
-                    (transaction, *opened),
-                    *records,
-                    (applying.is_some(), expected),
-                    so_far,
-                )
+                self.check_branch(report, transaction, *opened, *records, applying.as_ref(), so_far)
             }
             Fact::Commit { transaction, branch: Some(opened), .. } => {
                 self.check_branch_commit(stream, transaction, *opened, so_far)
@@ -134,12 +138,15 @@ impl State {
     fn check_branch<'r>(
         &self,
         report: &Report,
-        (transaction, opened): (&'r SourceTransactionId, OpId),
+        transaction: &'r SourceTransactionId,
+        opened: OpId,
         records: u64,
-        (applying, expected): (bool, Option<u64>),
+        applying: Option<&ApplyingFact>,
         so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), String> {
         let &Report { stream, follows, .. } = report;
+        let expected = applying.and_then(|applying| applying.records);
+        let applying = applying.is_some();
         let name = self.stream_name(stream);
         let known = self.branch_transaction(transaction, stream, opened);
         let logged = known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, opened));
@@ -153,7 +160,8 @@ impl State {
         if let Some(time) = self.disputes.repeated_at(transaction).filter(|_| records > 0) {
             return Err(format!(
                 "stream {name} carries a write of transaction {transaction}, which commits at \
-                 {time}, although its SafeTime record says that nothing of that time will come"
+                 {time}, although its SafeTime record promised that nothing more would commit at \
+                 that time"
             ));
         }
         before.records += records;
@@ -165,8 +173,8 @@ impl State {
         let stored = self.disputes.find(stream, transaction).and_then(|dispute| dispute.stored);
         if let Some(stored) = stored.filter(|stored| applying && *stored != here.records) {
             return Err(format!(
-                "stream {name} now carries {} writes of transaction {transaction} where it \
-                 carried {stored} before, which are stored",
+                "stream {name} now carries {} writes of transaction {transaction}, but it carried \
+                 {stored} before, which are already stored",
                 here.records
             ));
         }
@@ -188,8 +196,8 @@ impl State {
                 return Ok(());
             }
             return Err(format!(
-                "stream {name} says that it carried {expected} writes of transaction \
-                 {transaction}, but {} were taken",
+                "stream {name} reports that it carried {expected} writes of transaction \
+                 {transaction}, but {} were received",
                 here.records
             ));
         }
@@ -209,7 +217,7 @@ impl State {
         if records > 0 && !is_listed() {
             return Err(format!(
                 "stream {name} carries a write of transaction {transaction}, whose Commit record \
-                 does not name it"
+                 does not list that stream"
             ));
         }
         if applying {
@@ -230,7 +238,10 @@ impl State {
         transaction: &SourceTransactionId,
         known: Option<&Transaction>,
     ) -> bool {
-        let created = |fact: &Fact| matches!(fact, Fact::Created { transaction: created, .. } if created == transaction);
+        let created = |fact: &Fact| match fact {
+            Fact::Created { transaction: created, .. } => created == transaction,
+            _ => false,
+        };
         self.commit_order == CommitOrder::CommonClock
             && known.is_none_or(|known| known.carrier().is_none())
             && !report.facts.iter().any(created)
@@ -265,25 +276,26 @@ impl State {
         }
         let logged = known
             .and_then(|t| t.commit.as_ref())
-            .map(|commit| (commit.time, commit.listed.as_deref()));
+            .map(|commit| CommitContent { time: commit.time, listed: commit.listed.as_deref() });
         let earlier = so_far
             .commits
             .get(transaction)
-            .map(|(time, listed)| (*time, listed.as_deref()))
+            .map(|(time, listed)| CommitContent { time: *time, listed: listed.as_deref() })
             .or(logged);
         if let Some(earlier) = earlier {
-            if earlier == (time, listed.as_deref()) {
+            let later = CommitContent { time, listed: listed.as_deref() };
+            if earlier == later {
                 return Ok(());
             }
             let is_undecided = known.is_none_or(|known| known.decision.is_none());
-            if !(is_undecided && self.corrects(earlier, (time, listed.as_deref()))) {
-                let other = if earlier.0 == time {
-                    "names other tablets or counts".into()
+            if !(is_undecided && self.corrects(earlier, later)) {
+                let other = if earlier.time == time {
+                    "lists different tablets or counts".into()
                 } else {
-                    format!("says {}", earlier.0)
+                    format!("has the time {}", earlier.time)
                 };
                 return Err(format!(
-                    "stream {name} commits transaction {transaction} at {time}, and an earlier \
+                    "stream {name} commits transaction {transaction} at {time}, but an earlier \
                      Commit record {other}"
                 ));
             }
@@ -296,8 +308,8 @@ impl State {
         if let Some(other) = miscounted.or(here.filter(|branch| branch.miscounted).map(|_| stream))
         {
             return Err(format!(
-                "stream {name} commits transaction {transaction}, of which other writes were \
-                 taken than the Applying record of stream {} counts",
+                "stream {name} commits transaction {transaction}, but the count in the Applying \
+                 record of stream {} does not match the writes received",
                 self.stream_name(other)
             ));
         }
@@ -308,8 +320,8 @@ impl State {
         let promised = self.safe.map_or(promised, |(_, safe)| promised.max(safe));
         if time <= promised && earlier.is_none() {
             return Err(format!(
-                "stream {name} commits transaction {transaction} at {time}, although its \
-                 SafeTime record says that nothing at or below {promised} will come"
+                "stream {name} commits transaction {transaction} at {time}, although its SafeTime \
+                 record promised that nothing more would commit at or before {promised}"
             ));
         }
         if let Some(listed) = listed.as_deref() {
@@ -323,8 +335,8 @@ impl State {
                 written.chain(written_here).find(|other| !self.covers(listed, *other))
             {
                 return Err(format!(
-                    "stream {name} commits transaction {transaction} and does not name {}, which \
-                     carries writes of it",
+                    "stream {name} commits transaction {transaction} but does not list {}, which \
+                     carries some of its writes",
                     self.stream_name(other)
                 ));
             }
@@ -345,14 +357,15 @@ impl State {
     /// tablet has promised to carry nothing more of the transaction, so that nothing is torn even
     /// if it is the wrong one of the two.
     fn corrects(&self, earlier: CommitContent<'_>, later: CommitContent<'_>) -> bool {
-        let ((time, Some(earlier)), (same, Some(later))) = (earlier, later) else { return false };
+        let (Some(before), Some(after)) = (earlier.listed, later.listed) else { return false };
         let has_passed = |stream| {
-            self.stream(stream).is_some_and(|record| record.left || record.safe_time >= time)
+            self.stream(stream)
+                .is_some_and(|record| record.left || record.safe_time >= earlier.time)
         };
-        time == same
-            && earlier
+        earlier.time == later.time
+            && before
                 .iter()
-                .all(|involved| lists(later, involved.stream) || has_passed(involved.stream))
+                .all(|involved| lists(after, involved.stream) || has_passed(involved.stream))
     }
 
     fn check_branch_commit<'r>(
@@ -425,8 +438,8 @@ impl State {
         };
         if children.is_empty() || !children.iter().all(is_valid) {
             return Err(format!(
-                "stream {} says that its tablet was split into {}, which are no streams that go \
-                 on after it",
+                "stream {} reports that its tablet was split into {}, which are not valid \
+                 successor streams",
                 self.stream_name(stream),
                 children
                     .iter()
@@ -518,7 +531,7 @@ impl State {
             {
                 return Err(format!(
                     "the Commit record of transaction {source} says that stream {} carries \
-                     {expected} of its writes, but {received} were taken",
+                     {expected} of its writes, but {received} were received",
                     self.stream_name(involved.stream),
                 ));
             }

@@ -109,6 +109,11 @@ impl TableCopy {
 }
 
 impl State {
+    /// Returns a stream's parts of all tables.
+    pub(crate) fn copies(&self, stream: SourceTabletId) -> &[TableCopy] {
+        self.stream(stream).map_or(&[], |record| &record.copies)
+    }
+
     /// Returns a stream's part of a table.
     #[must_use]
     pub fn table_copy(&self, stream: SourceTabletId, table: &str) -> Option<&TableCopy> {
@@ -165,7 +170,7 @@ impl State {
         if let Some(stream) = rejoining.find(is_missed) {
             return Some(stream.stream);
         }
-        let live = self.streams.iter().filter(|stream| !stream.left).map(|stream| stream.stream);
+        let live = self.live_streams().map(|stream| stream.stream);
         let parts = live.filter_map(|stream| Some((stream, self.table_copy(stream, table)?)));
         let parts: Vec<_> = parts.collect();
         let is_visible = parts
@@ -185,7 +190,7 @@ impl State {
         let had_rows = |name: &str| {
             self.streams.iter().any(|s| s.left && s.name == name && !s.copies.is_empty())
         };
-        let mut live = self.streams.iter().filter(|stream| !stream.left);
+        let mut live = self.live_streams();
         live.any(|stream| {
             stream.copies.iter().any(is_missed)
                 || stream.joining.is_some() && had_rows(&stream.name)

@@ -73,7 +73,10 @@ impl Discovery {
     pub(crate) fn add_commit(&mut self, commit: UnprovedCommit) {
         // Positions increase with the rounds, so the rounds that cover the commit form a suffix.
         let covering = self.rounds.partition_point(|round| !round.covers(&commit));
-        let proving = if planted(Bug::RoundProvesItself) { covering } else { covering + 1 };
+        let mut proving = covering + 1;
+        if planted(Bug::RoundProvesItself) {
+            proving = covering;
+        }
         match self.rounds.get_mut(proving) {
             Some(round) => round.waiting.push(commit.transaction),
             None => self.unproved.push_back(commit),
@@ -96,9 +99,11 @@ impl Discovery {
         let mut waiting = Vec::new();
         let before = self.rounds.back();
         self.unproved.retain(|commit| {
-            let proved = commit.logged_at <= begun_after
-                || before.is_some_and(|round| round.covers(commit))
-                || planted(Bug::RoundProvesTooMuch);
+            let mut proved =
+                commit.logged_at <= begun_after || before.is_some_and(|round| round.covers(commit));
+            if planted(Bug::RoundProvesTooMuch) {
+                proved = true;
+            }
             if proved {
                 waiting.push(commit.transaction);
             }
@@ -156,12 +161,13 @@ impl Discovery {
     ) -> Vec<TransactionId> {
         let mut discovered = Vec::new();
         while let Some(round) = self.rounds.front() {
-            let mut behind = round
-                .positions
-                .iter()
-                .map(|(stream, at)| head(*stream).is_some_and(|head| head < *at));
-            let waits =
-                if planted(Bug::RoundPassedByOne) { behind.all(|b| b) } else { behind.any(|b| b) };
+            let is_behind = |(stream, at): &(SourceTabletId, OpId)| {
+                head(*stream).is_some_and(|head| head < *at)
+            };
+            let mut waits = round.positions.iter().any(is_behind);
+            if planted(Bug::RoundPassedByOne) {
+                waits = round.positions.iter().all(is_behind);
+            }
             if waits {
                 break;
             }

@@ -2,7 +2,6 @@
 
 use super::{Joining, StartPhase, State, StreamRecord};
 use crate::coordinator::log::{CopyState, Fence};
-use crate::planted::{Bug, planted};
 use crate::record::{OpId, SourceTabletId, SourceTransactionId};
 use serde::{Deserialize, Serialize};
 
@@ -76,16 +75,15 @@ impl OpenFence {
         self.outstanding.retain(|o| o.stream != stream);
     }
 
-    /// Whether every stream has reached the fence and every prepared branch has ended. The planted
-    /// bug skips the second condition.
-    pub(super) fn is_passed(
-        &mut self,
-        head: impl Fn(SourceTabletId) -> OpId,
-        without_prepared: Bug,
-    ) -> bool {
+    /// Whether every stream has reached the fence and every prepared branch has ended.
+    pub(super) fn is_passed(&mut self, head: impl Fn(SourceTabletId) -> OpId) -> bool {
         self.outstanding.retain(|o| o.resolved_at.is_none_or(|position| head(o.stream) < position));
-        (self.outstanding.is_empty() || planted(without_prepared))
-            && self.fence.positions.iter().all(|(stream, at)| head(*stream) >= *at)
+        self.outstanding.is_empty() && self.is_reached(head)
+    }
+
+    /// Whether every stream has reached the fence.
+    pub(super) fn is_reached(&self, head: impl Fn(SourceTabletId) -> OpId) -> bool {
+        self.fence.positions.iter().all(|(stream, at)| head(*stream) >= *at)
     }
 
     fn is_ahead_of(&self, stream: SourceTabletId, head: OpId) -> bool {

@@ -81,7 +81,10 @@ impl State {
             let counts = Counts::of(self, transaction);
             let mut lacking =
                 listed.iter().filter(|involved| counts.tally(involved, listed) != Tally::Match);
-            return match lacking.nth(usize::from(planted(Bug::GateWithoutOne))) {
+            if planted(Bug::GateWithoutOne) {
+                lacking.next();
+            }
+            return match lacking.next() {
                 Some(involved) => Some(Missing::Applying(counts.awaited_stream(involved.stream))),
                 None => self.missing_for_fill(transaction, commit.time),
             };
@@ -89,7 +92,11 @@ impl State {
         if matches!(self.start, StartPhase::Slots | StartPhase::Fenced(_)) {
             return Some(Missing::StartFence(self.fence_laggard()));
         }
-        if !commit.discovered && !planted(Bug::NoDiscovery) {
+        let mut is_discovered = commit.discovered;
+        if planted(Bug::NoDiscovery) {
+            is_discovered = true;
+        }
+        if !is_discovered {
             return Some(Missing::Discovery(self.discovery.laggard(|stream| self.head(stream))));
         }
         if let Some(branch) = transaction.branches.iter().find(|b| !b.applying) {
@@ -128,9 +135,11 @@ impl State {
     }
 
     fn outside_cut(&self, transaction: &Transaction) -> Option<Missing> {
-        if let Some(branch) =
-            transaction.branches.iter().find(|b| !b.inside_cut && !planted(Bug::CutWithoutPrepares))
-        {
+        let mut outside = transaction.branches.iter().find(|b| !b.inside_cut);
+        if planted(Bug::CutWithoutPrepares) {
+            outside = None;
+        }
+        if let Some(branch) = outside {
             return Some(self.cut_blocked_in(branch.stream));
         }
         if self.is_at_cut(transaction) {

@@ -3,7 +3,7 @@
 
 use super::{Branch, OpenFence, StartPhase, State, StreamRecord, TableSwitch, WorkItem};
 use crate::coordinator::log::{CommitOrder, Fence};
-use crate::planted::Bug;
+use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +91,11 @@ impl State {
             let head = |s: SourceTabletId| heads.get(s.0 as usize).copied().unwrap_or(OpId::MAX);
             let record = &mut self.streams[index];
             let Some(Joining::Fenced(fence)) = &mut record.joining else { continue };
-            if fence.is_passed(head, Bug::JoinWithoutPrepared) {
+            let mut is_passed = fence.is_passed(head);
+            if planted(Bug::JoinWithoutPrepared) {
+                is_passed = fence.is_reached(head);
+            }
+            if is_passed {
                 let upto = fence
                     .fence()
                     .positions

@@ -17,8 +17,10 @@ pub struct LocalState {
     /// The number of tables ever created.
     pub created: u32,
     pub horizon: LocalHorizon,
-    /// The position and time of the last commit or drop. Their times increase with their positions.
-    last: (LogPosition, HybridTime),
+    /// The position of the last commit or drop.
+    last_position: LogPosition,
+    /// Its time. The times of commits and drops increase with their positions.
+    last_time: HybridTime,
     /// The commit time of each transaction, until it ages out.
     committed: BTreeMap<LocalTransactionId, HybridTime>,
     /// The highest ID that has been evicted from `committed`.
@@ -37,17 +39,21 @@ pub enum LocalOutcome {
 impl LocalState {
     #[must_use]
     pub fn last(&self) -> ReadPoint {
-        ReadPoint { position: self.last.0, time: self.last.1 }
+        ReadPoint { position: self.last_position, time: self.last_time }
     }
 
     #[must_use]
     pub fn outcome(&self, transaction: LocalTransactionId) -> LocalOutcome {
-        match self.committed.get(&transaction) {
-            Some(time) => LocalOutcome::Committed(*time),
-            None if transaction <= self.max_evicted && !planted(Bug::ForgottenIsAborted) => {
-                LocalOutcome::Expired
-            }
-            None => LocalOutcome::NotCommitted,
+        if let Some(time) = self.committed.get(&transaction) {
+            return LocalOutcome::Committed(*time);
+        }
+        if planted(Bug::ForgottenIsAborted) {
+            return LocalOutcome::NotCommitted;
+        }
+        if transaction <= self.max_evicted {
+            LocalOutcome::Expired
+        } else {
+            LocalOutcome::NotCommitted
         }
     }
 
@@ -64,7 +70,7 @@ impl LocalState {
     /// Whether outcomes or versions are waiting for a later horizon to age out.
     #[must_use]
     pub fn is_aging(&self) -> bool {
-        !self.committed.is_empty() || self.horizon.aged < self.last.1
+        !self.committed.is_empty() || self.horizon.aged < self.last_time
     }
 }
 
@@ -101,7 +107,8 @@ impl State {
     }
 
     fn apply_local_time(&mut self, time: HybridTime) {
-        self.local.last = (self.position, time);
+        self.local.last_position = self.position;
+        self.local.last_time = time;
         // If the leader assigns all times, safe time follows this commit like any other.
         if self.commit_order != CommitOrder::CommonClock {
             self.last_time = self.last_time.max(time);

@@ -36,14 +36,14 @@ impl Marked {
 
     /// Describes the missing parts in a sentence.
     pub(crate) fn describe_missing(&self) -> String {
-        let Some(id) = &self.id else { return "a marker cannot be read".into() };
+        let Some(id) = &self.id else { return "a marker is unreadable".into() };
         let numbers = Vec::from_iter(
             (1..=self.expected_parts)
                 .filter(|number| !self.has_part(*number))
                 .map(|number| number.to_string()),
         );
         format!(
-            "marked transaction {id:?} lacks part {} of {}",
+            "marked transaction {id:?} is missing part {} of {}",
             numbers.join(", "),
             self.expected_parts
         )

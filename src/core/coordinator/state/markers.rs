@@ -84,7 +84,7 @@ impl Markers {
                 self.add(sequence, part, agenda);
                 return Some((
                     MarkerError::Wrong,
-                    format!("{why}; the transaction is shown alone after parts_within"),
+                    format!("{why}; the transaction becomes visible on its own after parts_within"),
                 ));
             }
         };
@@ -94,7 +94,7 @@ impl Markers {
         let twice = || {
             report(
                 MarkerError::Twice,
-                "came twice and is shown alone; give each transaction an id of its own",
+                "arrived twice and becomes visible on its own; give each transaction a unique id",
             )
         };
         let sequence = match self.open_by_id.get(id) {
@@ -103,7 +103,8 @@ impl Markers {
             None if self.abandoned.contains(id) => {
                 return report(
                     MarkerError::Late,
-                    "came late and is shown alone; consider a longer replica.parts_within",
+                    "arrived late and becomes visible on its own; consider a longer \
+                     replica.parts_within",
                 );
             }
             None => self.begin(Some(id), of),
@@ -120,8 +121,8 @@ impl Markers {
             return None;
         }
         let what = format!(
-            "is miscounted, so {awaited} parts are awaited; number the parts from 1, all with \
-             the same \"of\""
+            "is numbered inconsistently, so {awaited} parts are expected; number the parts from \
+             1, all with the same \"of\""
         );
         report(MarkerError::Wrong, &what)
     }

@@ -169,6 +169,11 @@ impl State {
         self.streams.get_mut(stream.0 as usize)
     }
 
+    /// Returns the streams that have not left.
+    pub(crate) fn live_streams(&self) -> impl Iterator<Item = &StreamRecord> + Clone {
+        self.streams.iter().filter(|record| !record.left)
+    }
+
     /// Returns the stream of this name that has not left, or else the last one that had the name.
     #[must_use]
     pub fn stream_named(&self, name: &str) -> Option<&StreamRecord> {
@@ -189,8 +194,8 @@ impl State {
         let stored = |record: &StreamRecord| {
             record.stored.iter().find(|(at, _)| *at == tablet).map(|(_, upto)| *upto)
         };
-        let live = self.streams.iter().filter(|record| !record.left);
-        live.filter_map(|record| Some((record.name.clone(), record.stream, stored(record)?)))
+        self.live_streams()
+            .filter_map(|record| Some((record.name.clone(), record.stream, stored(record)?)))
             .collect()
     }
 
@@ -299,11 +304,10 @@ impl State {
 
     /// Whether the transaction's commit is at the front of some stream's cut queue.
     pub(super) fn is_at_cut(&self, transaction: &Transaction) -> bool {
+        let commit = CutEvent::Commit { transaction: transaction.id };
         transaction.branches.iter().any(|branch| {
             branch.ended
-                && self.stream(branch.stream).and_then(|s| s.cut_queue.front()).is_some_and(
-                    |event| matches!(event, CutEvent::Commit { transaction: first } if *first == transaction.id),
-                )
+                && self.stream(branch.stream).and_then(|s| s.cut_queue.front()) == Some(&commit)
         })
     }
 }

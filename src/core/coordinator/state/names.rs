@@ -27,12 +27,7 @@ impl State {
     /// Retains the names of an aborted transaction's open branches when it is evicted.
     pub(super) fn retain_branch_names(&mut self, aborted: &Transaction) {
         // The stream that reported the abort reports a safe time at least as new soon afterwards.
-        let newest = self
-            .streams
-            .iter()
-            .filter(|stream| !stream.left)
-            .map(|stream| stream.safe_time.micros())
-            .max();
+        let newest = self.live_streams().map(|stream| stream.safe_time.micros()).max();
         let until = HybridTime::from_micros(
             newest.unwrap_or_default().saturating_add(SAFE_TIME_INTERVAL_MICROS),
         );

@@ -8,14 +8,14 @@ use crate::record::{Epoch, OpId};
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
     /// The report does not follow the checkpoint in the log.
-    #[error("the log holds {held}, the report follows {follows}")]
+    #[error("the transaction log is at {held}, but the report follows {follows}")]
     OutOfOrder {
         held: OpId,
         /// The checkpoint that the report follows.
         follows: OpId,
     },
     /// A higher puller epoch was assigned for the stream.
-    #[error("fenced: puller epoch {held} has this stream")]
+    #[error("fenced: puller epoch {held} owns this stream")]
     Fenced { held: Epoch },
     /// The input is inconsistent (rules "gate", "any order"): the stream stops with an explicit
     /// error.
@@ -25,16 +25,14 @@ pub enum Refused {
     #[error("{0}")]
     Disputed(String, Box<Dispute>),
     /// The stream is unknown, or has left.
-    #[error(
-        "no stream {0} takes part: the configuration of the transaction leader does not name it"
-    )]
+    #[error("unknown stream {0}: it is not in the transaction leader's configuration")]
     UnknownStream(String),
     /// A copy was requested again after it was allowed to start. The next publication check
     /// determines when it may start.
-    #[error("table {0} is to be copied from later on")]
+    #[error("the copy of table {0} was requested again, and must start later")]
     CopyRequestedAgain(String),
     /// Whether a copy contains the changes to be omitted is not known until it is finished.
-    #[error("table {0} is being copied, and its stream waits for that")]
+    #[error("table {0} is being copied, and its stream is waiting for the copy")]
     CopyInProgress(String),
     /// This log did not create the slot.
     #[error("{0}; {remedy}", remedy = .0.remedy())]
@@ -58,12 +56,12 @@ impl std::fmt::Display for ForeignSlot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { stream, found, data_dir, is_new } = self;
         let data = if data_dir.is_empty() {
-            "its log".to_owned()
+            "its transaction log".to_owned()
         } else {
             format!("its data in {data_dir}")
         };
-        let unknown = if *is_new { "is new" } else { "does not know the slot" };
-        write!(f, "{stream}: {found} was not made by this untorn: {data} {unknown}")
+        let unknown = if *is_new { "is new" } else { "has no record of the slot" };
+        write!(f, "{stream}: {found} was not created by this untorn: {data} {unknown}")
     }
 }
 
@@ -77,8 +75,8 @@ impl ForeignSlot {
     #[must_use]
     pub fn remedy(&self) -> String {
         format!(
-            "the slot probably belongs to the data of another folder: start untorn where its \
-             data is. Only if nobody needs the slot, drop it: untorn source drop --config FILE \
+            "the slot probably belongs to another data directory: start untorn with that \
+             directory. Only if nobody needs the slot, drop it: untorn source drop --config FILE \
              --server {}",
             self.stream
         )

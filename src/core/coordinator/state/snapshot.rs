@@ -1,23 +1,144 @@
 //! Snapshots: the serialized state, which replaces the log up to its position.
+//!
+//! Each format version appends fields to the previous one. A snapshot is written in the oldest
+//! version that can represent the state, so that older builds can read it if possible. The order of
+//! the fields below is part of the format.
 
-use super::State;
+use super::markers::Markers;
+use super::{Absence, Disputes, Generation, Incidents, LocalState, OpenBranchName, State};
+use crate::coordinator::log::{Adoption, JointCommitId};
 use crate::planted::{Bug, planted};
-use crate::record::LogPosition;
 use crate::record::codec::{self, CodecError};
+use crate::record::{LogPosition, ReplicaTabletId, SourceTabletId, TableId};
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
 
-/// The version byte of snapshots.
+/// The version byte of the newest snapshot format.
 pub const SNAPSHOT_VERSION: u8 = 11;
 
-/// The version of snapshots without [`super::Incidents`].
-const LOCAL_VERSION: u8 = 10;
+/// The oldest format that this build reads.
+#[derive(Serialize, Deserialize)]
+struct Version8<'a> {
+    /// The fields that [`State`] serializes itself.
+    state: Cow<'a, State>,
+    joint_commits: Cow<'a, BTreeMap<ReplicaTabletId, JointCommitId>>,
+    absences: Cow<'a, [Absence]>,
+    open_names: Cow<'a, BTreeMap<SourceTabletId, VecDeque<OpenBranchName>>>,
+    scopes: Cow<'a, BTreeMap<SourceTabletId, BTreeMap<String, String>>>,
+    reverted_tables: Cow<'a, BTreeMap<TableId, u32>>,
+}
 
-/// The version of snapshots without local tables, and without a CDC service's later column
-/// versions.
-const REPLICATED_VERSION: u8 = 9;
+/// Adds markers, and the state from [`crate::coordinator::CdcItem`]s.
+#[derive(Serialize, Deserialize)]
+struct Version9<'a> {
+    base: Version8<'a>,
+    generation: Cow<'a, Generation>,
+    adopted: Cow<'a, BTreeMap<String, Adoption>>,
+    disputes: Cow<'a, Disputes>,
+    markers: Cow<'a, Markers>,
+}
 
-/// The version of snapshots without markers or any state from a [`crate::coordinator::CdcItem`].
-/// Older builds can read these too.
-const PLAIN_VERSION: u8 = 8;
+/// Adds local tables, and a CDC service's later column versions.
+#[derive(Serialize, Deserialize)]
+struct Version10<'a> {
+    base: Version9<'a>,
+    local: Cow<'a, LocalState>,
+    source_versions: Cow<'a, BTreeMap<TableId, (u32, u32)>>,
+}
+
+/// Adds incidents.
+#[derive(Serialize, Deserialize)]
+struct Version11<'a> {
+    base: Version10<'a>,
+    incidents: Cow<'a, Incidents>,
+}
+
+impl<'a> Version8<'a> {
+    fn of(state: &'a State) -> Self {
+        Self {
+            state: Cow::Borrowed(state),
+            joint_commits: Cow::Borrowed(&state.joint_commits),
+            absences: Cow::Borrowed(&state.absences),
+            open_names: Cow::Borrowed(&state.open_names),
+            scopes: Cow::Borrowed(&state.scopes),
+            reverted_tables: Cow::Borrowed(&state.tables.reverted),
+        }
+    }
+
+    fn into_state(self) -> State {
+        let mut state = self.state.into_owned();
+        state.joint_commits = self.joint_commits.into_owned();
+        state.absences = self.absences.into_owned();
+        state.open_names = self.open_names.into_owned();
+        state.scopes = self.scopes.into_owned();
+        state.tables.reverted = self.reverted_tables.into_owned();
+        state
+    }
+}
+
+impl<'a> Version9<'a> {
+    fn is_needed_for(state: &State) -> bool {
+        state.generation != Generation::default()
+            || !state.adopted.is_empty()
+            || state.disputes != Disputes::default()
+            || state.markers != Markers::default()
+    }
+
+    fn of(state: &'a State) -> Self {
+        Self {
+            base: Version8::of(state),
+            generation: Cow::Borrowed(&state.generation),
+            adopted: Cow::Borrowed(&state.adopted),
+            disputes: Cow::Borrowed(&state.disputes),
+            markers: Cow::Borrowed(&state.markers),
+        }
+    }
+
+    fn into_state(self) -> State {
+        let mut state = self.base.into_state();
+        state.generation = self.generation.into_owned();
+        state.adopted = self.adopted.into_owned();
+        state.disputes = self.disputes.into_owned();
+        state.markers = self.markers.into_owned();
+        state
+    }
+}
+
+impl<'a> Version10<'a> {
+    fn is_needed_for(state: &State) -> bool {
+        state.local != LocalState::default() || !state.tables.source_versions.is_empty()
+    }
+
+    fn of(state: &'a State) -> Self {
+        Self {
+            base: Version9::of(state),
+            local: Cow::Borrowed(&state.local),
+            source_versions: Cow::Borrowed(&state.tables.source_versions),
+        }
+    }
+
+    fn into_state(self) -> State {
+        let mut state = self.base.into_state();
+        state.local = self.local.into_owned();
+        state.tables.source_versions = self.source_versions.into_owned();
+        state
+    }
+}
+
+impl<'a> Version11<'a> {
+    fn is_needed_for(state: &State) -> bool {
+        state.incidents != Incidents::default()
+    }
+
+    fn of(state: &'a State) -> Self {
+        Self { base: Version10::of(state), incidents: Cow::Borrowed(&state.incidents) }
+    }
+
+    fn into_state(self) -> State {
+        State { incidents: self.incidents.into_owned(), ..self.base.into_state() }
+    }
+}
 
 impl State {
     /// Restores the state from a snapshot.
@@ -25,41 +146,12 @@ impl State {
     /// # Errors
     /// The bytes are corrupt, newer than this build, or older than it supports.
     pub(crate) fn restore(position: LogPosition, bytes: &[u8]) -> Result<Self, CodecError> {
-        let (older, incidents) = match bytes.first() {
-            Some(..=PLAIN_VERSION) => {
-                let plain = (codec::decode(PLAIN_VERSION, bytes)?, Default::default());
-                ((plain, Default::default()), Default::default())
-            }
-            Some(&REPLICATED_VERSION) => (
-                (codec::decode(REPLICATED_VERSION, bytes)?, Default::default()),
-                Default::default(),
-            ),
-            Some(&LOCAL_VERSION) => (codec::decode(LOCAL_VERSION, bytes)?, Default::default()),
-            _ => codec::decode(SNAPSHOT_VERSION, bytes)?,
+        let mut state = match bytes.first() {
+            Some(..=8) => codec::decode::<Version8<'_>>(8, bytes)?.into_state(),
+            Some(9) => codec::decode::<Version9<'_>>(9, bytes)?.into_state(),
+            Some(10) => codec::decode::<Version10<'_>>(10, bytes)?.into_state(),
+            _ => codec::decode::<Version11<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
         };
-        let ((core, (generation, adopted, disputes, markers)), (local, source_versions)) = older;
-        let (mut state, joint_commits, absences, open_names, scopes, returned): (
-            Self,
-            _,
-            _,
-            _,
-            _,
-            _,
-        ) = core;
-        state = Self {
-            joint_commits,
-            absences,
-            open_names,
-            scopes,
-            generation,
-            adopted,
-            disputes,
-            markers,
-            local,
-            ..state
-        };
-        state.incidents = incidents;
-        (state.tables.reverted, state.tables.source_versions) = (returned, source_versions);
         if planted(Bug::SnapshotWithoutUndecided) {
             state.streams.iter_mut().for_each(|stream| stream.cut_queue.clear());
             state.undecided.clear();
@@ -70,32 +162,150 @@ impl State {
         if state.position != position {
             let found = state.position;
             return Err(CodecError::Damaged(format!(
-                "the snapshot at {position} holds the state at {found}"
+                "the snapshot at {position} contains the state at {found}"
             )));
         }
         Ok(state)
     }
 
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        let core = (
-            self,
-            &self.joint_commits,
-            &self.absences,
-            &self.open_names,
-            &self.scopes,
-            &self.tables.reverted,
-        );
-        let more = (&self.generation, &self.adopted, &self.disputes, &self.markers);
-        let new = Self::default();
-        let newest = (&self.local, &self.tables.source_versions);
-        if self.incidents != new.incidents {
-            codec::encode(SNAPSHOT_VERSION, &(((core, more), newest), &self.incidents))
-        } else if newest != (&new.local, &new.tables.source_versions) {
-            codec::encode(LOCAL_VERSION, &((core, more), newest))
-        } else if more == (&new.generation, &new.adopted, &new.disputes, &new.markers) {
-            codec::encode(PLAIN_VERSION, &core)
+        if Version11::is_needed_for(self) {
+            codec::encode(SNAPSHOT_VERSION, &Version11::of(self))
+        } else if Version10::is_needed_for(self) {
+            codec::encode(10, &Version10::of(self))
+        } else if Version9::is_needed_for(self) {
+            codec::encode(9, &Version9::of(self))
         } else {
-            codec::encode(REPLICATED_VERSION, &(core, more))
+            codec::encode(8, &Version8::of(self))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::coordinator::log::{CdcItem, IncidentItem, Item, LocalItem};
+    use crate::coordinator::state::{Branch, MarkedPart, Transaction};
+    use crate::pg_text::scalar::{from_hex, hex};
+    use crate::record::{
+        Epoch, HybridTime, LocalTransactionId, Marker, OpId, SourceTransactionId, TransactionId,
+    };
+
+    const STREAM: SourceTabletId = SourceTabletId(0);
+    const POSITION: LogPosition = LogPosition(5);
+
+    /// The snapshots of [`state_of`] versions 8 to 11. Existing logs contain these formats, so the
+    /// bytes must never change.
+    const GOLDEN: [&str; 4] = [
+        "08db8f1e44000000050400000100016100000000000000000001000000000000000000000000000003000000\
+         000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c",
+        "09f5ac2970000000050400000100016100000000000000000001000000000000000000000000000003000000\
+         000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c00\
+         000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
+         016d0100010d0101010000",
+        "0a664154cc000000050400000100016100000000000000000001000000000000000000000000000003000000\
+         000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c00\
+         000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
+         016d0100010d01010100000000000000000000051201101112000001131415",
+        "0b3a2bed4b000000050400000100016100000000000000000001000000000000000000000000000003000000\
+         000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c00\
+         000000000000010001056368696c64016100000107736b6970706564000001010101016d0201010d000e0f01\
+         016d0100010d0101010000000000000000000005120110111200000113141500010001720000",
+    ];
+
+    fn time(time: u64) -> HybridTime {
+        HybridTime::from_u64(time)
+    }
+
+    fn source(id: &str) -> SourceTransactionId {
+        SourceTransactionId::first(id.as_bytes())
+    }
+
+    type Change = fn(&mut State);
+
+    /// Changes that each set one field, with the version that introduced the field.
+    const CHANGES: [(u8, Change); 12] = [
+        (8, |state| {
+            let joint_commit = JointCommitId { epoch: Epoch(2), number: 3 };
+            state.joint_commits.insert(ReplicaTabletId(1), joint_commit);
+        }),
+        (8, |state| state.absences.push(Absence { stream: STREAM, from: time(6), until: time(7) })),
+        (8, |state| {
+            let mut aborted = Transaction::new(TransactionId(1), source("aborted"), time(8));
+            aborted.branches.push(Branch::new(STREAM, OpId::new(9, 10)));
+            state.retain_branch_names(&aborted);
+        }),
+        (8, |state| {
+            state.apply(&Item::Scoped { stream: STREAM, table: "t".into(), scope: "s".into() })
+        }),
+        (8, |state| state.apply(&Item::CurrentColumns { table: TableId(11), version: 12 })),
+        (9, |state| state.apply_cdc(&CdcItem::WriteLost)),
+        (9, |state| {
+            state.adopted.insert("child".into(), Adoption { root: "a".into(), child: None });
+        }),
+        (9, |state| state.apply_cdc(&CdcItem::GivenUp { transaction: source("skipped") })),
+        (9, |state| {
+            let marker = Marker::Part { id: "m".into(), number: 1, of: 2 };
+            let (transaction, at) = (TransactionId(13), OpId::new(14, 15));
+            let part = MarkedPart { number: 0, transaction, stream: STREAM, at };
+            state.markers.add_part(&marker, part, &mut state.agenda);
+        }),
+        (10, |state| {
+            let transaction = LocalTransactionId { time: time(16), node: Epoch(17) };
+            state.apply_local(&LocalItem::Committed {
+                transaction,
+                time: time(18),
+                records: vec![],
+            });
+        }),
+        (10, |state| _ = state.tables.source_versions.insert(TableId(19), (20, 21))),
+        (11, |state| {
+            state.apply_incident(&IncidentItem::Rewound { stream: STREAM, message: "r".into() });
+        }),
+    ];
+
+    fn with_one_stream() -> State {
+        let mut state = State::default();
+        state.begin_entry(POSITION, time(4));
+        state.apply(&Item::StreamJoined { stream: STREAM, name: "a".into(), at: time(1) });
+        state
+    }
+
+    /// Returns a state in which every field of this format version is set.
+    fn state_of(version: u8) -> State {
+        let mut state = with_one_stream();
+        let changes = CHANGES.iter().filter(|(since, _)| *since <= version);
+        changes.for_each(|(_, change)| change(&mut state));
+        state
+    }
+
+    #[test]
+    fn every_version_keeps_its_bytes() {
+        for (version, golden) in (8..=SNAPSHOT_VERSION).zip(GOLDEN) {
+            let state = state_of(version);
+            assert_eq!(hex(&state.snapshot().unwrap()), golden, "version {version}");
+            assert_eq!(State::restore(POSITION, &from_hex(golden).unwrap()), Ok(state));
+        }
+    }
+
+    #[test]
+    fn the_oldest_sufficient_version_is_written() {
+        for (version, change) in CHANGES {
+            let mut state = with_one_stream();
+            change(&mut state);
+            assert_ne!(state, with_one_stream());
+            let bytes = state.snapshot().unwrap();
+            assert_eq!(bytes[0], version);
+            assert_eq!(State::restore(POSITION, &bytes), Ok(state));
+        }
+    }
+
+    #[test]
+    fn other_versions_and_positions_are_rejected() {
+        let restore = |version| State::restore(POSITION, &codec::encode(version, &()).unwrap());
+        assert_eq!(restore(7), Err(CodecError::Older { found: 7, oldest: 8 }));
+        assert_eq!(restore(12), Err(CodecError::Newer { found: 12, known: 11 }));
+        let bytes = with_one_stream().snapshot().unwrap();
+        assert!(matches!(State::restore(POSITION.next(), &bytes), Err(CodecError::Damaged(_))));
     }
 }

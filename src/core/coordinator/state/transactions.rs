@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(table.find(&source(2)), None);
         assert_eq!(table.get(ids[1]).map(|t| t.id), Some(ids[1]));
         let again = table.create(source(2), HybridTime::MIN);
-        assert_eq!(again, TransactionId(3001), "a number is never given twice");
+        assert_eq!(again, TransactionId(3001), "an ID is never reused");
         let bytes = postcard::to_stdvec(&table).unwrap();
         assert_eq!(postcard::from_bytes::<Transactions>(&bytes).unwrap(), table);
     }

@@ -216,10 +216,9 @@ impl State {
             WorkItem::Decided(_) | WorkItem::Late { .. } | WorkItem::Together(_) => {
                 let mut tablets = self.branches_of(work_item).flat_map(|b| &b.tablets);
                 if planted(Bug::ForgottenWhenOneApplied) {
-                    tablets.any(done)
-                } else {
-                    tablets.all(done)
+                    return tablets.any(done);
                 }
+                tablets.all(done)
             }
         }
     }

@@ -153,7 +153,7 @@ impl BatchRouter {
         let numbers = self.chunks.remove(&(origin.connection, origin.xid)).unwrap_or_default();
         if self.open.contains_key(&origin.transaction) {
             return Err(format!(
-                "transaction {} was sent in chunks and as a whole",
+                "transaction {} was sent both in chunks and in one piece",
                 origin.transaction
             ));
         }

@@ -51,7 +51,7 @@ pub struct Opening {
 }
 
 /// The error message for an empty map.
-const NO_TABLETS: &str = "the log's map names no replica tablets";
+const NO_TABLETS: &str = "the transaction log lists no replica tablets";
 
 /// A run of a stream, ready to be sent: first the parts to their tablets and then, when all are
 /// durable, the report.
@@ -273,7 +273,7 @@ impl BatchRouter {
                 if terms.safe_time >= terms.copied_at && !terms.skipped.contains(transaction) =>
             {
                 let what = format!(
-                    "counts {counted} writes of transaction {transaction}, but {received} came"
+                    "counts {counted} writes of transaction {transaction}, but {received} arrived"
                 );
                 Err(self.miscounted(at, transaction, &what))
             }
@@ -288,8 +288,8 @@ impl BatchRouter {
             .find(|(_, stream)| **stream == self.stream)
             .map_or("?", |(name, _)| name);
         Problem::from(format!(
-            "stream {name}: the record at {at} {what} (rule \"counts\"); nothing of that answer \
-             was taken"
+            "stream {name}: the record at {at} {what} (rule \"counts\"); the response was \
+             discarded"
         ))
         .with_remedy(format!(
             "fix the service and run `untorn retry`, {}",
@@ -320,6 +320,7 @@ impl BatchRouter {
     pub fn reached(&self) -> OpId {
         self.gathering.upto.max(self.gathering.head)
     }
+
     /// Whether there is nothing to take.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -493,7 +494,7 @@ impl BatchRouter {
                 if self.applied.opened(entry.key()).is_some() {
                     let transaction = entry.into_key();
                     let what = format!(
-                        "a write of transaction {transaction} came after its Applying record"
+                        "a write of transaction {transaction} arrived after its Applying record"
                     );
                     return match &self.terms {
                         Some(terms) if terms.skipped.contains(&transaction) => Ok(()),
@@ -516,18 +517,25 @@ impl BatchRouter {
         branch.records += 1;
         if self.terms.is_some() {
             branch.total = branch.total.map(|total| total + 1);
-            branch.follows_all |= matches!(&write.op, WriteOp::Put { row, .. } if row.cells.contains(&Cell::Unchanged));
+            if let WriteOp::Put { row, .. } = &write.op {
+                branch.follows_all |= row.cells.contains(&Cell::Unchanged);
+            }
         }
         let id = BranchId { stream: self.stream, opened: branch.opened };
         let at = write.at;
+        if planted(Bug::SecondTabletsWritesLost) && target == Some(1) && branch.records == 3 {
+            return Ok(());
+        }
         let stored_before = match target {
-            Some(1) if planted(Bug::SecondTabletsWritesLost) && branch.records == 3 => false,
             Some(index) => {
                 self.tablets[index].add_write(index, id, branch, write);
                 at <= self.tablets[index].watermark
             }
             None => {
-                let all = if planted(Bug::TruncateToOneTablet) { 1 } else { self.tablets.len() };
+                let mut all = self.tablets.len();
+                if planted(Bug::TruncateToOneTablet) {
+                    all = 1;
+                }
                 for (index, tablet) in self.tablets.iter_mut().enumerate().take(all) {
                     tablet.add_write(index, id, branch, write.clone());
                 }
@@ -558,7 +566,7 @@ impl BatchRouter {
                         return Err(format!(
                             "an update of {table} moved key {old:?} to {:?}, on another replica \
                              tablet, without its unchanged columns; the source must send every \
-                             column where a key changes",
+                             column when a key changes",
                             write.key
                         ));
                     }

@@ -107,7 +107,8 @@ proptest! {
         cuts in proptest::collection::vec((1_usize..7, any::<bool>()), 80),
         marks in proptest::collection::vec(0_u64..60, 3),
     ) {
-        let held: Vec<_> = marks.iter().enumerate().map(|(n, mark)| (ReplicaTabletId(n as u32), at(*mark))).collect();
+        let held: Vec<_> =
+            (0..).zip(&marks).map(|(n, mark)| (ReplicaTabletId(n), at(*mark))).collect();
         let mut assembler = BatchRouter::new(opening(3, held.clone()));
         let router = Router::new(map(3));
         let mut marks: BTreeMap<_, _> = held.iter().copied().collect();
@@ -139,7 +140,10 @@ proptest! {
                 marks.insert(tablet, part.upto);
             }
             for (tablet, stored) in &run.report.stored {
-                prop_assert!(*stored <= marks[tablet], "the log would say that {} stored more than it holds", tablet);
+                prop_assert!(
+                    *stored <= marks[tablet],
+                    "the report overstates what {} has stored", tablet
+                );
             }
             for fact in &run.report.facts {
                 if let Fact::Branch { transaction, records, applying, .. } = fact {
@@ -165,7 +169,8 @@ proptest! {
             got.sort_unstable();
             prop_assert_eq!(got, wanted);
         }
-        let writes = records.iter().filter(|(_, record)| matches!(record, Record::Write { .. })).count();
+        let writes =
+            records.iter().filter(|(_, record)| matches!(record, Record::Write { .. })).count();
         prop_assert_eq!(counted.values().sum::<u64>(), writes as u64);
     }
 }
@@ -360,7 +365,7 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     let mut notified = |dropped| {
         assembler.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>()
     };
-    assert_eq!(notified(dropped(77, Some(78))), both, "and the transaction goes on");
+    assert_eq!(notified(dropped(77, Some(78))), both, "the transaction continues");
     assert_eq!(notified(dropped(76, None)), []);
     let origin = ChunkOrigin {
         transaction: id(1),
@@ -391,7 +396,7 @@ fn a_keepalive_only_reports_the_stream_position() {
     assert_eq!((run.parts.len(), run.report.head, run.report.upto), (0, at(50), OpId::ZERO));
     assert_eq!(assembler.reached(), at(50));
     assembler.push(SourceBatch { head: at(40), ..SourceBatch::default() }).unwrap();
-    assert!(assembler.take().is_none(), "an earlier one says nothing");
+    assert!(assembler.take().is_none(), "an earlier one is ignored");
 }
 
 #[test]
@@ -417,6 +422,6 @@ fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
     assert_eq!(
         assembler.chunk(chunk).unwrap().parts[0].1.schemas,
         [schema],
-        "and to whoever stages a chunk"
+        "it is also sent with a staged chunk"
     );
 }
