@@ -59,7 +59,7 @@ use tracing::Instrument;
 use untorn_api::leader::TransactionLeader;
 use untorn_api::source::Source;
 use untorn_api::txn_log::TransactionLog;
-use untorn_core::coordinator::{Settings, StreamPhase};
+use untorn_core::coordinator::{Settings, StreamLifecycle};
 
 /// Which process is the transaction leader.
 pub enum Leadership {
@@ -276,7 +276,7 @@ async fn pull_adopted(
                 let exit = tokio::select! {
                     exit = Box::pin(puller.run(seed)) => exit,
                     Err(exit) = Box::pin(copier.run(seed)) => Err(exit),
-                    () = context.until(|terms| terms.phase == StreamPhase::Finished) => Ok(()),
+                    () = context.until(|terms| terms.phase == StreamLifecycle::Finished) => Ok(()),
                 };
                 streams.remove(index);
                 exit

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
     use std::cell::Cell;
     use untorn_daemon::admin::sample_status::sample;
-    use untorn_daemon::admin::status::StreamCondition;
+    use untorn_daemon::admin::status::StreamHealth;
 
     /// Waits for a daemon whose second stream is stopped until poll number `fixed_at`.
     async fn wait_for_daemon(
@@ -282,7 +282,7 @@ mod tests {
             polls.set(polls.get() + 1);
             let mut status = Status { ready: true, ..sample() };
             if polls.get() >= fixed_at {
-                status.streams[1].state = StreamCondition::Running;
+                status.streams[1].state = StreamHealth::Running;
             }
             Ok(status)
         };
@@ -294,7 +294,7 @@ mod tests {
         let started_at = Instant::now();
         let fetch_status = async || {
             let mut status = Status { ready: true, ..sample() };
-            status.streams[1].state = StreamCondition::Running;
+            status.streams[1].state = StreamHealth::Running;
             status.streams[0].durable = untorn_daemon::admin::status::Position::Lsn(1);
             // It committed shortly before the wait began.
             status.safe_time_lag_seconds = started_at.elapsed().as_secs_f64() + 0.1;
@@ -306,10 +306,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waits_for_a_stopped_stream_until_it_is_fixed_or_times_out() {
-        assert_eq!(
-            wait_for_daemon(None, 3).await.unwrap().streams[1].state,
-            StreamCondition::Running
-        );
+        assert_eq!(wait_for_daemon(None, 3).await.unwrap().streams[1].state, StreamHealth::Running);
         let failure = wait_for_daemon(Some(Duration::from_secs(30)), usize::MAX).await.unwrap_err();
         assert_eq!(failure.exit_code(), 1);
         assert_eq!(

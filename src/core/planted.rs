@@ -26,7 +26,7 @@ pub use mutant::{mutant, mutant_where, mutate, take_effective};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// The commit gate opens although one involved source tablet has not reported.
-    GateWithoutOne,
+    GateIgnoresOneStream,
     /// A transaction that the source aborted is decided as committed.
     AbortIsCommit,
     /// A decided transaction can be decided again.
@@ -34,7 +34,7 @@ pub enum Bug {
     /// Safe time is the maximum over all streams instead of the minimum.
     SafeTimeIsLargest,
     /// Safe time ignores streams that have not reported anything yet.
-    SafeTimeWithoutSilent,
+    SafeTimeIgnoresSilentStreams,
     /// Safe time is visible before it is durable.
     SafeTimeBeforeDurable,
     /// `latest` is a log position that is not durable yet.
@@ -53,13 +53,13 @@ pub enum Bug {
     /// The cut ignores PREPAREs.
     CutWithoutPrepares,
     /// The start phase ends as soon as the start fence is taken.
-    FenceAtOnce,
+    StartFenceSkipped,
     /// The start phase does not wait for transactions that were prepared when the fence was taken.
     FenceWithoutPrepared,
     /// Readers are served before the first cut is decided.
     ReadersBeforeFirstCut,
     /// The source's timestamps are used although its servers' clocks differ.
-    TimesOfServers,
+    SourceClocksTrusted,
     /// Under `atomic`, two writes of one key can be decided in reverse order.
     WritersReordered,
     /// A PREPARE joins the newest transaction with its gid, even one that has ended.
@@ -69,7 +69,7 @@ pub enum Bug {
     /// A report from a replaced puller is accepted, whatever position it follows.
     StalePullerReports,
     /// A transaction is garbage-collected as soon as one tablet has applied it.
-    ForgottenWhenOneApplied,
+    EvictedWhenOneApplied,
     /// Decisions from before a restart are not applied after it.
     RestartAppliesNothing,
     /// A snapshot omits undecided transactions.
@@ -77,7 +77,7 @@ pub enum Bug {
     /// A snapshot omits the commits that no discovery round has proved yet.
     SnapshotWithoutUnproved,
     /// Responses are sent before the log entry is durable.
-    AnswerBeforeDurable,
+    ResponseBeforeDurable,
     /// A position is acknowledged to the source once the tablets have stored it, before the
     /// transaction log has.
     AcknowledgedWhenStored,
@@ -86,25 +86,25 @@ pub enum Bug {
     /// An append with an unknown outcome counts as successful.
     UnknownAppendCounts,
     /// The log accepts any append, regardless of its sender and its expected position.
-    LogTakesAnyAppend,
+    LogAcceptsAnyAppend,
     /// Decisions are dropped once a tablet has received them, durably or not.
-    DroppedWhenHeard,
+    DroppedWhenReceived,
     /// A tablet that has received only some decisions is assumed to have all of them.
-    HeardIsAssumed,
+    ReceiptAssumed,
     /// A tablet advances its watermark before it writes the data.
-    MarkBeforeData,
+    WatermarkBeforeData,
     /// A tablet accepts a batch that it has already stored.
-    TabletTakesAgain,
+    DuplicateBatchAccepted,
     /// A tablet responds before it syncs.
-    StoredBeforeBarrier,
+    ResponseBeforeSync,
     /// A failed sync is retried and the failure is ignored.
-    FailedBarrierForgotten,
+    FailedSyncIgnored,
     /// A tablet reports decisions as durable that it has only received.
-    HeardIsDurable,
+    ReceivedCountsAsDurable,
     /// Provisional records are deleted before their versions are written.
     RecordsDeletedFirst,
     /// The position of the received decisions is stored before their versions.
-    HeardBeforeVersions,
+    PositionBeforeVersions,
     /// The version that was applied last wins, whatever its time.
     LastAppliedWins,
     /// A delete also removes another stream's row with the same key.
@@ -126,7 +126,7 @@ pub enum Bug {
     /// Chunks of a rolled-back subtransaction are applied.
     RolledBackChunksCount,
     /// A large transaction is stored although the tablet has lost chunks of it.
-    LostChunksAreNotMissed,
+    LostChunksUnnoticed,
     /// A late PREPARE is mistaken for a duplicate.
     LatePrepareDropped,
     /// A keepalive confirms its position to the server, although earlier changes are not
@@ -137,14 +137,14 @@ pub enum Bug {
     /// The third write of a branch is lost, but still counted, if it goes to the second tablet.
     SecondTabletsWritesLost,
     /// An interrupted copy counts as complete.
-    CutOffCopyCounts,
+    InterruptedCopyCounts,
     /// An unchanged value is filled in as empty.
     UnchangedIsEmpty,
     /// A copy becomes visible before the transactions that committed before its snapshot are
     /// decided.
-    CopyShownAtOnce,
+    CopyVisibleTooEarly,
     /// Streamed changes after a copy's base time are ignored, leaving only the copied rows.
-    CopiedRowsAlone,
+    ChangesAfterCopyIgnored,
     /// Changes that a copy's snapshot already contains are applied again on top of its rows.
     CopiedTwice,
     /// After a crash interrupts the removal of a keyless row, that row stays removed and the next
@@ -152,31 +152,31 @@ pub enum Bug {
     RemovedTwice,
     /// The remainder of a run of provisional records is not persisted, so a restart brings back
     /// decided records.
-    DecidedComesBack,
+    DecidedRecordsReappear,
     /// A removal that finds no row yet is not deferred for the copy that may contain the row.
-    NothingIsOwed,
+    RemovalNotDeferred,
     /// Keyless rows are still looked up by their content after one of their columns was dropped.
-    ContentForgotten,
+    DroppedColumnIgnored,
     /// The tablets are not notified that a copy has finished.
-    CopyEndUnheard,
+    CopyEndNotSent,
     /// Rows of an earlier copy stay visible alongside those of the current one.
     OldCopyStays,
     /// The rows of a stream that has left stay visible.
     LeftStreamStays,
     /// A joining stream becomes visible before the transactions that the streams have carried so
     /// far are decided.
-    JoinShownAtOnce,
+    JoinVisibleTooEarly,
     /// A joining stream does not wait for transactions that were prepared when its fence was taken.
     JoinWithoutPrepared,
     /// A local transaction can write a key that another open one has written.
-    SecondWriterGoesOn,
+    RowLockIgnored,
     /// A local transaction can write a key that was committed after its snapshot.
     UpdateIsLost,
     /// A local transaction can write a key that was committed after its snapshot and evicted from
     /// the leader's memory.
-    ForgottenWritesUnchecked,
+    EvictedWritesUnchecked,
     /// A local transaction is aborted because of a write that is visible in its snapshot.
-    ShownWriteConflicts,
+    VisibleWriteConflicts,
     /// A local transaction does not see its own writes.
     OwnWritesUnseen,
     /// A local transaction sees commits after its snapshot.
@@ -186,17 +186,17 @@ pub enum Bug {
     /// A local transaction reads a cached row that has been overwritten.
     CachedRowStays,
     /// A local transaction commits before its provisional records are durable.
-    LocalStoredBeforeBarrier,
+    LocalCommitBeforeSync,
     /// A local transaction commits although a tablet has lost some of its provisional records.
     LostRecordsUnnoticed,
     /// A local commit becomes visible, and is acknowledged, before its decision is durable.
-    LocalShownBeforeDurable,
+    LocalVisibleBeforeDurable,
     /// A local transaction stays open past its maximum duration.
     NeverExpires,
     /// The provisional records of an aborted local transaction are not deleted.
     EndedRecordsStay,
     /// A local transaction that committed long ago is reported as aborted.
-    ForgottenIsAborted,
+    EvictedCommitIsAborted,
     /// A new leader assigns IDs from its clock alone.
     IdsFollowClock,
     /// Versions that an open snapshot needs are garbage-collected.
@@ -207,11 +207,11 @@ pub enum Bug {
 
 impl Bug {
     pub const ALL: &[Self] = &[
-        Self::GateWithoutOne,
+        Self::GateIgnoresOneStream,
         Self::AbortIsCommit,
         Self::DecidedAgain,
         Self::SafeTimeIsLargest,
-        Self::SafeTimeWithoutSilent,
+        Self::SafeTimeIgnoresSilentStreams,
         Self::SafeTimeBeforeDurable,
         Self::LatestBeforeDurable,
         Self::AppliedBeforeDurable,
@@ -220,32 +220,32 @@ impl Bug {
         Self::RoundPassedByOne,
         Self::RoundProvesItself,
         Self::CutWithoutPrepares,
-        Self::FenceAtOnce,
+        Self::StartFenceSkipped,
         Self::FenceWithoutPrepared,
         Self::ReadersBeforeFirstCut,
-        Self::TimesOfServers,
+        Self::SourceClocksTrusted,
         Self::WritersReordered,
         Self::GidJoinsAnyUse,
         Self::RolledBackBranchStays,
         Self::StalePullerReports,
-        Self::ForgottenWhenOneApplied,
+        Self::EvictedWhenOneApplied,
         Self::RestartAppliesNothing,
         Self::SnapshotWithoutUndecided,
         Self::SnapshotWithoutUnproved,
-        Self::AnswerBeforeDurable,
+        Self::ResponseBeforeDurable,
         Self::AcknowledgedWhenStored,
         Self::FailedWriteCounts,
         Self::UnknownAppendCounts,
-        Self::LogTakesAnyAppend,
-        Self::DroppedWhenHeard,
-        Self::HeardIsAssumed,
-        Self::MarkBeforeData,
-        Self::TabletTakesAgain,
-        Self::StoredBeforeBarrier,
-        Self::FailedBarrierForgotten,
-        Self::HeardIsDurable,
+        Self::LogAcceptsAnyAppend,
+        Self::DroppedWhenReceived,
+        Self::ReceiptAssumed,
+        Self::WatermarkBeforeData,
+        Self::DuplicateBatchAccepted,
+        Self::ResponseBeforeSync,
+        Self::FailedSyncIgnored,
+        Self::ReceivedCountsAsDurable,
         Self::RecordsDeletedFirst,
-        Self::HeardBeforeVersions,
+        Self::PositionBeforeVersions,
         Self::LastAppliedWins,
         Self::DeleteBeatsWrite,
         Self::TruncatesAllStreams,
@@ -256,43 +256,43 @@ impl Bug {
         Self::CollectsTooMuch,
         Self::AbortedStays,
         Self::RolledBackChunksCount,
-        Self::LostChunksAreNotMissed,
+        Self::LostChunksUnnoticed,
         Self::LatePrepareDropped,
         Self::KeepaliveConfirms,
         Self::TruncateToOneTablet,
         Self::SecondTabletsWritesLost,
-        Self::CutOffCopyCounts,
+        Self::InterruptedCopyCounts,
         Self::UnchangedIsEmpty,
-        Self::CopyShownAtOnce,
-        Self::CopiedRowsAlone,
+        Self::CopyVisibleTooEarly,
+        Self::ChangesAfterCopyIgnored,
         Self::CopiedTwice,
         Self::RemovedTwice,
-        Self::DecidedComesBack,
-        Self::NothingIsOwed,
-        Self::ContentForgotten,
-        Self::CopyEndUnheard,
+        Self::DecidedRecordsReappear,
+        Self::RemovalNotDeferred,
+        Self::DroppedColumnIgnored,
+        Self::CopyEndNotSent,
         Self::OldCopyStays,
         Self::LeftStreamStays,
-        Self::JoinShownAtOnce,
+        Self::JoinVisibleTooEarly,
         Self::JoinWithoutPrepared,
     ];
 
     /// The bugs in local tables, which `tests/prove local` searches for.
     pub const LOCAL: &[Self] = &[
-        Self::SecondWriterGoesOn,
+        Self::RowLockIgnored,
         Self::UpdateIsLost,
-        Self::ForgottenWritesUnchecked,
-        Self::ShownWriteConflicts,
+        Self::EvictedWritesUnchecked,
+        Self::VisibleWriteConflicts,
         Self::OwnWritesUnseen,
         Self::SnapshotMoves,
         Self::LocalReadDoesNotWait,
         Self::CachedRowStays,
-        Self::LocalStoredBeforeBarrier,
+        Self::LocalCommitBeforeSync,
         Self::LostRecordsUnnoticed,
-        Self::LocalShownBeforeDurable,
+        Self::LocalVisibleBeforeDurable,
         Self::NeverExpires,
         Self::EndedRecordsStay,
-        Self::ForgottenIsAborted,
+        Self::EvictedCommitIsAborted,
         Self::IdsFollowClock,
         Self::SnapshotCollected,
         Self::CollectedIsAbsent,

@@ -74,7 +74,7 @@ impl Head {
     }
 
     pub(super) fn check_append(&self, expected: LogPosition, epoch: Epoch) -> Result<(), LogError> {
-        if planted(Bug::LogTakesAnyAppend) {
+        if planted(Bug::LogAcceptsAnyAppend) {
             return Ok(());
         }
         self.check_epoch(epoch)?;

@@ -21,11 +21,13 @@ impl Conditions {
 /// Returns the conditions that are most likely to expose `bug`.
 pub fn for_bug(bug: Bug) -> Conditions {
     let (kinds, commit_order): (&[FaultKind], _) = match bug {
-        Bug::GateWithoutOne | Bug::SafeTimeIsLargest => (&[ReorderStreams], Some(CommonClock)),
+        Bug::GateIgnoresOneStream | Bug::SafeTimeIsLargest => {
+            (&[ReorderStreams], Some(CommonClock))
+        }
         Bug::AbortIsCommit => (&[LostAbort], Some(CommonClock)),
         Bug::DecidedAgain | Bug::ReadIgnoresPosition | Bug::SecondTabletsWritesLost => (&[], None),
         Bug::PageMissesWrite | Bug::PageMissesLaterVersion => (&[], None),
-        Bug::SafeTimeWithoutSilent => (&[SilentServer], Some(CommonClock)),
+        Bug::SafeTimeIgnoresSilentStreams => (&[SilentServer], Some(CommonClock)),
         Bug::SafeTimeBeforeDurable => {
             (&[CrashLeader, LogUnavailable, LateAppend], Some(CommonClock))
         }
@@ -37,58 +39,59 @@ pub fn for_bug(bug: Bug) -> Conditions {
         }
         Bug::RoundProvesItself => (&[ReorderStreams, Delay], Some(Ordered)),
         Bug::SnapshotWithoutUnproved => (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered)),
-        Bug::LostChunksAreNotMissed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
-        Bug::CutWithoutPrepares | Bug::TimesOfServers => {
+        Bug::LostChunksUnnoticed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
+        Bug::CutWithoutPrepares | Bug::SourceClocksTrusted => {
             (&[ReorderStreams, ManagerDies], Some(Ordered))
         }
-        Bug::FenceAtOnce | Bug::FenceWithoutPrepared | Bug::ReadersBeforeFirstCut => {
+        Bug::StartFenceSkipped | Bug::FenceWithoutPrepared | Bug::ReadersBeforeFirstCut => {
             (&[LateBranch, SilentServer, ReorderStreams], Some(Ordered))
         }
         Bug::WritersReordered => (&[ReorderStreams, ManagerDies], Some(Atomic)),
         Bug::GidJoinsAnyUse => (&[GidReuse, ReorderStreams], Some(Ordered)),
         Bug::RolledBackBranchStays => (&[GidReuse], Some(Ordered)),
         Bug::StalePullerReports => (&[PullerChange, LateAnswer, Replay, Delay], None),
-        Bug::ForgottenWhenOneApplied => {
+        Bug::EvictedWhenOneApplied => {
             (&[StoppedTablet, SlowTablet, CrashLeader, CrashTablet], None)
         }
         Bug::RestartAppliesNothing | Bug::SnapshotWithoutUndecided => {
             (&[CrashLeader, LeaderChange], None)
         }
-        Bug::AnswerBeforeDurable | Bug::AcknowledgedWhenStored => {
+        Bug::ResponseBeforeDurable | Bug::AcknowledgedWhenStored => {
             (&[CrashLeader, LogUnavailable, LateAppend], None)
         }
         Bug::FailedWriteCounts => (&[Drop, LostAnswer, CrashTablet], None),
         Bug::UnknownAppendCounts => (&[LostAppend, LateAppend], None),
-        Bug::LogTakesAnyAppend => (&[LateAppend, LeaderChange], None),
-        Bug::DroppedWhenHeard | Bug::HeardIsAssumed | Bug::HeardIsDurable => {
+        Bug::LogAcceptsAnyAppend => (&[LateAppend, LeaderChange], None),
+        Bug::DroppedWhenReceived | Bug::ReceiptAssumed | Bug::ReceivedCountsAsDurable => {
             (&[CrashTablet, LostAnswer, FailedBarrier], None)
         }
-        Bug::MarkBeforeData
-        | Bug::StoredBeforeBarrier
-        | Bug::FailedBarrierForgotten
+        Bug::WatermarkBeforeData
+        | Bug::ResponseBeforeSync
+        | Bug::FailedSyncIgnored
         | Bug::RecordsDeletedFirst
-        | Bug::HeardBeforeVersions => {
+        | Bug::PositionBeforeVersions => {
             (&[KilledInWrite, CrashTablet, CrashLeader, TornTail, FailedBarrier], None)
         }
-        Bug::TabletTakesAgain => (&[Duplicate, Replay, Delay, LostAnswer], None),
+        Bug::DuplicateBatchAccepted => (&[Duplicate, Replay, Delay, LostAnswer], None),
         Bug::LastAppliedWins => (&[ReorderStreams], Some(CommonClock)),
         Bug::DeleteBeatsWrite => (&[], Some(Ordered)),
         Bug::ReadDoesNotWait => (&[SlowTablet, StoppedTablet], None),
         Bug::CollectsTooMuch => (&[SlowTablet], None),
         Bug::LatePrepareDropped => (&[LateBranch], Some(Ordered)),
         Bug::KeepaliveConfirms => (&[ConnectionLost, CrashLeader, ReorderStreams], Some(Ordered)),
-        Bug::CutOffCopyCounts => (&[ConnectionLost, LateBranch, CrashLeader], Some(Ordered)),
-        Bug::CopyShownAtOnce | Bug::CopiedRowsAlone | Bug::CopyEndUnheard | Bug::OldCopyStays => {
-            (&[Recopy, ReorderStreams, ManagerDies], Some(Ordered))
-        }
+        Bug::InterruptedCopyCounts => (&[ConnectionLost, LateBranch, CrashLeader], Some(Ordered)),
+        Bug::CopyVisibleTooEarly
+        | Bug::ChangesAfterCopyIgnored
+        | Bug::CopyEndNotSent
+        | Bug::OldCopyStays => (&[Recopy, ReorderStreams, ManagerDies], Some(Ordered)),
         Bug::RemovedTwice => (&[KilledInWrite], Some(Ordered)),
-        Bug::DecidedComesBack => (&[CrashTablet], None),
-        Bug::ContentForgotten => (&[TableAltered], Some(Ordered)),
-        Bug::NothingIsOwed => (&[TableAdded, StreamsComeAndGo], Some(Ordered)),
+        Bug::DecidedRecordsReappear => (&[CrashTablet], None),
+        Bug::DroppedColumnIgnored => (&[TableAltered], Some(Ordered)),
+        Bug::RemovalNotDeferred => (&[TableAdded, StreamsComeAndGo], Some(Ordered)),
         Bug::CopiedTwice => {
             (&[TableReplaced, TableAdded, ReorderStreams, ManagerDies], Some(Ordered))
         }
-        Bug::JoinShownAtOnce => (&[StreamsComeAndGo, SilentServer, ManagerDies], Some(Ordered)),
+        Bug::JoinVisibleTooEarly => (&[StreamsComeAndGo, SilentServer, ManagerDies], Some(Ordered)),
         Bug::LeftStreamStays | Bug::JoinWithoutPrepared => {
             (&[StreamsComeAndGo, ReorderStreams, ManagerDies], Some(Ordered))
         }
@@ -98,20 +101,20 @@ pub fn for_bug(bug: Bug) -> Conditions {
         | Bug::TruncateToOneTablet
         | Bug::UnchangedIsEmpty => (&[], Some(Ordered)),
         // This universe has no local tables.
-        Bug::SecondWriterGoesOn
+        Bug::RowLockIgnored
         | Bug::UpdateIsLost
-        | Bug::ForgottenWritesUnchecked
-        | Bug::ShownWriteConflicts
+        | Bug::EvictedWritesUnchecked
+        | Bug::VisibleWriteConflicts
         | Bug::OwnWritesUnseen
         | Bug::SnapshotMoves
         | Bug::LocalReadDoesNotWait
         | Bug::CachedRowStays
-        | Bug::LocalStoredBeforeBarrier
+        | Bug::LocalCommitBeforeSync
         | Bug::LostRecordsUnnoticed
-        | Bug::LocalShownBeforeDurable
+        | Bug::LocalVisibleBeforeDurable
         | Bug::NeverExpires
         | Bug::EndedRecordsStay
-        | Bug::ForgottenIsAborted
+        | Bug::EvictedCommitIsAborted
         | Bug::IdsFollowClock
         | Bug::SnapshotCollected
         | Bug::CollectedIsAbsent => (&[], None),

@@ -71,7 +71,7 @@ const ALL: &[PublishedFailure] = &[
         "the checkpoint covered records that were not durable",
         &[CrashTablet, CrashLeader, TornTail, FailedBarrier],
         CommonClock,
-        Bug::MarkBeforeData,
+        Bug::WatermarkBeforeData,
     ),
     published(
         "yugabyte-32931",
@@ -106,7 +106,7 @@ const ALL: &[PublishedFailure] = &[
         "a transaction was partially visible after one stream stalled",
         &[ReorderStreams, SilentServer],
         CommonClock,
-        Bug::GateWithoutOne,
+        Bug::GateIgnoresOneStream,
     ),
     published(
         "yugabyte-5779",
@@ -155,7 +155,7 @@ const ALL: &[PublishedFailure] = &[
         "the effect of one payment was missing under random chaos",
         &[Drop, CrashTablet, LostAnswer, StoppedTablet],
         Ordered,
-        Bug::DroppedWhenHeard,
+        Bug::DroppedWhenReceived,
     ),
     published(
         "ticdc-5709",
@@ -169,7 +169,7 @@ const ALL: &[PublishedFailure] = &[
         "a late decision was applied to a later transaction",
         &[LateAppend, LeaderChange],
         Ordered,
-        Bug::LogTakesAnyAppend,
+        Bug::LogAcceptsAnyAppend,
     ),
     published(
         "foundationdb-commit-unknown",
@@ -183,7 +183,7 @@ const ALL: &[PublishedFailure] = &[
         "a slot's position moved backward after a restart",
         &[CrashLeader, ConnectionLost, LateAcknowledgement],
         Ordered,
-        Bug::AnswerBeforeDurable,
+        Bug::ResponseBeforeDurable,
     ),
     published(
         "rds-17.4-long-fork",
@@ -211,14 +211,14 @@ const ALL: &[PublishedFailure] = &[
         "a failed journal write was dropped, and a later sync reported it as durable",
         &[FailedBarrier, CrashTablet],
         CommonClock,
-        Bug::StoredBeforeBarrier,
+        Bug::ResponseBeforeSync,
     ),
     published(
         "commonware-3940",
         "recovered but unsynced data was treated as durable",
         &[CrashTablet, TornTail],
         CommonClock,
-        Bug::StoredBeforeBarrier,
+        Bug::ResponseBeforeSync,
     ),
     published(
         "redb-double-crash",

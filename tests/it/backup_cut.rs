@@ -197,8 +197,10 @@ async fn a_cut_is_not_saved_unless_its_wal_is_archived() {
     server.set("archive_mode=on");
     server.set("archive_command=false");
     server.restart().await;
-    server.execute(refused("may not switch WAL files").await.lines().last().unwrap()).await;
-    refused("archiving fails at").await;
+    server
+        .execute(refused("lacks the privilege to switch WAL files").await.lines().last().unwrap())
+        .await;
+    refused("failed; see the server's log").await;
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     assert_eq!(cut(&daemon, dir.path(), &["--no-archive-wait"]).unwrap()["archived"], false);
 }

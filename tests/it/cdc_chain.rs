@@ -112,6 +112,8 @@ async fn a_replica_is_the_next_ones_source() {
     std::fs::rename(backup, tablets.data()).unwrap();
     tablets.start();
     second
-        .until("the stream stops", || cause(&second.status()?, "stopped", "has another history"))
+        .until("the stream stops", || {
+            cause(&second.status()?, "stopped", "has a different history")
+        })
         .await;
 }

@@ -198,7 +198,9 @@ async fn the_example_is_replicated_and_another_one_at_its_address_is_noticed() {
     drop(example);
     let _another = Service::start("examples/cdc_service.py", &port);
     daemon
-        .until("the stream stops", || cause(&daemon.status()?, "stopped", "has another history"))
+        .until("the stream stops", || {
+            cause(&daemon.status()?, "stopped", "has a different history")
+        })
         .await;
     let last = balanced_rows(&daemon, 100_000).unwrap();
     assert!(daemon.admin_command(&["recopy", "--server", "even"]).status.success());
@@ -224,7 +226,7 @@ async fn splits_merges_and_moves_need_no_operator() {
         world.daemon.start();
         world.until_equal("after a restart").await;
         world.until_streams("a1 m2 n").await;
-        assert!(!world.daemon.log().contains("the stream stops"), "{}", world.daemon.log());
+        assert!(!world.daemon.log().contains("the stream stopped"), "{}", world.daemon.log());
     }
 }
 
@@ -237,7 +239,7 @@ async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
     world.store("split a a1,a2");
     world.until_equal("after the backup").await;
     world.store("restore");
-    let cause = world.until_cause("stopped", "has another history after").await;
+    let cause = world.until_cause("stopped", "has a different history after").await;
     assert!(cause.contains("untorn recopy --server"), "{cause}");
     world.store("slow_copies 0.5");
     world.untorn("recopy --server b");
@@ -254,7 +256,7 @@ async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
         .daemon
         .scan(TABLE, &(time.parse::<u64>().unwrap() + 1).to_string(), "csv")
         .unwrap_err();
-    assert!(gap.contains("has no state of"), "{gap}");
+    assert!(gap.contains("has no data as of"), "{gap}");
     assert_eq!(world.store("kept_for"), "1", "one reader, over tablets and generations");
 }
 
@@ -265,10 +267,10 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
         world.store(change);
     }
     let builds_on_it = world.store("transfer 0 2 a");
-    world.until_cause("waiting", "has not answered for").await;
+    world.until_cause("waiting", "has not responded for").await;
     world.until_applied(&builds_on_it).await;
     world.store("restore");
-    world.until_cause("stopped", "has another history after").await;
+    world.until_cause("stopped", "has a different history after").await;
     world.store("hang");
     let checkpoint = || {
         world.rows().unwrap();
@@ -288,7 +290,7 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
     let half = world.store("spoil tablet");
     world.until_applied(&half).await;
     world.store("hang");
-    world.until_cause("stopped", "it is committed already").await;
+    world.until_cause("stopped", "it is already committed").await;
     assert!(
         !world.daemon.admin_command(&["skip", &half]).status.success(),
         "skipping would make half of the transaction visible"
@@ -362,7 +364,7 @@ async fn streams_resume_after_the_service_corrects_its_records() {
     for later in ["b", "c"] {
         world.store(&format!("hang {later}"));
         let name = world.store("spoil count");
-        world.until_cause("waiting", "has not answered for").await;
+        world.until_cause("waiting", "has not responded for").await;
         world.daemon.until_waits_for(&name, "not-polled", Some(later)).await;
         world.store("hang");
         world.until_cause("stopped", &format!("untorn skip {name}")).await;
@@ -370,7 +372,7 @@ async fn streams_resume_after_the_service_corrects_its_records() {
         world.retry_until_running().await;
         world.until_equal("corrected").await;
     }
-    for (how, expected) in [("no-write", "but 0 came"), ("key", "is not its row's own")] {
+    for (how, expected) in [("no-write", "but 0 came"), ("key", "does not match the row's key")] {
         world.store(&format!("spoil {how}"));
         world.store("pause");
         world.until_cause("stopped", expected).await;
@@ -379,7 +381,7 @@ async fn streams_resume_after_the_service_corrects_its_records() {
         world.until_rows_match(how).await;
     }
     let refused = output_text(&world.daemon.admin_command(&["recopy", "--server", "a"]));
-    assert!(refused.contains("serves no copies"), "{refused}");
+    assert!(refused.contains("does not support copying"), "{refused}");
     world.until_equal("after the rejected recopy").await;
 }
 
@@ -405,19 +407,19 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
         world.store("hang");
         world.until_cause("stopped", &format!("untorn skip {name}")).await;
         let skipped = world.untorn(&format!("skip {name}"));
-        assert!(skipped.contains("left out at a: 1 write"), "{how}: {skipped}");
+        assert!(skipped.contains("omitted on a: 1 write"), "{how}: {skipped}");
         let advances =
             || world.rows().filter(|_| world.daemon.safe_time().parse::<u64>().unwrap() > spoiled);
         world.daemon.until(how, advances).await;
-        assert!(world.untorn("status").contains(&format!("transaction {name} was given up")));
+        assert!(world.untorn("status").contains(&format!("transaction {name} was skipped")));
         assert!(
-            world.daemon.log().contains(&format!("{name}; left out at a")),
+            world.daemon.log().contains(&format!("{name}; omitted on a")),
             "{}",
             world.daemon.log()
         );
         world.untorn("recopy --table public.accounts");
         world.until_rows_match(how).await;
-        assert!(!world.untorn("status").contains("given up"));
+        assert!(!world.untorn("status").contains("was skipped"));
     }
     world.store("spoil unknown-row");
     world
@@ -464,11 +466,11 @@ async fn check_names_the_usual_mistakes() {
     assert_eq!(correct.store("kept_for"), "0");
     drop(correct);
     for (flaws, entries, command, passes, expected) in [
-        ("released", "a b c", "resume", true, "names no history"),
-        ("released", "a b", "resume", true, "lists tablet \"c\", and no entry reads it"),
+        ("released", "a b c", "resume", true, "reports no history"),
+        ("released", "a b", "resume", true, "lists tablet \"c\", but no entry reads it"),
         ("no-copies", "a", "resume", true, "\nc: "),
-        ("released", "a b c", "forget", false, "a new replica cannot begin"),
-        ("released", "a b c", "spoil count", false, "carries 2 of its writes, but 1 were taken"),
+        ("released", "a b c", "forget", false, "a new replica cannot be initialized"),
+        ("released", "a b c", "spoil count", false, "carries 2 of its writes, but 1 were received"),
         ("released", "a b c", "spoil key", false, "(rule \"rows\")"),
         ("released plain-micros", "a b c", "resume", false, "is in plain microseconds"),
         ("no-safe-time", "a", "pause", false, "has sent no SafeTime record"),

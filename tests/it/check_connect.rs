@@ -142,7 +142,7 @@ async fn misconfigured_slots_and_servers_are_reported() {
     assert_eq!(code, 64);
     let what = entries(&report, "faults", "what");
     assert!(
-        what.len() == 1 && what[0].starts_with("this is the same database as \"shard-a\"'s"),
+        what.len() == 1 && what[0].starts_with("is the same database as \"shard-a\":"),
         "{report}"
     );
     assert_eq!(report["faults"][0]["key"], "source.tablets[1].url");

@@ -84,9 +84,11 @@ fn a_directory_or_port_that_run_could_not_use_is_an_error() {
 async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_is_not() {
     let mut daemon = Daemon::new("");
     daemon.start();
-    daemon.until("the daemon runs", || daemon.log().contains("untorn runs").then_some(())).await;
+    daemon
+        .until("the daemon runs", || daemon.log().contains("untorn is running").then_some(()))
+        .await;
     let (code, output) = code_and_text(&daemon.config_command(&["check"]));
-    assert!(code == 0 && output.contains("untorn runs with this data folder"), "{output}");
+    assert!(code == 0 && output.contains("untorn is running with this data directory"), "{output}");
     let (code, output) = code_and_text(&daemon.with_same_data_dir("").config_command(&["check"]));
     assert!(
         code == 64 && output.contains("data_dir: ") && output.contains("is in use by untorn"),
@@ -134,8 +136,8 @@ async fn a_slot_of_another_data_directory_is_left_alone() {
     let mut second = Daemon::new(&source_of(&servers));
     let dir = second.data().display().to_string();
     let advises_keeping = |output: &str| {
-        let [elsewhere, drop] =
-            ["start untorn where its data is", "untorn source drop"].map(|part| output.find(part));
+        let [elsewhere, drop] = ["start untorn with that directory", "untorn source drop"]
+            .map(|part| output.find(part));
         output.contains(&dir) && elsewhere.is_some() && elsewhere < drop
     };
     let (code, output) = code_and_text(&second.config_command(&["check", "--connect"]));

@@ -61,8 +61,8 @@ fn the_sample_configuration_is_good() {
     assert_eq!((code(&output), text(&output.stderr)), (0, ""));
     assert_eq!(
         text(&output.stdout),
-        "no faults: 2 streams, 2 of them pulled here, into 3 embedded tablets; the transaction \
-         leader is here\n"
+        "no faults: 2 streams (2 pulled by this process) into 3 embedded tablets; this process is \
+         the transaction leader\n"
     );
 }
 
@@ -126,7 +126,8 @@ fn no_daemon_exits_1_with_nothing_on_standard_output() {
         assert_eq!(code(&output), 1, "{command:?}");
         assert!(output.stdout.is_empty());
         assert!(
-            text(&output.stderr).starts_with("no daemon answers at http://127.0.0.1:1"),
+            text(&output.stderr)
+                .starts_with("could not connect to the daemon at http://127.0.0.1:1"),
             "{output:?}"
         );
     }

@@ -121,7 +121,7 @@ async fn a_pooler_that_shares_sessions_is_refused_with_an_explicit_error() {
     for error in
         [target.session().await.err().unwrap(), target.replication(TIMEOUT).await.err().unwrap()]
     {
-        assert!(error.to_string().contains("write its own address"), "{error}");
+        assert!(error.to_string().contains("specify the server's address"), "{error}");
     }
 }
 
@@ -294,7 +294,7 @@ async fn a_login_is_found_where_libpq_finds_it() {
         .unwrap();
     let both = format!("127.0.0.1:{0},127.0.0.1:{0}", standby.port());
     let error = connect(&format!("postgres://postgres@{both}/postgres")).await.unwrap_err();
-    assert!(error.contains("no host takes writes") && error.contains("a standby"), "{error}");
+    assert!(error.contains("no host accepts writes") && error.contains("a standby"), "{error}");
 
     // The password file is searched for each host, and for a socket by its directory.
     let dir = tempfile::tempdir().unwrap();

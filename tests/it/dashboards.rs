@@ -189,7 +189,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     let mut panels = Panels::new(&prometheus);
 
     let when = "before the daemon starts";
-    panels.until_at_most(when, &[("Ownership of the log", 0.0)]).await;
+    panels.until_at_most(when, &[("Transaction log ownership", 0.0)]).await;
     prometheus.until_fires("UntornAbsent").await;
     daemon.start();
 
@@ -208,12 +208,12 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         .await;
     panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
     panels
-        .until_shows(when, "Certificates expire in", |samples| {
+        .until_shows(when, "Time until certificates expire", |samples| {
             samples.iter().any(|sample| sample.value > 1e6)
         })
         .await;
     panels
-        .until_shows(when, "Opened again", |samples| of_stream(samples, "shard-a") == Some(0.0))
+        .until_shows(when, "Reconnects", |samples| of_stream(samples, "shard-a") == Some(0.0))
         .await;
     panels
         .until_shows(when, "WAL left until the slot is lost", |samples| {
@@ -221,7 +221,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         })
         .await;
     panels
-        .until_shows(when, "The slot is lost in", |samples| {
+        .until_shows(when, "Time until the slot is lost", |samples| {
             samples.iter().all(|sample| sample.value > 20e3)
         })
         .await;
@@ -229,12 +229,12 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         .until_at_most(
             when,
             &[
-                ("Safe time behind", 3.0),
-                ("Held by", 1.0),
+                ("Safe time lag", 3.0),
+                ("Safe time held back by", 1.0),
                 ("Streams stopped", 0.0),
                 ("Oldest undecided", 0.0),
-                ("Safe time and streams, behind", 3.0),
-                ("What transactions wait for", 0.0),
+                ("Safe time and stream lag", 3.0),
+                ("Waiting transactions by cause", 0.0),
                 ("Transactions made visible or discarded", 0.0),
                 ("Commit to visible", 0.0),
                 ("Commit to visible, p99", 0.0),
@@ -242,14 +242,14 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
                 ("Lag", 3.0),
                 ("Records", 0.0),
                 ("Bytes", 0.0),
-                ("Records in a batch", 0.0),
-                ("In work", 0.0),
+                ("Records per batch", 0.0),
+                ("Bytes in flight", 0.0),
                 ("Initial copy", 0.0),
-                ("WAL that the source keeps for us", 60e6),
+                ("WAL retained by the slot", 60e6),
                 ("Oldest prepared transaction at the source", 0.0),
-                ("Held, by status", 0.0),
+                ("Tracked transactions by status", 0.0),
                 ("Log appends", 20.0),
-                ("Append, with its barrier", 600.0),
+                ("Append latency, including fsync", 600.0),
                 ("Provisional records", 0.0),
                 ("Bytes of provisional records", 0.0),
                 ("Oldest provisional record", 0.0),
@@ -258,13 +258,15 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         )
         .await;
     let epoch = highest(&prometheus.query("untorn_owner_epoch"));
-    panels.until_shows(when, "Ownership of the log", |samples| highest(samples) == epoch).await;
+    panels
+        .until_shows(when, "Transaction log ownership", |samples| highest(samples) == epoch)
+        .await;
     assert_eq!(prometheus.firing(), BTreeSet::new(), "an alert fires when idle");
 
     let when = "when a certificate was not renewed";
     ca.issue(keys.path(), "leader", &["127.0.0.1"], 2020);
     panels
-        .until_shows(when, "Certificates expire in", |samples| {
+        .until_shows(when, "Time until certificates expire", |samples| {
             samples.iter().any(|sample| sample.value < 0.0)
         })
         .await;
@@ -293,9 +295,9 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
                     ("Commit to visible, distribution", 0.0),
                     ("Records", 0.1),
                     ("Bytes", 1.0),
-                    ("Records in a batch", 0.1),
+                    ("Records per batch", 0.1),
                     ("Log appends", 0.1),
-                    ("Append, with its barrier", 0.0),
+                    ("Append latency, including fsync", 0.0),
                 ],
             )
             .await;
@@ -313,22 +315,26 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     b.signal_walsender("shard_b", "STOP").await;
     b.execute("INSERT INTO t VALUES (5001, 'unheard')").await;
     a.execute("COMMIT PREPARED 'held'").await;
-    panels.until_shows(when, "Held by", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
+    panels
+        .until_shows(when, "Safe time held back by", |samples| {
+            of_stream(samples, "shard-b") == Some(1.0)
+        })
+        .await;
     fill_wal(b, 80).await;
     panels
         .until_above(
             when,
             &[
-                ("Safe time behind", 4.0),
-                ("Safe time and streams, behind", 4.0),
+                ("Safe time lag", 4.0),
+                ("Safe time and stream lag", 4.0),
                 ("Lag", 4.0),
                 ("Oldest undecided", 4.0),
-                ("What transactions wait for", 0.1),
-                ("Held, by status", 0.0),
+                ("Waiting transactions by cause", 0.1),
+                ("Tracked transactions by status", 0.0),
                 ("Provisional records", 0.0),
                 ("Bytes of provisional records", 0.0),
                 ("Oldest provisional record", 3.0),
-                ("WAL that the source keeps for us", 80e6),
+                ("WAL retained by the slot", 80e6),
             ],
         )
         .await;
@@ -338,7 +344,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         })
         .await;
     panels
-        .until_shows(when, "The slot is lost in", |samples| {
+        .until_shows(when, "Time until the slot is lost", |samples| {
             samples.iter().any(|sample| sample.value < 20e3)
         })
         .await;
@@ -364,12 +370,12 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         "DO $$ BEGIN FOR i IN 10000..10600 LOOP {insert}; COMMIT; END LOOP; END $$"
     ))
     .await;
-    panels.until_above(when, &[("Memory budget in use", 0.01), ("In work", 1e5)]).await;
+    panels.until_above(when, &[("Memory budget in use", 0.01), ("Bytes in flight", 1e5)]).await;
     tablet.signal("CONT");
     panels
         .until_at_most(
             "when the tablet resumes",
-            &[("Memory budget in use", 0.0), ("In work", 0.0)],
+            &[("Memory budget in use", 0.0), ("Bytes in flight", 0.0)],
         )
         .await;
 
@@ -378,7 +384,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
     a.start_server().await;
     let opened_again =
         |samples: &[Sample]| of_stream(samples, "shard-a").is_some_and(|times| times > 0.5);
-    panels.until_shows("when a server was restarted", "Opened again", opened_again).await;
+    panels.until_shows("when a server was restarted", "Reconnects", opened_again).await;
     b.execute("DROP PUBLICATION untorn; INSERT INTO t VALUES (9000, 'unpublished')").await;
     let when = "when a stream needs an operator";
     panels.until_above(when, &[("Streams stopped", 0.5)]).await;
@@ -392,7 +398,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         daemon.kill();
         daemon.start();
         panels
-            .until_shows("after a crash", "Ownership of the log", |samples| {
+            .until_shows("after a crash", "Transaction log ownership", |samples| {
                 highest(samples) > owner
             })
             .await;

@@ -68,7 +68,7 @@ async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_th
     standby.execute("INSERT INTO t VALUES (4)").await;
     standby.execute("COMMIT PREPARED 'over'").await;
     until_replicated(&daemon, 4).await;
-    assert!(daemon.log().contains("another server took this one's place"), "{}", daemon.log());
+    assert!(daemon.log().contains("the source server failed over"), "{}", daemon.log());
     standby.execute("CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)").await;
     let later =
         || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
@@ -81,7 +81,7 @@ async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_th
     assert!(
         until_stopped(&daemon)
             .await
-            .contains("an old primary answers: it is on timeline 1, and timeline 2")
+            .contains("it is on timeline 1, but the stream has already followed timeline 2")
     );
     // The old primary's publication is ignored, however often it is polled.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
@@ -97,7 +97,7 @@ async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_th
     daemon.start();
     let cause = until_stopped(&daemon).await;
     assert!(
-        cause.contains("slot \"shard_a\" is gone")
+        cause.contains("slot \"shard_a\" no longer exists")
             && cause.contains("untorn recopy --server shard-a"),
         "{cause}"
     );
@@ -128,7 +128,7 @@ async fn the_publication_of_an_old_primary_is_ignored_from_the_start() {
     let slow_disk = "strace -D -f --seccomp-bpf -qqq -o /dev/null -e trace=fsync,fdatasync \
                      -e inject=fsync,fdatasync:delay_enter=300ms";
     daemon.start_under(&slow_disk.split(' ').map(str::to_owned).collect::<Vec<_>>());
-    assert!(until_stopped(&daemon).await.contains("an old primary answers"));
+    assert!(until_stopped(&daemon).await.contains("connected to an old primary"));
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(daemon.scan("public.later", "latest", "csv").unwrap().trim(), "1");
 }
@@ -153,7 +153,8 @@ async fn a_standby_that_lacks_what_the_replica_has_is_refused_explicitly() {
     let refused = daemon.admin_command(&["verify"]);
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert!(
-        refused.status.code() == Some(1) && stderr.contains("another server answers than the one"),
+        refused.status.code() == Some(1)
+            && stderr.contains("a different server than the stream follows"),
         "{stderr}"
     );
 }
@@ -213,7 +214,7 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
     promote(&mut standby).await;
     daemon
         .until("the standby is followed", || {
-            daemon.log().contains("took this one's place").then_some(())
+            daemon.log().contains("the source server failed over").then_some(())
         })
         .await;
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -269,7 +270,7 @@ async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() 
         daemon.start();
         let cause = until_stopped(&daemon).await;
         assert!(
-            cause.contains("lacks the slot's snapshot")
+            cause.contains("the slot's snapshot is missing")
                 && cause.contains("recopy --server shard-a"),
             "{cause}"
         );

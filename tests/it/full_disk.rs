@@ -36,7 +36,7 @@ async fn a_full_disk_stops_the_daemon_explicitly_and_loses_nothing_once_there_is
     assert!(log.lines().any(is_disk_full_error), "{log}");
 
     let stderr = String::from_utf8(daemon.config_command(&["check"]).stderr).unwrap();
-    assert!(stderr.contains("warning: data_dir: the disk of"), "{stderr}");
+    assert!(stderr.contains("warning: data_dir: the disk that contains"), "{stderr}");
 
     // The daemon fails again while the disk is still full, and recovers once there is space.
     daemon.start();

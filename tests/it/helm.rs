@@ -43,7 +43,7 @@ fn the_image_s_build_gets_every_file_that_the_program_includes() {
     let (dockerfile, ignored) =
         (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
     let (build, _) =
-        dockerfile.split_once("--bin untorn").expect("the step that builds the program");
+        dockerfile.rsplit_once("--bin untorn").expect("the step that builds the program");
     let copied: Vec<&str> = build
         .lines()
         .filter_map(|line| line.strip_prefix("COPY "))

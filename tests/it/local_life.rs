@@ -173,7 +173,7 @@ async fn they_are_read_with_replicated_tables_and_wait_for_no_source() {
     });
     let open = client.begin().await.unwrap();
     open.put("notes", &rows([[2]])).await.unwrap();
-    refused(open.put("public.t", &rows([[1, 0]])).await, Reason::Replicated, "write at the source");
+    refused(open.put("public.t", &rows([[1, 0]])).await, Reason::Replicated, "write to the source");
     refused(client.drop_table("public.t").await, Reason::Replicated, "is replicated");
     server.execute("UPDATE t SET n = 11").await;
     eventually("an open writer holds nothing back", async || {
@@ -211,7 +211,7 @@ async fn they_are_read_with_replicated_tables_and_wait_for_no_source() {
         postgres_replica(&replica)
     ))
     .await;
-    refused(client.begin().await, Reason::PostgresReplica, "has tables of its own");
+    refused(client.begin().await, Reason::PostgresReplica, "has its own tables");
 }
 
 /// Starts a second replica after the first has restarted and collected garbage. It must follow a

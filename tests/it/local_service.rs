@@ -40,14 +40,14 @@ async fn ranges_follow_the_keys_types_over_all_tablets_and_pages() {
         "{}",
         &printed[..99]
     );
-    assert!(daemon.scan("t", "safe", "json").unwrap_err().contains("there is Mine.t"));
+    assert!(daemon.scan("t", "safe", "json").unwrap_err().contains("did you mean Mine.t"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_are_explicit_and_the_transaction_continues() {
     let (daemon, client) = started("[local]\nmemory = '20MiB'\n").await;
     refused(client.create_table("t", columns("id int")).await, BadRequest, "needs a key");
-    refused(client.create_table("t", columns("id point*")).await, BadRequest, "it has bool, int2");
+    refused(client.create_table("t", columns("id point*")).await, BadRequest, "are bool, int2");
     refused(
         client.create_table("t", columns("id jsonb*")).await,
         BadRequest,
@@ -126,9 +126,9 @@ async fn every_transaction_has_one_end() {
     client.create_table("t", columns("id int*")).await.unwrap();
     let committed = put(&client, "t", &rows([[1]])).await;
     assert!(matches!(committed.outcome().await, Ok(TransactionOutcome::Committed(_))));
-    refused(committed.commit().await, AlreadyCommitted, "has committed");
-    refused(committed.rollback().await, AlreadyCommitted, "has committed");
-    refused(committed.get("t", &["1"]).await, AlreadyCommitted, "has committed");
+    refused(committed.commit().await, AlreadyCommitted, "has already committed");
+    refused(committed.rollback().await, AlreadyCommitted, "has already committed");
+    refused(committed.get("t", &["1"]).await, AlreadyCommitted, "has already committed");
 
     let rolled_back = client.begin().await.unwrap();
     assert!(rolled_back.id > committed.id);
@@ -237,10 +237,10 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
         daemon
             .scan("local.t", &times[0].to_string(), "csv")
             .unwrap_err()
-            .contains("the oldest time that is left")
+            .contains("the oldest available time")
     );
     assert_eq!(daemon.scan("local.t", &times[38].to_string(), "csv").unwrap(), "1,39\n2,0\n");
-    refused(client.begin_at(Some(HybridTime::MAX)).await, TimeNotKept, "has not come");
+    refused(client.begin_at(Some(HybridTime::MAX)).await, TimeNotKept, "in the future");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -226,11 +226,11 @@ async fn postgresql_stays_small_and_reports_errors() {
             "CREATE ROLE guest LOGIN; CREATE SCHEMA blog; CREATE TABLE blog.entry (title text)",
         )
         .await;
-    assert_refused(&server.section("blog"), "write another log.name").await;
+    assert_refused(&server.section("blog"), "specify a different log.name").await;
     for name in ["log", "new"] {
         assert_refused(
             &server.section(name).replace("postgres@", "guest@"),
-            "let the user own the schema",
+            "make the user the owner of the schema",
         )
         .await;
     }
@@ -269,7 +269,7 @@ async fn a_bucket_stays_small_and_reports_errors() {
     let routes =
         axum::Router::new().fallback(async |_: Bytes| ([("etag", "\"1\"")], "<ListBucketResult/>"));
     tokio::spawn(axum::serve(listener, routes).into_future());
-    assert_refused(&careless, "no conditional put").await;
+    assert_refused(&careless, "does not support conditional put").await;
     let heartbeat_result =
         watch(&log_config(&careless)).unwrap().unwrap().put_heartbeat("a", "1".into()).await;
     assert!(matches!(heartbeat_result, Err(LogError::Unusable(_))), "{heartbeat_result:?}");

@@ -156,7 +156,7 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
     b.execute("UPDATE t SET n = n + 1").await;
     for daemon in &daemons {
         until_equal(daemon, &servers).await;
-        assert!(!daemon.log().contains("given up"), "{}", daemon.log());
+        assert!(!daemon.log().contains("is abandoned"), "{}", daemon.log());
     }
 }
 
@@ -177,18 +177,18 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     let is_explained = || {
         daemon.explain("lost")[0]
             .to_string()
-            .contains("lacks part 2 of 2; no part is given up")
+            .contains("is missing part 2 of 2; no part is abandoned")
             .then_some(())
     };
     daemon.until("the server is reported as unreachable", is_explained).await;
     assert_eq!(sum(&daemon), Some(100));
     servers[1].start_server().await;
-    until_reported(&daemon, "given-up", "lacks part 2 of 2, which is given up").await;
+    until_reported(&daemon, "given-up", "is missing part 2 of 2, which is abandoned").await;
     until_sum(&daemon, 111).await;
 
     let b = servers[1].connect().await;
     execute(&b, &marked("lost", 2, &add(101, -1))).await;
-    until_reported(&daemon, "late", "came late").await;
+    until_reported(&daemon, "late", "arrived late").await;
     let single_part =
         r#"SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": 7, "part": 1, "of": 1}')"#;
     execute(
@@ -199,13 +199,13 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
         ),
     )
     .await;
-    until_reported(&daemon, "twice", "came twice").await;
+    until_reported(&daemon, "twice", "arrived twice").await;
     execute(
         &b,
         &format!("{}; SELECT pg_logical_emit_message(true, 'untorn.part', 'x 1/2')", add(102, 1)),
     )
     .await;
-    until_reported(&daemon, "wrong", "is not like").await;
+    until_reported(&daemon, "wrong", "is not of the form").await;
     execute(
         &b,
         &format!(

@@ -107,7 +107,7 @@ async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
     assert_eq!(daemon.log(), "", "only errors should be logged");
 
     let (code, text) = log_level(&["untorn=loud"]);
-    assert!(code == 1 && text.contains("\"untorn=loud\" is not a log filter"), "{text}");
+    assert!(code == 1 && text.contains("\"untorn=loud\" is not a valid log filter"), "{text}");
     assert_eq!(log_level(&["debug"]), (0, "debug\n".into()));
     daemon.until("the daemon logs more", || daemon.log().contains(" DEBUG ").then_some(())).await;
     assert_eq!(log_level(&["error"]), (0, "error\n".into()));
@@ -188,8 +188,7 @@ async fn what_a_newer_untorn_wrote_is_refused_explicitly_and_left_alone() {
         daemon.start();
         assert_eq!(daemon.until_exit().await.code(), Some(1));
         let log = daemon.log();
-        let expected =
-            "format version 2 is newer than 1, the newest this untorn reads; run the newer one";
+        let expected = "format version 2 is newer than 1, the newest that this untorn can read; run a newer untorn";
         let last = log.lines().last().unwrap_or_default();
         assert!(last.contains(expected) && last.contains("log.sqlite"), "{log}");
         assert!(std::fs::read(&file).unwrap() == before, "{table}: the file was modified");

@@ -55,7 +55,7 @@ async fn a_replica_equals_its_source_in_common_setups() {
     let checked = daemon.config_command(&["check", "--connect"]);
     let checked = String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned();
     for phrases in [
-        "\"public\".\"codes\" stops the stream",
+        "\"public\".\"codes\" will stop the stream",
         "ALTER TABLE public.events_1 REPLICA IDENTITY FULL;",
     ] {
         assert!(checked.contains(phrases), "{checked}");

@@ -76,8 +76,8 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
         assert_eq!(scan_after(&daemon, &format!("shard-a={lsn}"), "2m").unwrap(), ["0,1", "1,0"]);
     }
     for (after, expected) in [
-        ("0/1", "names no server"),
-        ("c=0/1", "no source server"),
+        ("0/1", "does not specify a server"),
+        ("c=0/1", "source server \"c\" does not exist"),
         ("shard-b=FF/0", "ends at"),
         ("7", "SERVER=LSN"),
     ] {

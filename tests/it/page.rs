@@ -17,7 +17,7 @@ use untorn_daemon::admin::explain::{
 use untorn_daemon::admin::health::Health;
 use untorn_daemon::admin::scan::{Scan, ScanAt, ScanError};
 use untorn_daemon::admin::status::{
-    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus,
+    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TransactionCounts,
 };
 use untorn_daemon::admin::verify::{Event, VerifyError};
@@ -43,7 +43,7 @@ fn problem(message: &str) -> Problem {
 
 fn stream(
     name: &str,
-    state: StreamCondition,
+    state: StreamHealth,
     cause: Option<&str>,
     copy: CopyStatus,
     records_total: u64,
@@ -94,9 +94,9 @@ impl Inspect for FakeDaemon {
             safe_time_lag_seconds: 190.0,
             held_by: self.ready.then(|| "shard-b".into()),
             streams: vec![
-                stream("shard-a", StreamCondition::Running, None, done.clone(), polls * 9_000),
-                stream("shard-b", StreamCondition::Stopped, Some(CAUSE), done, 5),
-                stream("shard-c", StreamCondition::Copying, None, running, 0),
+                stream("shard-a", StreamHealth::Running, None, done.clone(), polls * 9_000),
+                stream("shard-b", StreamHealth::Stopped, Some(CAUSE), done, 5),
+                stream("shard-c", StreamHealth::Copying, None, running, 0),
             ],
             transactions: TransactionCounts {
                 pending: 3,
@@ -202,18 +202,18 @@ async fn the_page_shows_what_the_daemon_reports() {
         "shard-b is stopped: &lt;img src=x onerror=",
         "<pre class=\"\">SELECT '&lt;b&gt;';</pre>",
         ": shard-b stopped</p>",
-        "aria-label=\"streams that do not run: now 1, most 1\"",
+        "aria-label=\"streams not running: now 1, peak 1\"",
         "shard-b has stopped: see above",
-        "Readers see everything that was committed until ",
-        "shard-b decides how far it may go",
+        "Readers see everything that was committed up to ",
+        "held by shard-b",
         "1,200,000 rows",
         "400,000 of 1,600,000",
         "1/6B374D28",
         "&lt;img src=x onerror=",
         "✓ shard-a · 3 records",
         "shard-b is missing",
-        "for 61 s · 6 wait behind it",
-        "and 6 younger ones",
+        "for 61 s · 6 blocked by it",
+        "and 6 newer transactions",
     ];
     for part in expected {
         assert!(
@@ -222,7 +222,7 @@ async fn the_page_shows_what_the_daemon_reports() {
             String::from_utf8_lossy(&output.stderr)
         );
     }
-    assert!(!page.contains(">Nothing waits"), "{page}");
+    assert!(!page.contains(">Nothing is waiting"), "{page}");
     // A rate is computed from two polls.
     assert!(!page.contains("<b id=\"rate\">–</b>"), "{page}");
     assert!(!page.contains("<img"), "names from a source must be escaped");

@@ -104,8 +104,8 @@ fn users_without_two_phase_commit_are_named_and_no_password_is() {
     let (_, text, stderr) = import(&pgdog, Some(users), &[]);
     for text in [text, stderr] {
         assert!(
-            text.contains("\"off\" has no two-phase")
-                && text.contains("\"half\" has two-phase commit only"),
+            text.contains("\"off\" does not use two-phase")
+                && text.contains("\"half\" uses two-phase commit only"),
             "{text}"
         );
         assert!(
@@ -114,7 +114,10 @@ fn users_without_two_phase_commit_are_named_and_no_password_is() {
         );
     }
     let (.., stderr) = import(&three_shards(""), None, &[]);
-    assert!(stderr.contains("--users") && stderr.contains("has no two-phase commit"), "{stderr}");
+    assert!(
+        stderr.contains("--users") && stderr.contains("does not use two-phase commit"),
+        "{stderr}"
+    );
 }
 
 #[test]

@@ -217,7 +217,8 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     let checked = daemon.config_command(&["check", "--connect"]);
     let stderr = String::from_utf8_lossy(&checked.stderr);
     assert!(
-        checked.status.success() && stderr.contains("\"shard-c\", which is not named here"),
+        checked.status.success()
+            && stderr.contains("\"shard-c\", which is not in this configuration"),
         "{checked:?}"
     );
     assert!(!stderr.contains("\"shard-b\", which"), "{stderr}");

@@ -88,7 +88,7 @@ async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first(
         daemon.scan("public.t", "latest", "csv").ok().filter(|rows| rows.lines().count() == 2001)
     };
     daemon.until("all rows", all).await;
-    assert!(!daemon.log().contains("the stream stops"));
+    assert!(!daemon.log().contains("the stream stopped"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

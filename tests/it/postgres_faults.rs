@@ -101,8 +101,12 @@ async fn a_dropped_slot_stops_the_stream() {
     assert!(daemon.terminate().success());
     server.drop_slot("shard_a").await;
     daemon.start();
-    until_cause(&daemon, "stopped", &["slot \"shard_a\" is gone", "copy this source server again"])
-        .await;
+    until_cause(
+        &daemon,
+        "stopped",
+        &["slot \"shard_a\" no longer exists", "copy this source server again"],
+    )
+    .await;
 }
 
 /// Checks that the chunks of an in-progress transaction are removed from the tablets once the
@@ -291,7 +295,7 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     servers[0].execute("COMMIT PREPARED 'alone'").await;
     daemon
         .until("the server is reported as unreachable", || {
-            daemon.log().contains("does not answer").then_some(())
+            daemon.log().contains("could not query the source").then_some(())
         })
         .await;
     // The stopped server is queried ten times a second.

@@ -241,7 +241,7 @@ impl Installation {
         self.daemon.kill();
         self.servers[2].drop_slot("shard_c").await;
         self.daemon.start();
-        self.until_stopped(2, "is gone").await;
+        self.until_stopped(2, "no longer exists").await;
         assert!(self.daemon.admin_command(&["recopy", "--tablet", "shard-c"]).status.success());
         self.restart();
     }

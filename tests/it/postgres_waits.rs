@@ -299,7 +299,7 @@ async fn a_stream_whose_process_died_is_named() {
     let early = write("shard-a", a, 1).await;
     leader
         .until_status("shard-b has no puller", |status| {
-            status["streams"][1]["cause"] == "nobody pulls it yet"
+            status["streams"][1]["cause"] == "no process is pulling it yet"
         })
         .await;
     puller.start();

@@ -14,7 +14,7 @@ use untorn_core::record::HybridTime;
 use untorn_daemon::admin::client::{AdminClient, ClientError};
 use untorn_daemon::admin::explain::Cause;
 use untorn_daemon::admin::scan::ScanAt;
-use untorn_daemon::admin::status::{Status, StreamCondition, StreamStatus};
+use untorn_daemon::admin::status::{Status, StreamHealth, StreamStatus};
 use untorn_support::constellation::Deployment;
 use untorn_support::process::Process;
 use untorn_support::upstream::{ACCOUNTS, History, TABLE, TOTAL, Transaction, home};
@@ -231,7 +231,7 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
         status
             .streams
             .iter()
-            .map(|stream| stream.state == StreamCondition::Waiting)
+            .map(|stream| stream.state == StreamHealth::Waiting)
             .eq([false, false, true, true])
     };
     world.status(&url, "a dead puller is reported", is_waiting).await;

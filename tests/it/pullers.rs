@@ -25,7 +25,7 @@ use untorn_core::coordinator::{Coordinator, Settings};
 use untorn_core::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
 use untorn_daemon::admin::Inspect;
 use untorn_daemon::admin::inspected::InspectedApplier;
-use untorn_daemon::admin::status::{DaemonRole, Status, StreamCondition};
+use untorn_daemon::admin::status::{DaemonRole, Status, StreamHealth};
 
 /// How a tablet responds to decisions.
 #[derive(Clone, Copy, PartialEq)]
@@ -165,7 +165,7 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
                 && cause.contains("\"note\" does not exist")
         };
         status.streams.iter().any(|stream| {
-            stream.state == StreamCondition::Stopped
+            stream.state == StreamHealth::Stopped
                 && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
         })
     };
@@ -187,7 +187,7 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
     mode_sender.send_replace(ApplyMode::Accept);
     assert_complete(&leader, &world.script).await;
     until(&leader, "all streams run", |s| {
-        s.streams.iter().all(|stream| stream.state == StreamCondition::Running)
+        s.streams.iter().all(|stream| stream.state == StreamHealth::Running)
     })
     .await;
 }
@@ -204,7 +204,7 @@ async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_st
         leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap()
     };
     let paused = |status: &Status| {
-        let cause = "its writes wait for replica-0";
+        let cause = "its writes are waiting for replica-0";
         status
             .streams
             .iter()
@@ -235,15 +235,14 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     let (leader, url) = leader(&world, tablets.clone(), Settings::default()).await;
     let first = puller(&world, tablets.clone(), &url, "the first").await;
     world.sources.iter().for_each(|source| source.advance(100));
-    let running = |status: &Status| {
-        status.streams.iter().all(|stream| stream.state == StreamCondition::Running)
-    };
+    let running =
+        |status: &Status| status.streams.iter().all(|stream| stream.state == StreamHealth::Running);
     until(&first, "running", running).await;
     let second = puller(&world, tablets, &url, "the second").await;
     let yields = |status: &Status| {
-        let cause = |cause: &String| cause.contains("the second pulls stream");
+        let cause = |cause: &String| cause.contains("the second is now pulling stream");
         status.streams.iter().all(|stream| {
-            stream.state == StreamCondition::Waiting
+            stream.state == StreamHealth::Waiting
                 && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
         })
     };

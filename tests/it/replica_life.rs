@@ -107,7 +107,7 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
 
     let mut second = Daemon::new(&sections);
     second.start();
-    let another = "was not made by this untorn";
+    let another = "was not created by this untorn";
     until_stream(&second, "stopped", another).await;
     second
         .until("the replica belongs to another daemon", || {
@@ -119,7 +119,7 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     let stderr = String::from_utf8_lossy(&same.stderr);
     assert!(
         !same.status.success()
-            && stderr.contains("is in use by another process; stop it, or use another folder"),
+            && stderr.contains("is in use by another process; stop it, or use another directory"),
         "{stderr}"
     );
     // The slots are refused to the second daemon even while no process reads them, and even after

@@ -135,17 +135,12 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     let report = String::from_utf8_lossy(&check.stderr).into_owned();
     let remedy = "ALTER TABLE \"public\".\"documents\" ALTER COLUMN \"id\" TYPE \"int8\"";
     assert!(
-        !check.status.success()
-            && report.contains("int4 in its key column")
-            && report.contains(remedy),
+        !check.status.success() && report.contains("int4 in key column") && report.contains(remedy),
         "{report}"
     );
     let collate =
         "ALTER TABLE \"public\".\"names\" ALTER COLUMN \"name\" TYPE \"text\" COLLATE \"C\";";
-    assert!(
-        report.contains("takes different texts for equal") && report.contains(collate),
-        "{report}"
-    );
+    assert!(report.contains("nondeterministic collation") && report.contains(collate), "{report}");
     replica.execute(collate).await;
     // The daemon reports the same problem, and resumes once it is fixed.
     daemon.start();
@@ -251,7 +246,7 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
         if errors.is_empty() {
             let summary = report["servers"][1].as_str().unwrap();
             assert!(
-                summary.contains("3 of 3 tables exist; nothing was replicated here yet"),
+                summary.contains("3 of 3 tables exist; nothing has been replicated yet"),
                 "{report}"
             );
             break;
@@ -274,12 +269,12 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
         "does not exist",
         "lacks columns",
         "lacks SELECT",
-        "holds rows already",
+        "already contains rows",
         "GENERATED ALWAYS",
         "row security",
         "foreign keys",
         "sequence",
-        "a publication here refuses",
+        "a publication on this server forbids",
     ] {
         assert!(messages.contains(part), "{part} in\n{messages}");
     }
@@ -360,7 +355,7 @@ async fn what_the_role_may_not_create_is_listed_and_a_dropped_slot_is_reported()
     let report = checked(&daemon);
     assert!(
         report.contains(
-            "slot \"shard_a\" is gone, and the replica shows transactions of \"shard-a\""
+            "slot \"shard_a\" no longer exists, but the replica contains transactions from \"shard-a\""
         ),
         "{report}"
     );

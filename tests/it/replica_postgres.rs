@@ -36,7 +36,7 @@ async fn it_is_ready_only_once_the_first_cut_can_be_read() {
     assert!(daemon.metrics().contains("\nuntorn_ready_info 0"), "{}", daemon.metrics());
     for at in ["safe", "latest"] {
         let error = daemon.scan("public.t", at, "json").unwrap_err();
-        assert!(error.contains("not ready: reports shows nothing yet"), "{error}");
+        assert!(error.contains("not ready: reports has no visible data yet"), "{error}");
     }
     execute(&session, "COMMIT").await;
     daemon.until_ready().await;
@@ -153,7 +153,10 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     let scanned = daemon.scan("public.items", "safe", "csv").expect("a scan");
     assert_eq!(scanned.lines().count(), 50);
     assert!(
-        daemon.scan("public.items", &daemon.safe_time(), "csv").unwrap_err().contains("one moment")
+        daemon
+            .scan("public.items", &daemon.safe_time(), "csv")
+            .unwrap_err()
+            .contains("no old row versions")
     );
     // Two tables linked by a foreign key are truncated and refilled. A reader with an older
     // snapshot still sees all old rows.

@@ -127,7 +127,7 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
     daemon.reconfigure(&sections.replace("public.legs", "public.filler"));
     daemon.start();
     bank[0].execute("INSERT INTO legs VALUES ('last', 0, 1)").await;
-    until_stream(&daemon, "stopped", "is kept there already").await;
+    until_stream(&daemon, "stopped", "is already stored on this server").await;
 }
 
 /// Returns the configuration sections that shard the bank's tables over two servers by hash, and
@@ -176,10 +176,7 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     let mut daemon = Daemon::new(&sections.replace("[\"1000\"]", "[\"m\"]"));
     let checked = daemon.config_command(&["check", "--connect"]);
     let text = String::from_utf8_lossy(&checked.stderr).into_owned();
-    assert!(
-        text.contains("replica.sharded[1].from_keys: [\"m\"] are not all whole numbers"),
-        "{text}"
-    );
+    assert!(text.contains("replica.sharded[1].from_keys: [\"m\"] are not all integers"), "{text}");
     daemon.reconfigure(&sections);
     let checked = daemon.config_command(&["check", "--connect"]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));

@@ -303,7 +303,7 @@ async fn what_is_decided_before_the_first_cut_is_applied_and_made_visible_by_it(
     rig.server.execute("INSERT INTO t VALUES ('in the way', '')").await;
     let branch = rig.store(A, "last", Some("1")).await;
     let refused = rig.apply(vec![commit(9, 30, branch)], Some(30)).await.unwrap_err();
-    assert!(refused.to_string().contains("holds rows already"), "{refused}");
+    assert!(refused.to_string().contains("already contains rows"), "{refused}");
     rig.server.execute("TRUNCATE t").await;
     rig.restart().await;
     rig.apply(Vec::new(), Some(30)).await.unwrap();

@@ -380,7 +380,7 @@ async fn a_tablet_that_is_ahead_of_the_log_gets_no_decision() {
     let applied = AppliedThrough { position: LogPosition(1 << 40), safe_time: HybridTime::MIN };
     newer.put(KeyKind::Applied.space(), KeyKind::Applied.single_key(), encode(&applied).unwrap());
     let cause = hold_cause_after(newer).await;
-    assert!(cause.contains("it is an older copy"), "{cause}");
+    assert!(cause.contains("the log is an older copy"), "{cause}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -70,7 +70,7 @@ async fn slots_are_dropped_when_nobody_reads_them_or_by_force() {
         .await;
     let cause = stopped["streams"][0]["cause"].as_str().unwrap().to_owned();
     assert!(
-        cause.contains("is gone") && cause.contains("untorn recopy --server shard-a"),
+        cause.contains("no longer exists") && cause.contains("untorn recopy --server shard-a"),
         "{cause}"
     );
     daemon.kill();

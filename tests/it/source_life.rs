@@ -44,7 +44,7 @@ async fn a_source_goes_on_after_its_database_was_renamed_and_its_server_upgraded
     server.execute("CREATE DATABASE shop").await;
     execute(&server.connect_to("shop").await, &tables.replace("(1)", "(9)")).await;
     daemon.start();
-    until_stopped(&daemon, "another database answers: \"shop\"").await;
+    until_stopped(&daemon, "a different database: \"shop\"").await;
     assert!(daemon.terminate().success());
     daemon.reconfigure(&source(&server, "store"));
     daemon.start();
@@ -97,11 +97,13 @@ async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
     };
     let (code, text) = check(&daemon);
     assert!(
-        code == 0 && !text.contains("may not replicate") && !text.contains("ALTER SYSTEM"),
+        code == 0
+            && !text.contains("lacks the replication privilege")
+            && !text.contains("ALTER SYSTEM"),
         "{text}"
     );
     assert!(
-        text.contains("Amazon RDS has it in the parameter group: max_slot_wal_keep_size = 64GB"),
+        text.contains("Amazon RDS, set it in the parameter group: max_slot_wal_keep_size = 64GB"),
         "{text}"
     );
     daemon.reconfigure(&as_user("nobody"));
@@ -125,7 +127,7 @@ async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
     server.drop_slot("shard_a").await;
     server.execute("SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput')").await;
     daemon.start();
-    until_stopped(&daemon, "is another one than untorn made, without two-phase").await;
+    until_stopped(&daemon, "was replaced by one without two-phase").await;
     assert!(daemon.admin_command(&["recopy", "--tablet", "shard-a"]).status.success());
     server.execute("INSERT INTO t VALUES (2)").await;
     until_rows(&daemon, "1 2").await;

@@ -526,7 +526,7 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
             break error_text(error, true);
         }
     };
-    assert!(message.contains("while the applier stalls"), "{message}");
+    assert!(message.contains("because the applier stalled"), "{message}");
     replay.reopen(source).await;
     replay.until_head(position).await;
     assert!(replay.transcript == expected, "expected the same records");
@@ -573,7 +573,7 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
     let text = error_text(refused, false);
     assert!(
         text.contains("is older than the slot")
-            && text.contains("bring the newest data folder back"),
+            && text.contains("restore the newest data directory"),
         "{text}"
     );
     replay.rewind(last);
@@ -676,7 +676,7 @@ async fn a_slot_whose_copy_was_interrupted_is_created_again_and_one_in_use_is_no
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     postgres.execute("SELECT pg_drop_replication_slot('untorn_a')").await;
-    assert!(error_text(replay_open(&source, &replay).await, false).contains("is gone"));
+    assert!(error_text(replay_open(&source, &replay).await, false).contains("no longer exists"));
 }
 
 async fn replay_open(source: &PostgresSource, replay: &Replay) -> SourceError {
@@ -752,7 +752,7 @@ async fn another_server_behind_the_address_is_refused() {
             error => break error,
         }
     };
-    assert!(error_text(error, false).contains("another server answers"));
+    assert!(error_text(error, false).contains("connected to a different server"));
     replay.resume.identity = String::new();
     replay.resume.after.term = 1 << 60;
     assert!(
@@ -989,9 +989,10 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
     let clash = TableRules { rename: vec![Rename::parse("*.* -> public.one").unwrap()], ..rules };
     let findings = with(clash).check().await.unwrap().findings;
     assert!(
-        findings.iter().any(
-            |finding| finding.is_error && finding.text.contains("both to be called public.one")
-        )
+        findings
+            .iter()
+            .any(|finding| finding.is_error
+                && finding.text.contains("would both be named public.one"))
     );
 }
 
@@ -1004,13 +1005,13 @@ async fn one_that_wakes_up_does_not_drop_the_slot_that_its_successor_created() {
     drop(successor.create_slot().await.unwrap());
     let created_at = start().await;
     // The server needs a short time to end the sessions that created the slot.
-    while !error_text(create_slot_error(&frozen).await, true).contains("meanwhile") {
+    while !error_text(create_slot_error(&frozen).await, true).contains("concurrently") {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(start().await, created_at);
     frozen.slot_sessions().await.unwrap();
     while let Err(error) = frozen.create_slot().await {
-        assert!(error.to_string().contains("another process is making slot"), "{error}");
+        assert!(error.to_string().contains("another process is creating slot"), "{error}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_ne!(start().await, created_at);

@@ -154,8 +154,8 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     let mut pair = [(); 2].map(|()| Daemon::new(&bank.sections("", &etcd.section("log"))));
     until_progress(&sled).await;
     sled[0].kill();
-    assert_refused(&mut pair[0], "there is no log here").await;
-    assert_contains(&copy(&sled[0], &pair[0]), "goes on above epoch 2");
+    assert_refused(&mut pair[0], "there is no transaction log here").await;
+    assert_contains(&copy(&sled[0], &pair[0]), "continues after epoch 2");
     assert_contains(&copy(&sled[0], &pair[0]), "already");
     assert_refused(&mut sled[0], "it has moved to etcd").await;
     pair.iter_mut().for_each(Daemon::start);
@@ -166,7 +166,7 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     let mut last = [Daemon::new(&bank.sections("", &postgres.section("log")))];
     assert_contains(&copy(&sled[0], &last[0]), "copy it from there");
     last[0]
-        .until("the move", || copy(&pair[0], &last[0]).contains("goes on above").then_some(()))
+        .until("the move", || copy(&pair[0], &last[0]).contains("continues after").then_some(()))
         .await;
     for daemon in &mut pair {
         assert!(!daemon.until_exit().await.success());
@@ -175,14 +175,14 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     // Simulate an interruption of the command after it marked the old log as moved.
     let server = postgres.postgres.as_ref().unwrap();
     server.execute("DROP SCHEMA log CASCADE").await;
-    assert_contains(&copy(&pair[0], &last[0]), "goes on above");
+    assert_contains(&copy(&pair[0], &last[0]), "continues after");
     last[0].start();
     until_progress(&last).await;
     server.execute("ALTER TABLE log.entry ADD CONSTRAINT full_up CHECK (false) NOT VALID").await;
     let refusal = last[0]
         .until("the status reports it", || cause(&last[0].status()?, "waiting", "full_up"))
         .await;
-    assert_contains(&refusal, "the transaction log takes no writes");
+    assert_contains(&refusal, "the transaction log is not accepting writes");
     assert!(
         last[0].status().unwrap()["safe_time_lag_seconds"].as_f64()
             >= Some(LOG_STALLED_AFTER.as_secs_f64())
@@ -203,7 +203,7 @@ async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     server
         .execute("DELETE FROM log.entry WHERE position > (SELECT min(position) FROM log.entry)")
         .await;
-    assert_refused(&mut last[0], "like a restored backup").await;
+    assert_refused(&mut last[0], "such as a restored backup").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -225,7 +225,7 @@ async fn operators_see_who_leads_and_a_poller_follows_the_successor() {
         daemon
             .until("the roster", || {
                 output_text(&daemon.admin_command(&["status"]))
-                    .contains(") would follow")
+                    .contains(") is next in line")
                     .then_some(())
             })
             .await;
@@ -252,8 +252,13 @@ async fn operators_see_who_leads_and_a_poller_follows_the_successor() {
     let embedded = log.section("embedded");
     let first = started(&embedded);
     first.until_ready().await;
-    assert_refused(&mut Daemon::new(&embedded), "a second daemon cannot use this log").await;
-    assert_refused(&mut Daemon::new(&bank.sections("", &embedded)), "this is a foreign log").await;
+    assert_refused(&mut Daemon::new(&embedded), "a second daemon cannot use this transaction log")
+        .await;
+    assert_refused(
+        &mut Daemon::new(&bank.sections("", &embedded)),
+        "found a different transaction log",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,8 +274,11 @@ async fn nobody_takes_the_log_without_the_tablets_or_with_too_few_servers() {
     let section = log.section("log");
     bank.tablets.0.kill();
     let mut leader = [started(&bank.sections("", &section))];
-    until_status_contains(&leader[0], "would not follow: no replica tablet answers").await;
-    assert_contains(&output_text(&leader[0].config_command(&["log", "verify"])), "there is no log");
+    until_status_contains(&leader[0], "cannot take over: no replica tablet responds").await;
+    assert_contains(
+        &output_text(&leader[0].config_command(&["log", "verify"])),
+        "there is no transaction log",
+    );
     bank.tablets.0.start();
     until_progress(&leader).await;
 
@@ -279,10 +287,10 @@ async fn nobody_takes_the_log_without_the_tablets_or_with_too_few_servers() {
             .sections("", &section)
             .replace(&source_tablet("shard-b", &bank.servers[1].url("postgres")), ""),
     );
-    until_status_contains(&stale, "its configuration lacks source server shard-b").await;
+    until_status_contains(&stale, "its configuration is missing source server shard-b").await;
     assert!(leader[0].terminate().success());
     until_status_contains(&stale, "leader:  none").await;
     leader[0].start();
     until_progress(&leader).await;
-    assert!(!stale.log().contains("this daemon leads"), "{}", stale.log());
+    assert!(!stale.log().contains("this daemon is now the leader"), "{}", stale.log());
 }

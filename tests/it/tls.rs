@@ -279,7 +279,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
         .lines()
         .find(|line| line.contains("untorn::audit") && line.contains("viewer.example"))
         .expect("a line");
-    assert!(line.contains("AdminService/Scan") && line.contains("needs operator"), "{line}");
+    assert!(line.contains("AdminService/Scan") && line.contains("requires operator"), "{line}");
 }
 
 /// Checks what each role may do in every service.
@@ -287,7 +287,7 @@ async fn check_roles(world: &World) {
     let dir = world.dir();
     let denied = |status: tonic::Status| {
         assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-        assert!(status.message().contains("needs"), "{status}");
+        assert!(status.message().contains("this call requires"), "{status}");
     };
 
     let output = world.run_as("viewer", &["scan", "--table", TABLE]);
@@ -313,7 +313,7 @@ async fn check_roles(world: &World) {
     ] {
         let output = world.run_as(name, arguments);
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let refused = needed.map(|role| format!("this call needs {role}"));
+        let refused = needed.map(|role| format!("this call requires {role}"));
         assert_eq!(output.status.success(), refused.is_none(), "{name} {arguments:?}: {stderr}");
         assert!(
             refused.is_none_or(|refused| stderr.contains(&refused)),
@@ -446,7 +446,7 @@ async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     // reconnects, and continues.
     write_atomically(&dir.join("ca.crt"), &authority.pem);
     let deadline = Instant::now() + TIMEOUT;
-    while !world.logs().contains("a connection ends: its peer is not trusted any more") {
+    while !world.logs().contains("closing a connection: its peer is no longer trusted") {
         assert!(Instant::now() < deadline, "connections outlive their CA\n{}", world.logs());
         sleep(Duration::from_millis(50)).await;
     }

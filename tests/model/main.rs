@@ -26,10 +26,10 @@ const CRASHES: u64 = 1;
 
 /// Planted bugs in the rules that the model covers.
 const BUGS: [Bug; 7] = [
-    Bug::GateWithoutOne,
+    Bug::GateIgnoresOneStream,
     Bug::AbortIsCommit,
     Bug::DecidedAgain,
-    Bug::ForgottenWhenOneApplied,
+    Bug::EvictedWhenOneApplied,
     Bug::RestartAppliesNothing,
     Bug::SnapshotWithoutUndecided,
     Bug::SafeTimeIsLargest,

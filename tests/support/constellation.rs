@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use untorn_api::access::Address;
 use untorn_core::record::HybridTime;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::status::{Status, StreamCondition};
+use untorn_daemon::admin::status::{Status, StreamHealth};
 
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -202,7 +202,7 @@ impl Deployment {
     pub async fn all_run(&self, url: &str) {
         let all = |status: &Status| {
             !status.streams.is_empty()
-                && status.streams.iter().all(|stream| stream.state == StreamCondition::Running)
+                && status.streams.iter().all(|stream| stream.state == StreamHealth::Running)
         };
         self.status(url, "every stream runs", all).await;
     }

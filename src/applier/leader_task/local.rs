@@ -76,7 +76,7 @@ impl LeaderTask {
     fn publish_when_durable(&mut self, at: ReadPoint, respond: impl FnOnce() + Send + 'static) {
         let shared = Arc::clone(&self.local);
         let mut after = at.position;
-        if planted(Bug::LocalShownBeforeDurable) {
+        if planted(Bug::LocalVisibleBeforeDurable) {
             after = LogPosition(0);
         }
         self.when_durable(after, move || {

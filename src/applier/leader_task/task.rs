@@ -493,7 +493,7 @@ impl LeaderTask {
         after: LogPosition,
         respond: impl FnOnce() + Send + 'static,
     ) {
-        if planted(Bug::AnswerBeforeDurable) {
+        if planted(Bug::ResponseBeforeDurable) {
             return respond();
         }
         if after <= self.coordinator.durable() {

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 use tracing::{Span, error_span};
 use untorn_api::leader::{Directives, LeaderError, PullerId, StreamOpened, StreamState};
 use untorn_api::source::{Source, SourceSnapshot};
-use untorn_core::coordinator::{StreamPhase, StreamTerms};
+use untorn_core::coordinator::{StreamLifecycle, StreamTerms};
 use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 
 /// The shared state of one stream, configured or adopted.
@@ -179,7 +179,7 @@ impl StreamContext {
     }
 
     fn update_terms(&self, terms: StreamTerms) {
-        if terms.phase == StreamPhase::Replaced {
+        if terms.phase == StreamLifecycle::Replaced {
             self.retry.notify_waiters();
         }
         let to_copy = terms.to_copy;

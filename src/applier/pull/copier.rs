@@ -24,7 +24,7 @@ use untorn_api::limits::{COPY_PAGE_BYTES, RETRY_FIRST_MS};
 use untorn_api::metrics::{STREAM, STREAM_COPIED_ROWS};
 use untorn_api::source::{CopyReader, SourceError, SourceSnapshot};
 use untorn_api::tablet::{CopyBatch, TabletError};
-use untorn_core::coordinator::{CommitOrder, Notice, StreamPhase, StreamTerms};
+use untorn_core::coordinator::{CommitOrder, Notice, StreamLifecycle, StreamTerms};
 use untorn_core::flow::RateLimiter;
 use untorn_core::planted::{Bug, planted};
 use untorn_core::problem::Problem;
@@ -193,7 +193,7 @@ impl Copier {
     ) -> Result<NextRound, SessionError> {
         let StreamTerms { to_copy, is_child, safe_time, .. } = *self.context.terms.borrow();
         // A child tablet learns its history from its first records.
-        let has_started = !matches!(opened.resume.terms.phase, StreamPhase::Waiting(_))
+        let has_started = !matches!(opened.resume.terms.phase, StreamLifecycle::Waiting(_))
             && (!is_child || safe_time > HybridTime::MIN);
         let Some(time) = to_copy.filter(|_| has_started) else { return Ok(NextRound::Later) };
         let stream = opened.stream;
@@ -292,7 +292,7 @@ impl Copier {
 /// Reads the next rows of a table.
 async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceError> {
     let page = reader.next().await;
-    if planted(Bug::CutOffCopyCounts) {
+    if planted(Bug::InterruptedCopyCounts) {
         return Ok(page.unwrap_or_default());
     }
     page
@@ -414,7 +414,7 @@ impl SnapshotCopy<'_> {
 
     /// Notifies every tablet of the end of the copy, even if it received no rows.
     async fn send_end(&self, schema: &TableSchema, sent: &[u64]) -> Result<(), SessionError> {
-        if planted(Bug::CopyEndUnheard) {
+        if planted(Bug::CopyEndNotSent) {
             return Ok(());
         }
         let ends = self.tablets.iter().zip(sent).map(|(tablet, sent)| {

@@ -25,7 +25,7 @@ use untorn_api::leader::{
 };
 use untorn_api::metrics::{STREAM, STREAM_RECONNECTS};
 use untorn_api::source::{NewSlot, Resume, SlotCreationGuard, SlotSession, SourceError};
-use untorn_core::coordinator::{CommitOrder, StreamPhase};
+use untorn_core::coordinator::{CommitOrder, StreamLifecycle};
 use untorn_core::flow::{Backoff, BatchRouter, Opening};
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::problem::Kind;
@@ -83,7 +83,7 @@ impl Puller {
                 // If the report fails, the next attempt to open the stream contacts the leader
                 // anyway.
                 self.report_state(puller, state.clone()).await.ok();
-                if self.context.terms.borrow().phase == StreamPhase::Replaced {
+                if self.context.terms.borrow().phase == StreamLifecycle::Replaced {
                     self.context.set_state(StreamState::Waiting {
                         cause: "it is rejoining with a new copy".into(),
                     });
@@ -188,12 +188,12 @@ impl Puller {
             }
         });
         match opened.resume.terms.phase {
-            StreamPhase::Finished => {
+            StreamLifecycle::Finished => {
                 return self
                     .wait_while_idle(&opened, Duration::from_millis(PULLER_HEARTBEAT_MS))
                     .await;
             }
-            StreamPhase::Waiting(_) if opened.slot_exists => {
+            StreamLifecycle::Waiting(_) if opened.slot_exists => {
                 return self.wait_while_idle(&opened, Duration::from_millis(TICK_MS)).await;
             }
             _ => {}
@@ -275,8 +275,10 @@ impl Puller {
     ) -> Result<SessionEnd, SessionError> {
         loop {
             let state = match &self.context.terms.borrow().phase {
-                StreamPhase::Waiting(cause) => StreamState::Waiting { cause: cause.clone().into() },
-                StreamPhase::Finished => StreamState::NotPolled,
+                StreamLifecycle::Waiting(cause) => {
+                    StreamState::Waiting { cause: cause.clone().into() }
+                }
+                StreamLifecycle::Finished => StreamState::NotPolled,
                 _ => return Ok(SessionEnd::Reopen),
             };
             self.report_state(puller_id(opened), state).await?;

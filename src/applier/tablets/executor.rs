@@ -169,7 +169,7 @@ impl Executor {
             if !self.pending.is_empty() {
                 let Applied { mut received, applied } =
                     self.tablet.leader.sync().await.map_err(|error| self.session_error(&error))?;
-                if planted(Bug::HeardIsAssumed) {
+                if planted(Bug::ReceiptAssumed) {
                     received = self.received;
                 }
                 self.received = received;
@@ -200,7 +200,7 @@ impl Executor {
                 self.record_latency(applied.received);
                 self.received = applied.received;
                 let mut durable = applied.applied;
-                if planted(Bug::DroppedWhenHeard) {
+                if planted(Bug::DroppedWhenReceived) {
                     durable = applied.received;
                 }
                 let advanced = self.on_applied(durable).await?;
@@ -235,7 +235,7 @@ impl Executor {
             // The tablet has less than expected after a restart, and more after a lost response.
             Err(TabletError::ApplyOutOfOrder { received, .. }) => {
                 self.received = received;
-                if planted(Bug::HeardIsAssumed) {
+                if planted(Bug::ReceiptAssumed) {
                     self.received = queued.through;
                 }
                 self.check_not_lost(received)?;
@@ -378,7 +378,7 @@ impl Executor {
         }
         self.on_applied(announced.applied).await?;
         self.received = announced.received;
-        if planted(Bug::HeardIsAssumed)
+        if planted(Bug::ReceiptAssumed)
             && let Some(last) = self.pending.back()
         {
             self.received = self.received.max(last.position);

@@ -142,7 +142,7 @@ mod state;
 pub use log::*;
 pub use machine::{
     Cause, Coordinator, CountsView, InvolvedView, NewTablets, Notice, NoticeResult, OpenBranchView,
-    Output, Promise, Settings, SkipResult, StreamOpening, StreamPhase, StreamTerms, StreamView,
+    Output, Promise, Settings, SkipResult, StreamLifecycle, StreamOpening, StreamTerms, StreamView,
     Subscription, TransactionView, Wait, dispute_remedies,
 };
 pub use machine::{

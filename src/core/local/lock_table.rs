@@ -231,7 +231,7 @@ impl LockTable {
             }
             let before = self.last_commit(lock);
             let mut holder = self.open.get(&lock.last);
-            if planted(Bug::SecondWriterGoesOn) {
+            if planted(Bug::RowLockIgnored) {
                 holder = None;
             }
             let last_commit = self.commits.get(&before);
@@ -239,7 +239,7 @@ impl LockTable {
             if planted(Bug::UpdateIsLost) {
                 newer_commit = None;
             }
-            if planted(Bug::ShownWriteConflicts) {
+            if planted(Bug::VisibleWriteConflicts) {
                 newer_commit = last_commit.filter(|commit| commit.at.time >= snapshot);
             }
             if let Some(holder) = holder {
@@ -255,7 +255,7 @@ impl LockTable {
             open.keys.append(&mut new);
         }
         let mut unchecked = (self.evicted.time > snapshot).then_some(self.evicted.position);
-        if planted(Bug::ForgottenWritesUnchecked) {
+        if planted(Bug::EvictedWritesUnchecked) {
             unchecked = None;
         }
         Ok(LockResult { conflicts, unchecked })

@@ -27,7 +27,7 @@ impl VersionMeta {
     #[must_use]
     pub fn is_in_or_after_copy(&self, base: HybridTime) -> bool {
         if self.position > LogPosition(0) {
-            if planted(Bug::CopiedRowsAlone) {
+            if planted(Bug::ChangesAfterCopyIgnored) {
                 return false;
             }
             // A write that committed exactly at the copy's source time takes the place of its

@@ -5,7 +5,7 @@ mod cdc;
 mod dry_run;
 
 use super::client::AdminClient;
-use super::status::StreamCondition;
+use super::status::StreamHealth;
 use crate::config::{
     ConfigError, ConfigErrors, DaemonConfig, GrpcTabletConfig, LeaderConfig, PostgresReplicaConfig,
     PostgresSourceConfig, PostgresTabletConfig, ReplicaConfig, SourceConfig,
@@ -244,9 +244,7 @@ impl ConnectReport {
                 "see untorn status",
             );
         }
-        for stream in
-            status.streams.iter().filter(|stream| stream.state == StreamCondition::Stopped)
-        {
+        for stream in status.streams.iter().filter(|stream| stream.state == StreamHealth::Stopped) {
             let cause = stream
                 .cause
                 .as_ref()

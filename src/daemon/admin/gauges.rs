@@ -2,7 +2,7 @@
 //! `status` prints.
 
 use super::replication::{Replication, ReplicationState};
-use super::status::{DaemonRole, Status, StreamCondition, TableState};
+use super::status::{DaemonRole, Status, StreamHealth, TableState};
 use ::metrics::gauge;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -106,12 +106,12 @@ fn set_tables(stream: &str, count: impl Fn(TableState) -> f64) {
     }
 }
 
-fn set_state(name: &str, current: Option<StreamCondition>, holds_safe_time: bool) {
+fn set_state(name: &str, current: Option<StreamHealth>, holds_safe_time: bool) {
     for (state, label) in [
-        (StreamCondition::Copying, "copying"),
-        (StreamCondition::Running, "running"),
-        (StreamCondition::Stopped, "stopped"),
-        (StreamCondition::Waiting, "waiting"),
+        (StreamHealth::Copying, "copying"),
+        (StreamHealth::Running, "running"),
+        (StreamHealth::Stopped, "stopped"),
+        (StreamHealth::Waiting, "waiting"),
     ] {
         gauge!(STREAM_STATE, STREAM => name.to_owned(), STATE => label)
             .set(one_if(current == Some(state)));

@@ -2,7 +2,7 @@
 //! memory; the caller supplies the time.
 
 use super::replication::LATE_SECONDS;
-use super::status::{DaemonRole, Status, StreamCondition};
+use super::status::{DaemonRole, Status, StreamHealth};
 use crate::limits::{HISTORY_INTERVAL, HISTORY_PROBLEMS_MAX, HISTORY_SAMPLES};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
@@ -91,8 +91,8 @@ impl History {
             at,
             lag_seconds: has_lag.then_some(status.safe_time_lag_seconds as f32),
             commits_per_second: self.last_count.map_or(0.0, rate),
-            waiting: count(StreamCondition::Waiting),
-            stopped: count(StreamCondition::Stopped),
+            waiting: count(StreamHealth::Waiting),
+            stopped: count(StreamHealth::Stopped),
             wal_retained: slots.iter().map(|(_, bytes)| *bytes).max().unwrap_or_default(),
         };
         self.last_count = Some((now, total));
@@ -109,7 +109,7 @@ impl History {
         // Only the leader records streams; those pulled by another process are that process's
         // concern.
         for stream in status.streams.iter().filter(|_| status.role == DaemonRole::Leader) {
-            if matches!(stream.state, StreamCondition::Stopped | StreamCondition::Waiting) {
+            if matches!(stream.state, StreamHealth::Stopped | StreamHealth::Waiting) {
                 let cause = stream.cause.as_ref().map(|cause| cause.sentence()).unwrap_or_default();
                 let state = stream.state.as_str();
                 current.push(Observation { stream: Some(stream.name.clone()), state, cause });
@@ -215,7 +215,7 @@ mod tests {
     const START: u64 = 1_798_011_611;
 
     /// Returns a status with two streams, the second of which is in `state`.
-    fn status(state: StreamCondition, committed: u64) -> Status {
+    fn status(state: StreamHealth, committed: u64) -> Status {
         let mut status = sample();
         status.streams[1].state = state;
         status.transactions.committed_total = committed;
@@ -238,10 +238,8 @@ mod tests {
 
     #[test]
     fn golden_json() {
-        let (_, json) = history_of([
-            status(StreamCondition::Running, 10),
-            status(StreamCondition::Stopped, 20),
-        ]);
+        let (_, json) =
+            history_of([status(StreamHealth::Running, 10), status(StreamHealth::Stopped, 20)]);
         let expected = json!({
             "at": [START, START + 5], "lag_seconds": [2.5, 2.5], "commits_per_second": [0.0, 2.0],
             "streams_waiting": [0, 0], "streams_stopped": [0, 1], "wal_retained_bytes": [9, 9],
@@ -261,7 +259,7 @@ mod tests {
 
     #[test]
     fn a_disruption_has_a_start_and_an_end() {
-        use StreamCondition::{Running, Stopped, Waiting};
+        use StreamHealth::{Running, Stopped, Waiting};
         // A wait seen in a single sample does not count, and a stop that recurs soon is one
         // disruption.
         let states = [Waiting, Running, Stopped, Running, Stopped, Running];
@@ -283,22 +281,19 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept_and_no_more() {
-        let statuses = (0..3 * HISTORY_SAMPLES).map(|i| {
-            status(if i < 9 { StreamCondition::Stopped } else { StreamCondition::Running }, 0)
-        });
+        let statuses = (0..3 * HISTORY_SAMPLES)
+            .map(|i| status(if i < 9 { StreamHealth::Stopped } else { StreamHealth::Running }, 0));
         let (history, json) = history_of(statuses);
         assert_eq!((history.samples.len(), &json["troubles"]), (HISTORY_SAMPLES, &json!([])));
         // An ongoing disruption keeps its original start time.
-        let (_, json) = history_of(std::iter::repeat_n(
-            status(StreamCondition::Stopped, 0),
-            2 * HISTORY_SAMPLES,
-        ));
+        let (_, json) =
+            history_of(std::iter::repeat_n(status(StreamHealth::Stopped, 0), 2 * HISTORY_SAMPLES));
         assert_eq!(json["troubles"][0]["from"], json!(START));
     }
 
     #[test]
     fn the_earliest_ongoing_disruptions_are_retained() {
-        let mut many = status(StreamCondition::Stopped, 0);
+        let mut many = status(StreamHealth::Stopped, 0);
         let stream = many.streams[1].clone();
         let named = |i: usize| super::super::status::StreamStatus {
             name: format!("s{i}"),

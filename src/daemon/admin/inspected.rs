@@ -9,7 +9,7 @@ mod tables;
 use super::explain::Explanation;
 use super::scan::{Scan, ScanAt, ScanError};
 use super::status::{
-    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus,
+    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TransactionCounts,
 };
 use super::verify::{Event, Verifier, VerifyError};
@@ -143,8 +143,8 @@ impl InspectedApplier {
             copy.visible_base.is_none() && !matches!(copy.state, CopyState::Done { .. })
         };
         let is_first_copy = view.copies.iter().any(is_first) || snapshot.is_joining;
-        if matches!(state, StreamCondition::Running | StreamCondition::Copying) {
-            state = if is_first_copy { StreamCondition::Copying } else { StreamCondition::Running };
+        if matches!(state, StreamHealth::Running | StreamHealth::Copying) {
+            state = if is_first_copy { StreamHealth::Copying } else { StreamHealth::Running };
         }
         if view.lacks_safe_time && cause.is_none() {
             cause = Some(
@@ -195,7 +195,7 @@ impl InspectedApplier {
             .min(TABLE_CHECK_EXPIRES);
         let has_check_expired = check_age.is_some_and(|age| age > valid_for.as_secs_f64());
         // A stream that is not running already reports its own cause.
-        if state == StreamCondition::Running
+        if state == StreamHealth::Running
             && (has_check_expired || check.is_none())
             && !needs_no_check
         {
@@ -252,19 +252,19 @@ impl InspectedApplier {
         &self,
         snapshot: &CoordinatorSnapshot,
         view: &StreamView,
-    ) -> (StreamCondition, Option<Problem>) {
+    ) -> (StreamHealth, Option<Problem>) {
         if let Some(cause) = snapshot.stopped.get(&view.stream) {
-            return (StreamCondition::Stopped, Some(cause.clone()));
+            return (StreamHealth::Stopped, Some(cause.clone()));
         }
         let (state, cause) = stream_condition(self.inspector.stream_state(view.stream, &view.name));
         if let Some((_, stall)) =
-            self.inspector.log_stall().filter(|_| state != StreamCondition::Stopped)
+            self.inspector.log_stall().filter(|_| state != StreamHealth::Stopped)
         {
-            return (StreamCondition::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
+            return (StreamHealth::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
         }
         match self.inspector.apply_failures().into_iter().next() {
-            Some(failure) if state == StreamCondition::Running => (
-                if failure.stopped { StreamCondition::Stopped } else { StreamCondition::Waiting },
+            Some(failure) if state == StreamHealth::Running => (
+                if failure.stopped { StreamHealth::Stopped } else { StreamHealth::Waiting },
                 Some(failure.cause),
             ),
             _ => (state, cause),
@@ -528,20 +528,20 @@ fn unknown_table(inspector: &Inspector, reader: &Reader, table: &str) -> ScanErr
     })
 }
 
-fn stream_condition(state: StreamState) -> (StreamCondition, Option<Problem>) {
+fn stream_condition(state: StreamState) -> (StreamHealth, Option<Problem>) {
     match state {
         StreamState::NotPolled => (
-            StreamCondition::Waiting,
+            StreamHealth::Waiting,
             Some(Problem::new(Kind::Starting, "no process is pulling it yet")),
         ),
-        StreamState::Copying { .. } => (StreamCondition::Copying, None),
-        StreamState::Running => (StreamCondition::Running, None),
-        StreamState::Waiting { cause } => (StreamCondition::Waiting, Some(cause)),
+        StreamState::Copying { .. } => (StreamHealth::Copying, None),
+        StreamState::Running => (StreamHealth::Running, None),
+        StreamState::Waiting { cause } => (StreamHealth::Waiting, Some(cause)),
         StreamState::BackPressure { tablet } => (
-            StreamCondition::Waiting,
+            StreamHealth::Waiting,
             Some(Problem::new(Kind::BackPressure, format!("its writes are waiting for {tablet}"))),
         ),
-        StreamState::Stopped { cause } => (StreamCondition::Stopped, Some(cause)),
+        StreamState::Stopped { cause } => (StreamHealth::Stopped, Some(cause)),
     }
 }
 

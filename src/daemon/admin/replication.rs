@@ -1,7 +1,7 @@
 //! A one-sentence summary of replication, and the problems that affect it, derived solely from a
 //! [`Status`].
 
-use super::status::{DaemonRole, Status, StreamCondition, StreamStatus, TableState};
+use super::status::{DaemonRole, Status, StreamHealth, StreamStatus, TableState};
 use crate::standby::Roster;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashSet};
@@ -120,12 +120,12 @@ impl Replication {
 fn headline(status: &Status) -> (ReplicationState, String) {
     let streams = &status.streams;
     let count = |state| streams.iter().filter(|stream| stream.state == state).count();
-    let (stopped, waiting) = (count(StreamCondition::Stopped), count(StreamCondition::Waiting));
+    let (stopped, waiting) = (count(StreamHealth::Stopped), count(StreamHealth::Waiting));
     let total = streams.len();
     let of_total = format!("of {total} {}", if total == 1 { "stream" } else { "streams" });
     let failing = streams
         .iter()
-        .filter(|stream| stream.state == StreamCondition::Copying && stream.copy.is_interrupted())
+        .filter(|stream| stream.state == StreamHealth::Copying && stream.copy.is_interrupted())
         .count();
     let waits = match waiting {
         0 => format!("{failing} {of_total} cannot copy a table"),
@@ -163,7 +163,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         };
         return (ReplicationState::Degraded, format!("replication degraded: {what}"));
     }
-    if count(StreamCondition::Copying) > 0
+    if count(StreamHealth::Copying) > 0
         || !tables(|state| matches!(state, TableState::CopyPending | TableState::Copying))
             .is_empty()
     {
@@ -242,7 +242,7 @@ fn summarize_problems(status: &Status) -> Vec<ProblemSummary> {
         }
     }
     groups.sort_by_key(|(_, affected)| {
-        !affected.iter().any(|stream| stream.state == StreamCondition::Stopped)
+        !affected.iter().any(|stream| stream.state == StreamHealth::Stopped)
     });
     let mut seen = HashSet::new();
     let mut summaries = Vec::new();
@@ -268,7 +268,7 @@ fn summarize_problems(status: &Status) -> Vec<ProblemSummary> {
 
 /// Describes the states of streams, as in `a is stopped, b and c are waiting`.
 fn describe_streams(streams: &[&StreamStatus]) -> String {
-    let describe = |state: StreamCondition| {
+    let describe = |state: StreamHealth| {
         let names: Vec<_> = streams
             .iter()
             .filter(|stream| stream.state == state)
@@ -285,10 +285,10 @@ fn describe_streams(streams: &[&StreamStatus]) -> String {
         Some(format!("{listed} are {}", state.as_str()))
     };
     let parts = [
-        StreamCondition::Stopped,
-        StreamCondition::Waiting,
-        StreamCondition::Copying,
-        StreamCondition::Running,
+        StreamHealth::Stopped,
+        StreamHealth::Waiting,
+        StreamHealth::Copying,
+        StreamHealth::Running,
     ]
     .into_iter()
     .filter_map(describe);
@@ -300,11 +300,11 @@ mod tests {
     use super::super::sample_status::sample;
     use super::*;
 
-    fn status_with(states: &[StreamCondition]) -> Status {
+    fn status_with(states: &[StreamHealth]) -> Status {
         let mut status = sample();
         let mut stream = StreamStatus { cause: None, ..status.streams[0].clone() };
         stream.copy.cause = None;
-        let named = |(i, state): (usize, &StreamCondition)| StreamStatus {
+        let named = |(i, state): (usize, &StreamHealth)| StreamStatus {
             name: format!("s{i}"),
             state: *state,
             ..stream.clone()
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn the_headline_describes_replication_and_not_the_process() {
         use ReplicationState::{Copying, Degraded, Running, Standby, Starting, Stopped};
-        use StreamCondition as S;
+        use StreamHealth as S;
         let starting = |states: &[S]| Status { ready: false, ..status_with(states) };
         let late = Status { safe_time_lag_seconds: 700.0, ..status_with(&[S::Running]) };
         let no_source =
@@ -371,10 +371,10 @@ mod tests {
     #[test]
     fn each_cause_appears_once_with_its_sql_last() {
         let mut status = status_with(&[
-            StreamCondition::Waiting,
-            StreamCondition::Stopped,
-            StreamCondition::Waiting,
-            StreamCondition::Stopped,
+            StreamHealth::Waiting,
+            StreamHealth::Stopped,
+            StreamHealth::Waiting,
+            StreamHealth::Stopped,
         ]);
         let refused =
             Problem::new(Kind::RowRefused, "duplicate key").with_command("untorn skip x1".into());
@@ -400,7 +400,7 @@ mod tests {
     #[test]
     fn replication_runs_only_if_every_table_does() {
         for state in TableState::ALL {
-            let mut status = status_with(&[StreamCondition::Running]);
+            let mut status = status_with(&[StreamHealth::Running]);
             status.streams[0].tables =
                 vec![super::super::status::TableStatus { name: "public.t".into(), state }];
             assert_eq!(
@@ -423,7 +423,7 @@ mod tests {
 
     #[test]
     fn many_streams_with_one_cause_are_counted() {
-        let mut status = status_with(&[StreamCondition::Stopped; 9]);
+        let mut status = status_with(&[StreamHealth::Stopped; 9]);
         status.streams.iter_mut().for_each(|stream| stream.cause = Some("disk full".into()));
         let troubles = Replication::of(&status).troubles;
         assert_eq!(troubles[0].text, "s0, s1, s2, s3 and 5 more are stopped: disk full");

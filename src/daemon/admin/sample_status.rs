@@ -1,7 +1,7 @@
 //! A status for tests.
 
 use super::status::{
-    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus,
+    CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TransactionCounts,
 };
 use untorn_core::record::{Epoch, HybridTime, OpId};
@@ -21,7 +21,7 @@ pub fn sample() -> Status {
         streams: vec![
             StreamStatus {
                 name: "shard-a".into(),
-                state: StreamCondition::Running,
+                state: StreamHealth::Running,
                 cause: None,
                 received: Position::Lsn(0x1_6B37_4D28),
                 durable: Position::Lsn(0x1_6B37_4D00),
@@ -44,7 +44,7 @@ pub fn sample() -> Status {
             },
             StreamStatus {
                 name: "b".into(),
-                state: StreamCondition::Stopped,
+                state: StreamHealth::Stopped,
                 cause: Some("the counts do not match".into()),
                 received: Position::OpId(OpId::new(2, 7)),
                 durable: Position::OpId(OpId::new(2, 7)),

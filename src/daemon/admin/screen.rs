@@ -1,7 +1,7 @@
 //! Widgets, formatting and key handling shared by the terminal screens of `untorn top` and the
 //! demo. Drawing uses only the given data, and no clock.
 
-use super::status::{StreamCondition, StreamStatus};
+use super::status::{StreamHealth, StreamStatus};
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
 use ratatui::layout::Rect;
@@ -63,11 +63,11 @@ pub fn lag_bar(stream: &StreamStatus, full: f64) -> Span<'static> {
 
 /// The color of a stream's state.
 #[must_use]
-pub const fn color(state: StreamCondition) -> Color {
+pub const fn color(state: StreamHealth) -> Color {
     match state {
-        StreamCondition::Running => Color::Cyan,
-        StreamCondition::Stopped => Color::Red,
-        StreamCondition::Waiting | StreamCondition::Copying => Color::Yellow,
+        StreamHealth::Running => Color::Cyan,
+        StreamHealth::Stopped => Color::Red,
+        StreamHealth::Waiting | StreamHealth::Copying => Color::Yellow,
     }
 }
 

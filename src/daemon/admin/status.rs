@@ -192,7 +192,7 @@ pub enum DaemonRole {
 /// The state of a stream. Its puller sets it; operators and the readiness check read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum StreamCondition {
+pub enum StreamHealth {
     /// The initial copy is in progress.
     Copying,
     Running,
@@ -241,7 +241,7 @@ pub struct CopyStatus {
 pub struct StreamStatus {
     /// The stream's name in the configuration.
     pub name: String,
-    pub state: StreamCondition,
+    pub state: StreamHealth,
     /// Why the stream is not running.
     #[serde(with = "as_text")]
     pub cause: Option<Problem>,
@@ -356,7 +356,7 @@ impl fmt::Display for CopyStatus {
     }
 }
 
-impl StreamCondition {
+impl StreamHealth {
     /// Returns the state's name as printed.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

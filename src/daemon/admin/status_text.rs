@@ -2,7 +2,7 @@
 //! [`Replication`] summary.
 
 use super::replication::{Replication, ReplicationState};
-use super::status::{DaemonRole, Position, Status, StreamCondition, StreamStatus, TableState};
+use super::status::{DaemonRole, Position, Status, StreamHealth, StreamStatus, TableState};
 use super::table::TextTable;
 use crate::limits::PROBLEMS_PRINTED;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ impl Status {
     #[must_use]
     pub fn missing(&self, waited: Duration) -> Option<String> {
         let is_running = |stream: &StreamStatus| {
-            stream.state == StreamCondition::Running && stream.backlog_bytes.is_none()
+            stream.state == StreamHealth::Running && stream.backlog_bytes.is_none()
         };
         let is_late = self.safe_time_lag_seconds > waited.as_secs_f64()
             && self.streams.iter().any(|stream| matches!(stream.durable, Position::Lsn(_)));
@@ -74,7 +74,7 @@ impl Status {
             let stopped = self
                 .streams
                 .iter()
-                .any(|stream| stream.name == *name && stream.state == StreamCondition::Stopped);
+                .any(|stream| stream.name == *name && stream.state == StreamHealth::Stopped);
             format!(", held by {name}{}", if stopped { ", which is stopped" } else { "" })
         });
         let held_by = held_by.unwrap_or_default();

@@ -7,7 +7,7 @@ use super::replication::{Replication, ReplicationState};
 use super::screen::{
     RateHistory, block, color, grouped, is_interactive, lag_bar, quits_pressed, rate, seconds,
 };
-use super::status::{CopyPhase, Status, StreamCondition, StreamStatus};
+use super::status::{CopyPhase, Status, StreamHealth, StreamStatus};
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -177,7 +177,7 @@ impl View {
             lines.push(Line::from(" and more: see `untorn status`".dim()));
         }
         let running =
-            status.streams.iter().filter(|stream| stream.state == StreamCondition::Running).count();
+            status.streams.iter().filter(|stream| stream.state == StreamHealth::Running).count();
         let title_of_streams = format!("{running} of {} streams running", status.streams.len());
         frame.render_widget(Paragraph::new(lines).block(block(&title_of_streams)), streams);
         self.draw_waiting(frame, waits, status);
@@ -341,8 +341,7 @@ fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> 
     let mut streams: Vec<_> = status.streams.iter().collect();
     let holds_safe_time =
         |stream: &StreamStatus| crowded && status.held_by.as_ref() == Some(&stream.name);
-    streams
-        .sort_by_key(|stream| (stream.state == StreamCondition::Running, !holds_safe_time(stream)));
+    streams.sort_by_key(|stream| (stream.state == StreamHealth::Running, !holds_safe_time(stream)));
     for stream in streams {
         let records = view.record_rates.get(&stream.name).copied().unwrap_or(0);
         let mut line = vec![
@@ -470,12 +469,12 @@ mod tests {
         let stream = status
             .streams
             .iter()
-            .find(|stream| stream.state == StreamCondition::Running)
+            .find(|stream| stream.state == StreamHealth::Running)
             .unwrap()
             .clone();
         let named = |number| StreamStatus { name: format!("shard-{number}"), ..stream.clone() };
         status.streams = (0..64).map(named).collect();
-        status.streams[63].state = StreamCondition::Stopped;
+        status.streams[63].state = StreamHealth::Stopped;
         status.held_by = Some("shard-40".into());
         view.update(status, Vec::new(), 0.0);
         let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();

@@ -3,8 +3,8 @@
 use super::explain::{Explanation, InvolvedSourceTablet, WaitsFor};
 use super::scan::ScanRow;
 use super::status::{
-    BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition,
-    StreamStatus, TableState, TableStatus, TransactionCounts,
+    BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
+    TableState, TableStatus, TransactionCounts,
 };
 use crate::standby::{Member, Roster};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub enum BadMessage {
 
 admin_enum_conversions!(DaemonRole, Role, "role": Leader, Standby);
 admin_enum_conversions!(
-    StreamCondition, StreamState, "stream state": Copying, Running, Stopped, Waiting
+    StreamHealth, StreamState, "stream state": Copying, Running, Stopped, Waiting
 );
 admin_enum_conversions!(CopyPhase, CopyState, "copy state": Pending, Running, Done);
 

@@ -217,6 +217,7 @@ impl TabletClient {
                     Ok(_) if server.url == from => return Ok(has_moved && !is_alone),
                     Ok(_) => {
                         info!(
+                            parent: None,
                             stream = self.entry.name,
                             from,
                             to = server.url,

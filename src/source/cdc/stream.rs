@@ -16,7 +16,7 @@ use untorn_api::limits::BATCH_BYTES;
 use untorn_api::proto::cdc as pb;
 use untorn_api::proto::cdc::cdc_record::Record;
 use untorn_api::source::{ConnectionTask, Resume, SourceError, Stream, StreamEvent};
-use untorn_core::coordinator::{Notice, StreamPhase};
+use untorn_core::coordinator::{Notice, StreamLifecycle};
 use untorn_core::record::{HybridTime, OpId, SourceBatch};
 
 /// The consumer's half of the stream.
@@ -107,7 +107,7 @@ impl Poller {
 
     async fn run(mut self, mut channels: Channels) -> Result<(), SourceError> {
         let (mut need_schemas, mut pause) = (true, EMPTY_POLL_PAUSE_MS);
-        while !self.decoder.has_ended && self.resume.terms.phase != StreamPhase::Ended {
+        while !self.decoder.has_ended && self.resume.terms.phase != StreamLifecycle::Ended {
             // Wait for capacity before polling, so that at most one batch is prefetched.
             drop(channels.events.reserve().await);
             let started_at = Instant::now();

@@ -461,17 +461,17 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             put(pb::Row { values: row().values[..2].to_vec(), ..row() }),
         ),
         (
-            "names column 9, which the row has not",
+            "lists column 9, which the row does not have",
             "a null out of range",
             put(pb::Row { null_columns: vec![9], ..row() }),
         ),
         (
-            "names column 1, which has a value",
+            "lists column 1, which has a value",
             "a null with a value",
             put(pb::Row { null_columns: vec![1], ..row() }),
         ),
         (
-            "names column 2, which has a value",
+            "lists column 2, which has a value",
             "null and unchanged",
             put(pb::Row { unchanged_columns: vec![2], ..row() }),
         ),

@@ -76,6 +76,7 @@ impl PostgresSource {
             identity.check_continues(&logged, &history, consumed.term).map_err(stop)?;
             if identity.timeline != logged.timeline && logged.timeline != 0 {
                 tracing::info!(
+                    parent: None,
                     stream = self.target.name(),
                     %identity,
                     before = %logged,
@@ -114,6 +115,7 @@ impl PostgresSource {
         }
         self.server_tracker.accept(&identity.system);
         tracing::info!(
+            parent: None,
             stream = self.target.name(),
             %identity,
             before = %logged,

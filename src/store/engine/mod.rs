@@ -109,7 +109,7 @@ impl<S: Store> TabletLeader for Engine<S> {
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored> {
         let mut reply_when = ReplyWhen::Durable;
-        if planted(Bug::StoredBeforeBarrier) {
+        if planted(Bug::ResponseBeforeSync) {
             reply_when = ReplyWhen::Now;
         }
         self.call(reply_when, move |state| state.write_provisional(batch)).await
@@ -156,7 +156,7 @@ impl<S: Store> TabletLeader for Engine<S> {
 
     async fn store_local(&self, batch: LocalBatch) -> Result {
         let mut reply_when = if batch.last { ReplyWhen::Durable } else { ReplyWhen::Now };
-        if planted(Bug::LocalStoredBeforeBarrier) {
+        if planted(Bug::LocalCommitBeforeSync) {
             reply_when = ReplyWhen::Now;
         }
         self.call(reply_when, move |state| state.store_local(batch)).await

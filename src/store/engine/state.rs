@@ -235,7 +235,7 @@ impl<S: Store> TabletState<S> {
 
     pub(super) fn applied(&self) -> Applied {
         let received = self.received.position;
-        if planted(Bug::HeardIsDurable) {
+        if planted(Bug::ReceivedCountsAsDurable) {
             return Applied { received, applied: received };
         }
         Applied { received, applied: self.applied }

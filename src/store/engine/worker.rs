@@ -286,7 +286,7 @@ async fn serve<S: Store>(
 fn sync_all<S: Store>(tablets: &mut [TabletState<S>]) -> Result<(), TabletError> {
     tablets.iter_mut().try_for_each(TabletState::write_local_run)?;
     let mut synced = tablets.first().map_or(Ok(()), |tablet| tablet.store.sync());
-    if planted(Bug::FailedBarrierForgotten) {
+    if planted(Bug::FailedSyncIgnored) {
         synced = Ok(());
     }
     synced?;

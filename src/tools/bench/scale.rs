@@ -18,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use untorn_daemon::admin::Format;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::status::{CopyPhase, Status, StreamCondition};
+use untorn_daemon::admin::status::{CopyPhase, Status, StreamHealth};
 
 /// The name of the daemon and of its slots.
 const NAME: &str = "untorn";
@@ -294,7 +294,7 @@ async fn until_status(admin: &str, is_done: impl Fn(&Status) -> bool) -> io::Res
         }
         let Some(connected) = &mut client else { return Ok(false) };
         let status = connected.status().await.map_err(io::Error::other)?;
-        match status.streams.iter().find(|stream| stream.state == StreamCondition::Stopped) {
+        match status.streams.iter().find(|stream| stream.state == StreamHealth::Stopped) {
             Some(stopped) => Err(io::Error::other(format!(
                 "{} is stopped: {}",
                 stopped.name,

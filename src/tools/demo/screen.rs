@@ -9,7 +9,7 @@ use ratatui::widgets::{Padding, Paragraph, Wrap};
 use std::fmt;
 use untorn_daemon::admin::explain::{Explanation, WaitsFor};
 use untorn_daemon::admin::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
-use untorn_daemon::admin::status::{Status, StreamCondition, TransactionCounts};
+use untorn_daemon::admin::status::{Status, StreamHealth, TransactionCounts};
 
 /// The lag that fills a stream's bar.
 const BAR_SECONDS: f64 = 0.1;
@@ -161,11 +161,11 @@ impl DemoView {
             let limits_safe_time = self.status.as_ref().and_then(|status| status.held_by.as_ref())
                 == Some(&stream.name);
             let label = match stream.state {
-                StreamCondition::Running if limits_safe_time => " ◂ safe".dim(),
-                StreamCondition::Running => "".into(),
-                StreamCondition::Stopped => " stopped".red(),
-                StreamCondition::Waiting => " waiting".yellow(),
-                StreamCondition::Copying => " copying".yellow(),
+                StreamHealth::Running if limits_safe_time => " ◂ safe".dim(),
+                StreamHealth::Running => "".into(),
+                StreamHealth::Stopped => " stopped".red(),
+                StreamHealth::Waiting => " waiting".yellow(),
+                StreamHealth::Copying => " copying".yellow(),
             };
             let lag = format!(" {:>6}", seconds(stream.lag_seconds));
             let name = format!(" {:<10.10} ", stream.name);
@@ -287,7 +287,7 @@ mod tests {
             tables: Vec::new(),
             tables_checked_seconds: None,
             name: name.into(),
-            state: StreamCondition::Running,
+            state: StreamHealth::Running,
             cause: None,
             received: position,
             durable: position,
@@ -361,7 +361,7 @@ mod tests {
             "torn snapshots",
             "█ █",
             "of 130 snapshots read, 65 /s",
-            "most 10,000",
+            "peak 10,000",
             "source-1",
             "████······",
             "42 ms ◂ safe",

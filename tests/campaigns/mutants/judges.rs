@@ -39,7 +39,7 @@ const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
         "rejects invalid input from the coordinator: unit tests of in-memory tablets",
     ),
     ("State::absent", "rejects a scan with an explicit error: tests/it/postgres_copies.rs"),
-    ("State::awaited_stream", "output of explain: the scripts"),
+    ("Counts<'a>::awaited_stream", "output of explain: the scripts"),
     ("Missing::stream", "output of explain: the scripts"),
     ("Delivery::refusal", "output of explain: the scripts"),
     ("Coordinator::is_read_directly", "affects only the text of a message"),
@@ -68,11 +68,11 @@ const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
 const EXEMPT_MUTANTS: [(&str, &str); 25] = [
     ("replace Runs::has -> bool with false", "also deletes a key that does not exist"),
     ("replace Runs::keep_in_memory with ()", "runs are read from disk"),
-    ("replace >= with < in Removals::standing", "repeats a lookup whose result is cached"),
+    ("replace >= with < in Removals::find_live_row", "repeats a lookup whose result is cached"),
     ("replace Truncations::is_empty -> bool with false", "a slower path to the same result"),
     ("replace Truncations::remove with ()", "keeps memory until the next restart"),
     (
-        "replace Carried::is_nothing -> bool with false",
+        "replace Carried::is_empty -> bool with false",
         "whether lost writes stop the stream or make the transaction wait: the scripts",
     ),
     (
@@ -88,7 +88,7 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
         "rows below a copy's base are replaced anyway",
     ),
     (
-        "replace < with <= in Truncations::removed",
+        "replace < with <= in Truncations::truncation_status",
         "no commit has the timestamp at which a copy becomes visible",
     ),
     (
@@ -97,10 +97,13 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
          tests of rounds",
     ),
     (
-        "replace == with != in Coordinator::show_copies",
+        "replace == with != in Coordinator::make_copies_visible",
         "which copies a PostgreSQL replica makes visible together: the scripts",
     ),
-    ("replace CopyRequests<'_>::ask_for_others with ()", "PostgreSQL replicas only: the scripts"),
+    (
+        "replace CopyRequests<'_>::request_other_parts with ()",
+        "PostgreSQL replicas only: the scripts",
+    ),
     (
         "replace State::carrier -> Option<SourceTabletId> with None",
         "which stream is asked about orphans: asking all of them gives the same result",
@@ -119,7 +122,7 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
     ("replace < with <= in Window::may_store", "a memory limit: unit tests"),
     ("replace Window::acknowledged with ()", "a number in the status"),
     (
-        "replace State::may_be_forgotten_in_part -> bool with true",
+        "replace State::may_be_partly_evicted -> bool with true",
         "rejects less of the invalid input from a source",
     ),
     (
@@ -135,7 +138,7 @@ const EXEMPT_MUTANTS: [(&str, &str); 25] = [
         "whether small records share a run: unit tests of runs",
     ),
     (
-        "replace && with || in State::fold_left",
+        "replace && with || in State::apply_left",
         "discards a removed stream's writes, which are invisible anyway",
     ),
 ];

@@ -98,7 +98,7 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     println!("{} kills, {reads} scans and as many queries, none torn", kills());
 
     source.execute("DELETE FROM events").await;
-    until_status_contains(&daemon, "Citus cannot update or delete one of the equal rows").await;
+    until_status_contains(&daemon, "Citus cannot update or delete one of the identical rows").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -155,7 +155,7 @@ async fn a_node_that_is_missing_or_named_twice_keeps_its_tables_from_readers() {
         )),
         "{errors}"
     );
-    let missing = "no source server has brought the shards of Citus group 2";
+    let missing = "no source server provides the shards of Citus group 2";
     let stages: [(&[usize], _); 4] = [
         (&[0, 1], missing),
         (&[0, 1, 2], ""),
@@ -180,7 +180,7 @@ async fn what_would_corrupt_the_replica_is_reported() {
     let cluster = bank("TABLE accounts").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1, 2], "gid_pattern = 'xa'"));
     let errors = check_errors(&daemon);
-    assert!(errors.contains("does not join the gids of Citus"), "{errors}");
+    assert!(errors.contains("does not group Citus's gids"), "{errors}");
     cluster
         .everywhere(errors.lines().find(|line| line.contains("ALTER PUBLICATION")).expect(&errors))
         .await;
@@ -208,11 +208,11 @@ async fn what_would_corrupt_the_replica_is_reported() {
     let unknown = (
         version("'9' || extversion"),
         version("substr(extversion, 2)"),
-        "this untorn knows 12 to 14",
+        "untorn supports 12 to 14",
     );
     let others = [
         (rename(&shard, "lost"), rename("lost", &shard), "is missing"),
-        (twice, once, "two shards may hold one row"),
+        (twice, once, "a row may exist in both"),
     ];
     for (damage, repair, cause) in (!cluster.is_real).then_some(unknown).into_iter().chain(others) {
         execute(&by_hand, &damage).await;

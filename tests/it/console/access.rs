@@ -79,7 +79,7 @@ async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_ref
         |name: &str| format!("{verified} sslcert={home}/{name}.crt sslkey={home}/{name}.key");
     let callers = [certified("otto"), certified("nora"), format!("{verified} password=adaada")];
     let cases = [
-        (tls(&client_ca), ["off\n", "has no role here", "certificate required"]),
+        (tls(&client_ca), ["off\n", "has not been granted a role", "certificate required"]),
         (tls(&client_ca) + &users, ["off\n", "no password supplied", "on\n"]),
         (tls("") + &users, ["no password supplied", "no password supplied", "on\n"]),
     ];
@@ -112,15 +112,15 @@ async fn check_names_what_is_wrong_with_the_section() {
         dir.path().join("users")
     ));
     for key in [
-        "http: is reached beyond loopback",
+        "http: is a non-loopback address",
         "users_file: line 1 of",
         "access: is missing",
-        "query_memory: is below",
+        "query_memory: must be at least",
     ] {
         assert!(errors.contains(&format!("console.{key}")), "{errors}");
     }
     assert!(!errors.contains("hunter2"), "{errors}");
     let port = untorn_support::daemon::free_port();
     let errors = errors_for(&format!("listen = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{port}'"));
-    assert!(errors.contains("is console.listen's address, too"), "{errors}");
+    assert!(errors.contains("is also used by console.listen"), "{errors}");
 }

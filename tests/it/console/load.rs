@@ -184,8 +184,9 @@ async fn a_table_is_read_while_it_is_copied_again() {
             assert_eq!(count(&session).await, 100);
             let scan = console.daemon.admin_command(&["scan", "--table", "public.t"]);
             assert!(scan.status.success(), "{scan:?}");
-            after_the_copy +=
-                usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
+            after_the_copy += usize::from(
+                console.daemon.log().matches("finished copying a table").count() >= copies,
+            );
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }

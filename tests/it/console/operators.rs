@@ -63,7 +63,7 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     assert_eq!(code(client.batch_execute("EXPLAIN TRANSACTION 'none'").await), "42704");
 
     let output = console.psql("", &["BEGIN", "RECOPY SERVER b TABLE t", "COMMIT"]);
-    assert_eq!(output, "BEGIN\nRECOPY\nCOMMIT\nNOTICE:  to be copied again: public.t of b\n");
+    assert_eq!(output, "BEGIN\nRECOPY\nCOMMIT\nNOTICE:  scheduled for recopy: public.t of b\n");
     assert_eq!(code(client.batch_execute("RECOPY SERVER c").await), "22023");
     let commands = execute(&client, "SHOW COMMANDS").await;
     assert!(

@@ -155,7 +155,7 @@ impl Coordinator {
         let mut ready = Vec::new();
         for (stream, table, (base, snapshot)) in done.collect::<Vec<_>>() {
             let mut is_ready = self.blockers.is_decided_upto(self.log.state(), stream, snapshot);
-            if planted(Bug::CopyShownAtOnce) {
+            if planted(Bug::CopyVisibleTooEarly) {
                 is_ready = true;
             }
             if is_ready {

@@ -179,7 +179,7 @@ impl Decider<'_> {
     /// time in the log, close to the source's.
     fn commit_time(&self, transaction: &Transaction, now: HybridTime) -> HybridTime {
         let source_time = transaction.commit.as_ref().map_or(now, |commit| commit.time);
-        if planted(Bug::TimesOfServers) {
+        if planted(Bug::SourceClocksTrusted) {
             return source_time;
         }
         match self.log.state().commit_order {
@@ -212,7 +212,7 @@ impl Decider<'_> {
         if planted(Bug::SafeTimeIsLargest) {
             reported = by_stream().max()?;
         }
-        if planted(Bug::SafeTimeWithoutSilent) {
+        if planted(Bug::SafeTimeIgnoresSilentStreams) {
             reported = by_stream().flatten().min();
         }
         let reported = reported?;

@@ -113,7 +113,7 @@ impl Coordinator {
         if !is_copied || waits || self.first_copies_wait_for_parts() {
             return false;
         }
-        if planted(Bug::JoinShownAtOnce) {
+        if planted(Bug::JoinVisibleTooEarly) {
             return true;
         }
         upto.into_iter()

@@ -57,7 +57,7 @@ mod ticking;
 pub use backup_cut::{CutBounds, StreamCut};
 pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, Wait};
 pub use local::{CreateTableError, LocalSettings};
-pub use notices::{NewTablets, Notice, NoticeResult, StreamPhase, StreamTerms, Subscription};
+pub use notices::{NewTablets, Notice, NoticeResult, StreamLifecycle, StreamTerms, Subscription};
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
 pub use skipping::{SkipResult, dispute_remedies};
 pub use source_positions::SourcePositions;

@@ -56,7 +56,7 @@ pub struct NoticeResult {
 /// The terms under which a stream of a CDC service is pulled, derived from the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StreamTerms {
-    pub phase: StreamPhase,
+    pub phase: StreamLifecycle,
     /// Transactions that committed at or before this time are contained in a copy.
     pub copied_at: HybridTime,
     /// The stream's newest SafeTime.
@@ -79,13 +79,13 @@ impl StreamTerms {
     /// Whether this puller must reopen the stream.
     #[must_use]
     pub fn must_reopen(&self, puller: Epoch) -> bool {
-        matches!(self.phase, StreamPhase::Finished | StreamPhase::Replaced)
+        matches!(self.phase, StreamLifecycle::Finished | StreamLifecycle::Replaced)
             || self.doubted >= Some(puller)
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum StreamPhase {
+pub enum StreamLifecycle {
     /// The stream is not pulled until the copy's time is chosen. The text describes what that waits
     /// for.
     Waiting(String),
@@ -251,14 +251,16 @@ impl Coordinator {
             && (record.acknowledged >= record.checkpoint || !self.state().is_current(record))
     }
 
-    fn phase(&self, record: &StreamRecord) -> StreamPhase {
+    fn phase(&self, record: &StreamRecord) -> StreamLifecycle {
         if !record.left {
-            return self.copy_wait_reason().map_or(StreamPhase::Running, StreamPhase::Waiting);
+            return self
+                .copy_wait_reason()
+                .map_or(StreamLifecycle::Running, StreamLifecycle::Waiting);
         }
         match self.state().stream_named(&record.name) {
-            Some(named) if named.stream != record.stream => StreamPhase::Replaced,
-            _ if self.is_finished(record) => StreamPhase::Finished,
-            _ => StreamPhase::Ended,
+            Some(named) if named.stream != record.stream => StreamLifecycle::Replaced,
+            _ if self.is_finished(record) => StreamLifecycle::Finished,
+            _ => StreamLifecycle::Ended,
         }
     }
 }

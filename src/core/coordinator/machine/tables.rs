@@ -105,7 +105,7 @@ impl Coordinator {
             let is_content = !self.replacement_rules().replaces_tables() || !copy.is_complete();
             is_content && copy.published.changes_row_content(content)
         });
-        if planted(Bug::ContentForgotten) {
+        if planted(Bug::DroppedColumnIgnored) {
             is_content_changed = false;
         }
         let before = copy.map(|copy| copy.relation_version);

@@ -648,7 +648,7 @@ impl State {
         if planted(Bug::FenceWithoutPrepared) {
             is_passed = fence.is_reached(head);
         }
-        if planted(Bug::FenceAtOnce) {
+        if planted(Bug::StartFenceSkipped) {
             is_passed = true;
         }
         if !is_passed {

@@ -81,7 +81,7 @@ impl State {
             let counts = Counts::of(self, transaction);
             let mut lacking =
                 listed.iter().filter(|involved| counts.tally(involved, listed) != Tally::Match);
-            if planted(Bug::GateWithoutOne) {
+            if planted(Bug::GateIgnoresOneStream) {
                 lacking.next();
             }
             return match lacking.next() {

@@ -47,7 +47,7 @@ impl LocalState {
         if let Some(time) = self.committed.get(&transaction) {
             return LocalOutcome::Committed(*time);
         }
-        if planted(Bug::ForgottenIsAborted) {
+        if planted(Bug::EvictedCommitIsAborted) {
             return LocalOutcome::NotCommitted;
         }
         if transaction <= self.max_evicted {

@@ -215,7 +215,7 @@ impl State {
             }
             WorkItem::Decided(_) | WorkItem::Late { .. } | WorkItem::Together(_) => {
                 let mut tablets = self.branches_of(work_item).flat_map(|b| &b.tablets);
-                if planted(Bug::ForgottenWhenOneApplied) {
+                if planted(Bug::EvictedWhenOneApplied) {
                     return tablets.any(done);
                 }
                 tablets.all(done)

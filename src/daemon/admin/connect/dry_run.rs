@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use untorn_api::limits::BATCH_BYTES;
 use untorn_api::source::{Catalog, Resume, Source, SourceError, StreamEvent};
 use untorn_core::coordinator::{
-    Coordinator, Notice, Refused, RelationInfo, Settings, StreamOpening, StreamPhase,
+    Coordinator, Notice, Refused, RelationInfo, Settings, StreamLifecycle, StreamOpening,
 };
 use untorn_core::flow::{BatchRouter, Opening};
 use untorn_core::limits::SAFE_TIME_INTERVAL_MICROS;
@@ -185,7 +185,7 @@ impl DryRun {
         sample.has_history = opened.identity.contains(' ');
         sample.safe_time = Some(opened.terms.safe_time).filter(|time| *time > HybridTime::MIN);
         let to_copy = opened.terms.to_copy;
-        if opened.terms.phase == StreamPhase::Running {
+        if opened.terms.phase == StreamLifecycle::Running {
             self.read(source, opened, sample).await?;
         }
         sample.serves_copies = with_timeout(source.name(), source.check_copies()).await.is_ok();

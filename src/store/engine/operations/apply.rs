@@ -113,7 +113,7 @@ impl<S: Store> TabletState<S> {
             .safe
             .map_or(self.received.safe_time, |safe| self.received.safe_time.max(safe.time));
         let received = AppliedThrough { position: batch.through, safe_time };
-        if planted(Bug::HeardBeforeVersions) {
+        if planted(Bug::PositionBeforeVersions) {
             let mut first = Step::default();
             first.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
             self.write_step(&mut first)?;

@@ -16,7 +16,7 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn write_provisional(&mut self, batch: ProvisionalBatch) -> Result<Stored> {
         let current = self.fencing.admit(&self.store, batch.owner, (batch.stream, batch.puller))?;
         let mut is_in_order = batch.follows == current.stored;
-        if planted(Bug::TabletTakesAgain) {
+        if planted(Bug::DuplicateBatchAccepted) {
             is_in_order = batch.follows <= current.stored;
         }
         if !is_in_order {
@@ -50,7 +50,7 @@ impl<S: Store> TabletState<S> {
             }
         }
         let watermark = Watermark { stored: batch.upto, puller: current.puller };
-        if planted(Bug::MarkBeforeData) {
+        if planted(Bug::WatermarkBeforeData) {
             let mut first = StoreBatch::default();
             first.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
             self.store.write(first)?;

@@ -52,7 +52,7 @@ impl<S: Store> TabletState<S> {
         {
             return Ok(Some(found));
         }
-        if planted(Bug::NothingIsOwed) {
+        if planted(Bug::RemovalNotDeferred) {
             return Ok(None);
         }
         let key = keys::pending_removal(

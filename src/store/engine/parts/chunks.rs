@@ -131,7 +131,7 @@ impl StagedChunks {
 
     /// Checks that the staged chunks are the ones that an adoption expects.
     pub(crate) fn check(&self, stream: SourceTabletId, adopt: &Adopt) -> Result {
-        if planted(Bug::LostChunksAreNotMissed) {
+        if planted(Bug::LostChunksUnnoticed) {
             return Ok(());
         }
         let last_staged = self.last((stream, adopt.connection, adopt.xid));

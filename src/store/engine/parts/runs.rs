@@ -265,7 +265,7 @@ impl Runs {
                 delete_run(batch, *id);
                 continue;
             }
-            if planted(Bug::DecidedComesBack) {
+            if planted(Bug::DecidedRecordsReappear) {
                 continue;
             }
             batch.put(Space::Undecided, keys::run_remaining(*id), encode(&remaining.0)?);
