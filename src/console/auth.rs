@@ -1,7 +1,7 @@
 //! Authentication and role assignment: by client certificate, by password, or open to everyone if
 //! neither is configured.
 
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use pgwire::api::auth::sasl::scram::{SCRAM_ITERATIONS, ScramSecret, gen_salted_password};
 use sha2::{Digest, Sha256};
 use std::net::SocketAddr;
@@ -101,7 +101,7 @@ impl Authenticator {
             .map_err(|error| error.to_string())
             .flatten();
         let users = users.inspect_err(|error| {
-            tracing::warn!(error, "console.users_file cannot be used; no password fits")
+            tracing::warn!(error, "could not read console.users_file; rejecting all passwords")
         });
         users.unwrap_or_default().remove(user).unwrap_or_else(|| Verifier {
             iterations: SCRAM_ITERATIONS,
@@ -121,7 +121,7 @@ impl Authenticator {
     ) -> Result<Peer> {
         if !is_valid {
             let error = SqlError::new(
-                "28P01",
+                SqlState::INVALID_PASSWORD,
                 format!("password authentication failed for user \"{user}\""),
             );
             return Err(record_refusal(peer, user, error));
@@ -148,14 +148,20 @@ impl Authenticator {
         });
         // Compare hashes of the keys, so that timing reveals nothing about the stored key.
         let is_same = |key: &[u8]| Sha256::digest(key) == Sha256::digest(stored_key);
-        let is_valid = matches!(derived.await, Ok(ScramSecret::Verifier { stored_key, .. }) if is_same(&stored_key));
+        let is_valid = match derived.await {
+            Ok(ScramSecret::Verifier { stored_key, .. }) => is_same(&stored_key),
+            _ => false,
+        };
         self.finish_password_login(peer, user, is_valid)
     }
 }
 
 fn no_role_error(peer: &Peer) -> SqlError {
-    SqlError::new("28000", format!("{peer} has no role here"))
-        .with_hint("Grant one in [[console.access]].")
+    SqlError::new(
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+        format!("{peer} has not been granted a role"),
+    )
+    .with_hint("Grant one in [[console.access]].")
 }
 
 fn record_refusal(peer: &Peer, user: &str, error: SqlError) -> SqlError {

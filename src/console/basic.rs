@@ -2,7 +2,7 @@
 //! pools and health probes use, and entire views.
 
 use super::engine::{Access, Context, Description, Engine, Field, Prepared, QueryResult, View};
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::settings::SERVER_VERSION;
 use super::statement::lexer::Class;
 use super::statement::parser::Parser;
@@ -39,10 +39,14 @@ impl Engine for BasicEngine {
     ) -> Result<Arc<dyn Prepared>> {
         let (fields, source) = select(statement, &**context).map_err(|_| {
             SqlError::new(
-                "0A000",
-                "this untorn was built without the feature `sql`, which this statement needs",
+                SqlState::FEATURE_NOT_SUPPORTED,
+                "this statement requires the feature `sql`, which this build of untorn does not \
+                 include",
             )
-            .with_hint("Use SHOW or SUBSCRIBE, or build with --features sql. The image has it.")
+            .with_hint(
+                "Use SHOW or SUBSCRIBE, or build with --features sql. The container image \
+                 includes it.",
+            )
         })?;
         let description =
             Description { access: Access::Constant, parameters: Vec::new(), fields: Some(fields) };
@@ -54,7 +58,7 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
     let mut parser = Parser::new(statement, 0)?;
     parser.expect("select")?;
     let selected = if parser.eat("* from untorn .") {
-        let name = parser.name()?;
+        let name = parser.label()?;
         let view = context
             .views()
             .into_iter()
@@ -62,7 +66,8 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
             .ok_or_else(|| parser.unexpected())?;
         (view.fields(), Source::View(view))
     } else {
-        let (fields, values) = parser.list(|parser| constant(parser, context))?.into_iter().unzip();
+        let (fields, values) =
+            parser.separated(",", |parser| constant(parser, context))?.into_iter().unzip();
         (fields, Source::Constants(values))
     };
     parser.end().map(|()| selected)
@@ -86,7 +91,7 @@ fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, St
                 ),
             },
         };
-    let name = if parser.eat("as") { parser.name()? } else { name.into() };
+    let name = if parser.eat("as") { parser.label()? } else { name.into() };
     Ok((field(&name, &ty), value))
 }
 

@@ -54,7 +54,7 @@ impl Head {
     ) -> Result<Self, LogError> {
         if self.inspected().is_some() && (self.log_id != log_id || self.last != position) {
             return Err(LogError::Unusable(format!(
-                "log {} is there already, and ends at {}; name an empty place",
+                "log {} already exists there and ends at {}; specify an empty location",
                 self.log_id, self.last
             )));
         }
@@ -74,7 +74,7 @@ impl Head {
     }
 
     pub(super) fn check_append(&self, expected: LogPosition, epoch: Epoch) -> Result<(), LogError> {
-        if planted(Bug::LogTakesAnyAppend) {
+        if planted(Bug::LogAcceptsAnyAppend) {
             return Ok(());
         }
         self.check_epoch(epoch)?;

@@ -128,7 +128,7 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
         assert!(a.iter().zip(&b).all(|(a, b)| a + b == 0) && b[8..] == [1, 0], "{a:?} {b:?} {cut}");
         restored = a.iter().map(i64::to_string).collect();
     }
-    assert_eq!(restored, committed, "a cut holds what committed before it");
+    assert_eq!(restored, committed, "a cut should contain everything that committed before it");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -197,8 +197,10 @@ async fn a_cut_is_not_saved_unless_its_wal_is_archived() {
     server.set("archive_mode=on");
     server.set("archive_command=false");
     server.restart().await;
-    server.execute(refused("may not switch WAL files").await.lines().last().unwrap()).await;
-    refused("archiving fails at").await;
+    server
+        .execute(refused("lacks the privilege to switch WAL files").await.lines().last().unwrap())
+        .await;
+    refused("failed; see the server's log").await;
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     assert_eq!(cut(&daemon, dir.path(), &["--no-archive-wait"]).unwrap()["archived"], false);
 }

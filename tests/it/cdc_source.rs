@@ -30,7 +30,7 @@ impl Service {
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        assert!(self.responses.read_line(&mut line).unwrap() > 0, "the service has ended");
+        assert!(self.responses.read_line(&mut line).unwrap() > 0, "the service has exited");
         line
     }
 }
@@ -61,7 +61,7 @@ pub fn output_text(output: &Output) -> String {
 pub fn balanced_rows(daemon: &Daemon, total: i64) -> Option<BTreeSet<String>> {
     let rows = daemon.scan(TABLE, "safe", "csv").ok()?;
     let balances = rows.lines().map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap());
-    assert_eq!(balances.sum::<i64>(), total, "a read is torn\n{rows}\n{}", daemon.log());
+    assert_eq!(balances.sum::<i64>(), total, "torn read\n{rows}\n{}", daemon.log());
     Some(rows.lines().map(str::to_owned).collect())
 }
 
@@ -193,15 +193,19 @@ async fn the_example_is_replicated_and_another_one_at_its_address_is_noticed() {
     daemon.start();
     let first = daemon.until("rows", || balanced_rows(&daemon, 100_000)).await;
     daemon
-        .until("money moves", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first))
+        .until("transfers arrive", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first))
         .await;
     drop(example);
     let _another = Service::start("examples/cdc_service.py", &port);
-    daemon.until("it stops", || cause(&daemon.status()?, "stopped", "has another history")).await;
+    daemon
+        .until("the stream stops", || {
+            cause(&daemon.status()?, "stopped", "has a different history")
+        })
+        .await;
     let last = balanced_rows(&daemon, 100_000).unwrap();
     assert!(daemon.admin_command(&["recopy", "--server", "even"]).status.success());
     daemon
-        .until("it goes on", || {
+        .until("the stream resumes", || {
             Some(balanced_rows(&daemon, 100_000).unwrap()).filter(|rows| *rows != last)
         })
         .await;
@@ -222,7 +226,7 @@ async fn splits_merges_and_moves_need_no_operator() {
         world.daemon.start();
         world.until_equal("after a restart").await;
         world.until_streams("a1 m2 n").await;
-        assert!(!world.daemon.log().contains("the stream stops"), "{}", world.daemon.log());
+        assert!(!world.daemon.log().contains("the stream stopped"), "{}", world.daemon.log());
     }
 }
 
@@ -235,7 +239,7 @@ async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
     world.store("split a a1,a2");
     world.until_equal("after the backup").await;
     world.store("restore");
-    let cause = world.until_cause("stopped", "has another history after").await;
+    let cause = world.until_cause("stopped", "has a different history after").await;
     assert!(cause.contains("untorn recopy --server"), "{cause}");
     world.store("slow_copies 0.5");
     world.untorn("recopy --server b");
@@ -252,7 +256,7 @@ async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
         .daemon
         .scan(TABLE, &(time.parse::<u64>().unwrap() + 1).to_string(), "csv")
         .unwrap_err();
-    assert!(gap.contains("has no state of"), "{gap}");
+    assert!(gap.contains("has no data as of"), "{gap}");
     assert_eq!(world.store("kept_for"), "1", "one reader, over tablets and generations");
 }
 
@@ -263,10 +267,10 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
         world.store(change);
     }
     let builds_on_it = world.store("transfer 0 2 a");
-    world.until_cause("waiting", "has not answered for").await;
+    world.until_cause("waiting", "has not responded for").await;
     world.until_applied(&builds_on_it).await;
     world.store("restore");
-    world.until_cause("stopped", "has another history after").await;
+    world.until_cause("stopped", "has a different history after").await;
     world.store("hang");
     let checkpoint = || {
         world.rows().unwrap();
@@ -275,7 +279,7 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
     };
     for _ in 0..5 {
         let before = checkpoint();
-        world.daemon.until("b goes on", || (checkpoint() != before).then_some(())).await;
+        world.daemon.until("b resumes", || (checkpoint() != before).then_some(())).await;
     }
     world.untorn("recopy --server a");
     // Equal rows alone prove nothing: they may be those from before the copy.
@@ -286,10 +290,10 @@ async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible
     let half = world.store("spoil tablet");
     world.until_applied(&half).await;
     world.store("hang");
-    world.until_cause("stopped", "it is committed already").await;
+    world.until_cause("stopped", "it is already committed").await;
     assert!(
         !world.daemon.admin_command(&["skip", &half]).status.success(),
-        "half of it would be shown"
+        "skipping would make half of the transaction visible"
     );
     world.store("repair");
     world.untorn("recopy --server a");
@@ -309,7 +313,7 @@ async fn a_garbage_collected_log_is_rejoined_despite_kills_and_splits() {
     let copies = |status: &Value| {
         status["streams"].as_array().unwrap().iter().any(|s| s["copy"]["rows"].as_u64() > Some(0))
     };
-    world.daemon.until_status("rows come", copies).await;
+    world.daemon.until_status("rows arrive", copies).await;
     world.store("split b b1,b2");
     world.daemon.kill();
     world.daemon.start();
@@ -330,7 +334,7 @@ async fn a_table_is_recopied_while_its_streams_run() {
     };
     world
         .daemon
-        .until("it is copied", || {
+        .until("the table is copied", || {
             world.rows().map(|_| world.daemon.status().filter(is_done)).unwrap()
         })
         .await;
@@ -360,7 +364,7 @@ async fn streams_resume_after_the_service_corrects_its_records() {
     for later in ["b", "c"] {
         world.store(&format!("hang {later}"));
         let name = world.store("spoil count");
-        world.until_cause("waiting", "has not answered for").await;
+        world.until_cause("waiting", "has not responded for").await;
         world.daemon.until_waits_for(&name, "not-polled", Some(later)).await;
         world.store("hang");
         world.until_cause("stopped", &format!("untorn skip {name}")).await;
@@ -368,7 +372,7 @@ async fn streams_resume_after_the_service_corrects_its_records() {
         world.retry_until_running().await;
         world.until_equal("corrected").await;
     }
-    for (how, expected) in [("no-write", "but 0 came"), ("key", "is not its row's own")] {
+    for (how, expected) in [("no-write", "but 0 came"), ("key", "does not match the row's key")] {
         world.store(&format!("spoil {how}"));
         world.store("pause");
         world.until_cause("stopped", expected).await;
@@ -377,8 +381,8 @@ async fn streams_resume_after_the_service_corrects_its_records() {
         world.until_rows_match(how).await;
     }
     let refused = output_text(&world.daemon.admin_command(&["recopy", "--server", "a"]));
-    assert!(refused.contains("serves no copies"), "{refused}");
-    world.until_equal("nothing has left").await;
+    assert!(refused.contains("does not support copying"), "{refused}");
+    world.until_equal("after the rejected recopy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -386,7 +390,7 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
     let mut world = World::running("", "a").await;
     assert!(
         !world.daemon.admin_command(&["skip", "t1"]).status.success(),
-        "nothing is wrong with it"
+        "a healthy transaction must not be skipped"
     );
     for how in ["count", "clock", "future", "key", "no-applying"] {
         world.store("pause");
@@ -403,24 +407,24 @@ async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
         world.store("hang");
         world.until_cause("stopped", &format!("untorn skip {name}")).await;
         let skipped = world.untorn(&format!("skip {name}"));
-        assert!(skipped.contains("left out at a: 1 write"), "{how}: {skipped}");
+        assert!(skipped.contains("omitted on a: 1 write"), "{how}: {skipped}");
         let advances =
             || world.rows().filter(|_| world.daemon.safe_time().parse::<u64>().unwrap() > spoiled);
         world.daemon.until(how, advances).await;
-        assert!(world.untorn("status").contains(&format!("transaction {name} was given up")));
+        assert!(world.untorn("status").contains(&format!("transaction {name} was skipped")));
         assert!(
-            world.daemon.log().contains(&format!("{name}; left out at a")),
+            world.daemon.log().contains(&format!("{name}; omitted on a")),
             "{}",
             world.daemon.log()
         );
         world.untorn("recopy --table public.accounts");
         world.until_rows_match(how).await;
-        assert!(!world.untorn("status").contains("given up"));
+        assert!(!world.untorn("status").contains("was skipped"));
     }
     world.store("spoil unknown-row");
     world
         .daemon
-        .until("it stops", || {
+        .until("the stream stops", || {
             cause(&world.daemon.status()?, "stopped", "unchanged columns of row (999)")
         })
         .await;
@@ -439,7 +443,7 @@ async fn a_tablet_that_the_copy_missed_stops_its_stream() {
     world.store("reveal");
     world
         .daemon
-        .until("it says so", || {
+        .until("the status reports it", || {
             cause(&world.daemon.status()?, "stopped", "the replica lacks its rows")
         })
         .await;
@@ -462,11 +466,11 @@ async fn check_names_the_usual_mistakes() {
     assert_eq!(correct.store("kept_for"), "0");
     drop(correct);
     for (flaws, entries, command, passes, expected) in [
-        ("released", "a b c", "resume", true, "names no history"),
-        ("released", "a b", "resume", true, "lists tablet \"c\", and no entry reads it"),
+        ("released", "a b c", "resume", true, "reports no history"),
+        ("released", "a b", "resume", true, "lists tablet \"c\", but no entry reads it"),
         ("no-copies", "a", "resume", true, "\nc: "),
-        ("released", "a b c", "forget", false, "a new replica cannot begin"),
-        ("released", "a b c", "spoil count", false, "carries 2 of its writes, but 1 were taken"),
+        ("released", "a b c", "forget", false, "a new replica cannot be initialized"),
+        ("released", "a b c", "spoil count", false, "carries 2 of its writes, but 1 were received"),
         ("released", "a b c", "spoil key", false, "(rule \"rows\")"),
         ("released plain-micros", "a b c", "resume", false, "is in plain microseconds"),
         ("no-safe-time", "a", "pause", false, "has sent no SafeTime record"),

@@ -43,7 +43,7 @@ fn the_image_s_build_gets_every_file_that_the_program_includes() {
     let (dockerfile, ignored) =
         (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
     let (build, _) =
-        dockerfile.split_once("--bin untorn").expect("the step that builds the program");
+        dockerfile.rsplit_once("--bin untorn").expect("the step that builds the program");
     let copied: Vec<&str> = build
         .lines()
         .filter_map(|line| line.strip_prefix("COPY "))
@@ -90,11 +90,11 @@ fn every_alert_fires_and_is_silent_as_its_cases_say() {
     for name in names {
         assert!(
             cases.contains(&format!("alertname: {name}, exp_alerts: []")),
-            "{name} has no case of silence"
+            "{name} has no test case in which it is silent"
         );
         assert!(
             cases.contains(&format!("alertname: {name}\n        exp_alerts:\n")),
-            "{name} has no case of firing"
+            "{name} has no test case in which it fires"
         );
         assert!(
             runbook.contains(&format!("\n## {name}\n")),

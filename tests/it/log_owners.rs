@@ -72,7 +72,7 @@ async fn a_second_process_fences_the_first_in_sqlite() {
     let last = events.by_ref().take_while(|(what, _)| what != "fenced").last();
     assert!(
         last.is_none_or(|(_, entry)| entry <= opened.last.0),
-        "the first owner went on after the takeover"
+        "the first owner kept appending after the takeover"
     );
     assert!(first.wait().unwrap().success());
     let epochs: Vec<_> = log

@@ -23,7 +23,7 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
         daemon.start();
         daemon
             .until_status(&format!("rows are copied before kill {kill}"), |status| {
-                assert_eq!(status["ready"], false, "the copy is over before it could be killed");
+                assert_eq!(status["ready"], false, "the copy finished before it could be killed");
                 let streams = status["streams"].as_array().unwrap();
                 streams.iter().any(|stream| {
                     stream["state"] == "copying" && stream["copy"]["rows"].as_u64() > Some(0)
@@ -64,8 +64,9 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
     }
     eprintln!("{moved} transfers, {scans} scans after the copy");
     assert!(moved > 0 && scans > 0);
-    let status =
-        daemon.until_status("nothing waits", |s| s["transactions"]["waiting_to_commit"] == 0).await;
+    let status = daemon
+        .until_status("no transaction is waiting", |s| s["transactions"]["waiting_to_commit"] == 0)
+        .await;
     assert_eq!(status["transactions"]["pending"], 0);
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
@@ -87,7 +88,7 @@ async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first(
         daemon.scan("public.t", "latest", "csv").ok().filter(|rows| rows.lines().count() == 2001)
     };
     daemon.until("all rows", all).await;
-    assert!(!daemon.log().contains("the stream stops"));
+    assert!(!daemon.log().contains("the stream stopped"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use untorn_api::access::Address;
 use untorn_core::record::HybridTime;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::status::{Status, StreamCondition};
+use untorn_daemon::admin::status::{Status, StreamHealth};
 
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -180,7 +180,10 @@ impl Deployment {
             if Instant::now() > deadline {
                 let status =
                     status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                panic!("{what}: not so within {TIMEOUT:?}\n{status}\n{}", self.log_tails());
+                panic!(
+                    "timed out after {TIMEOUT:?} waiting for: {what}\n{status}\n{}",
+                    self.log_tails()
+                );
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -199,7 +202,7 @@ impl Deployment {
     pub async fn all_run(&self, url: &str) {
         let all = |status: &Status| {
             !status.streams.is_empty()
-                && status.streams.iter().all(|stream| stream.state == StreamCondition::Running)
+                && status.streams.iter().all(|stream| stream.state == StreamHealth::Running)
         };
         self.status(url, "every stream runs", all).await;
     }
@@ -221,7 +224,7 @@ impl Deployment {
                 assert_eq!(
                     versions.insert((account, time), balance),
                     None,
-                    "a version is there twice"
+                    "a version appears twice"
                 );
             }
         }

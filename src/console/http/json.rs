@@ -18,7 +18,12 @@ impl Columns {
             Type::from_oid(field.type_oid).map(|ty| ty.name().to_owned()).unwrap_or_default()
         };
         let described = fields.iter().map(|field| {
-            json!({ "name": field.name, "type": type_name(field), "type_oid": field.type_oid, "type_mod": field.type_modifier })
+            json!({
+                "name": field.name,
+                "type": type_name(field),
+                "type_oid": field.type_oid,
+                "type_mod": field.type_modifier,
+            })
         });
         let forms = fields.iter().map(|field| JsonForm::of(&type_name(field)));
         (Self(forms.collect()), json!({ "columns": described.collect::<Value>() }))
@@ -43,7 +48,7 @@ pub fn error(error: &SqlError) -> Value {
     let SqlError { code, message, detail, hint, position } = error;
     let fields = [
         ("message", json!(message)),
-        ("code", json!(code)),
+        ("code", json!(code.code())),
         ("detail", json!(detail)),
         ("hint", json!(hint)),
         ("position", json!(position)),

@@ -4,7 +4,7 @@ use super::machine::{Event, Kind};
 use super::{Client, Session, subscribe};
 use crate::database::{Table, Values};
 use crate::engine::{Access, Context, Field, Prepared};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::{Query, Statement};
 use crate::values::types::{self, Type, field};
 use crate::{settings, views};
@@ -210,14 +210,18 @@ fn analyze_prepared(statement: Statement, prepared: Arc<dyn Prepared>) -> Analys
 /// Analyzes `DECLARE` or `COPY`, which affect the transaction as their inner query does.
 fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
     if inner.fields.is_none() {
-        return Err(SqlError::new("0A000", "DECLARE and COPY need a statement that returns rows"));
+        return Err(SqlError::new(
+            SqlState::FEATURE_NOT_SUPPORTED,
+            "DECLARE and COPY require a statement that returns rows",
+        ));
     }
     let (kind, parameters) = (inner.kind, inner.parameters.clone());
     Ok(Analysis { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })
 }
 
 fn oids(names: &[String]) -> Result<Vec<u32>> {
-    let missing = |name| SqlError::new("42704", format!("type \"{name}\" does not exist"));
+    let missing =
+        |name| SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{name}\" does not exist"));
     names
         .iter()
         .map(|name| types::named(name).map(|ty| ty.oid()).ok_or_else(|| missing(name)))

@@ -3,10 +3,10 @@
 
 use super::machine::Status;
 use super::portal::{Portal, Progress};
-use super::{Client, Demand, Reply, Session};
+use super::{Arrival, Client, Demand, Reply, Session};
 use crate::database::Values;
 use crate::engine::Field;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_RETAINED_BYTES_MAX;
 use crate::statement::{self, Statement};
 use crate::values::{Formats, binary, utf8};
@@ -26,11 +26,11 @@ impl Session {
         let mut statements = statement::parse(text)?;
         if statements.len() > 1 {
             return Err(SqlError::new(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 "cannot insert multiple commands into a prepared statement",
             ));
         }
-        self.start(true, client)?;
+        self.start(Arrival::Alone, client)?;
         let analysis =
             self.analyze(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
         self.store_statement(name, analysis)
@@ -46,7 +46,7 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result {
         let analysis = self.statement(statement)?;
-        self.start(true, client)?;
+        self.start(Arrival::Alone, client)?;
         self.check_can_prepare(&analysis.statement, client)?;
         let parameters = to_text_format(parameters, &analysis.parameters)?;
         if let Some(fields) =
@@ -57,7 +57,7 @@ impl Session {
                 results.0.len(),
                 fields.len()
             );
-            return Err(SqlError::new("08P01", message));
+            return Err(SqlError::new(SqlState::PROTOCOL_VIOLATION, message));
         }
         self.store_portal(portal, Portal::new(analysis, parameters, results)?)
     }
@@ -79,7 +79,7 @@ impl Session {
         if portal.analysis.statement == Statement::Empty {
             client.push(Reply::Empty);
         } else {
-            self.start(true, client)?;
+            self.start(Arrival::Alone, client)?;
             let tag = self.run(&mut portal, demand, client).await?;
             client.push(tag.as_deref().map_or(Reply::Suspended, Reply::Complete));
         }
@@ -121,10 +121,11 @@ pub(super) fn to_text_format(
     if values.len() != types.len() || !formats.is_valid_for(values.len()) {
         let (given, needed) = (values.len(), types.len());
         let message = format!(
-            "{given} parameters in {} formats are supplied, but the statement requires {needed}",
+            "received {given} parameters in {} formats, but the statement requires {needed} \
+             parameters",
             formats.0.len().max(1)
         );
-        return Err(SqlError::new("08P01", message));
+        return Err(SqlError::new(SqlState::PROTOCOL_VIOLATION, message));
     }
     let mut bytes = 0;
     for (index, (value, oid)) in values.iter_mut().zip(types).enumerate() {
@@ -144,9 +145,9 @@ pub(super) fn to_text_format(
         bytes += value.len();
         if bytes > CONSOLE_RETAINED_BYTES_MAX {
             return Err(SqlError::new(
-                "54000",
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
                 format!(
-                    "the parameters are more than {} MiB of text",
+                    "parameters exceed the limit of {} MiB of text",
                     CONSOLE_RETAINED_BYTES_MAX >> 20
                 ),
             ));

@@ -22,7 +22,7 @@ pub use interrupt::Cancel;
 pub use run::Demand;
 
 use super::Console;
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use super::registry::Registration;
 use super::statement::{self, Assignment, Statement};
 use super::values::Formats;
@@ -36,6 +36,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::time::Instant;
 use untorn_api::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
+
+/// Whether a statement is the only one in its query string.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Arrival {
+    Alone,
+    WithOthers,
+}
 
 /// One client's session. Dropping it rolls back its transaction.
 pub struct Session {
@@ -76,7 +83,7 @@ impl Session {
             match shared.lock_settings().set_initial(name, value) {
                 // Drivers send settings that some PostgreSQL version knows, and cannot be
                 // configured not to.
-                Err(error) if error.code == "42704" => unknown.push(error),
+                Err(error) if error.code == SqlState::UNDEFINED_OBJECT => unknown.push(error),
                 result => result?,
             }
         }
@@ -124,15 +131,21 @@ impl Session {
             && !self.state.has_queried
             && !self.shared.has_transaction()
         {
-            ("idle_session_timeout", "57P05", "idle-session")
+            ("idle_session_timeout", SqlState::IDLE_SESSION_TIMEOUT, "idle-session")
         } else {
-            ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
+            (
+                "idle_in_transaction_session_timeout",
+                SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
+                "idle-in-transaction",
+            )
         };
         let (deadline, stopping) = (self.deadline(setting), self.interrupts.stopping.clone());
         async move {
             tokio::select! {
-                () = interrupt::until(deadline) => SqlError::new(code, format!("terminating connection due to {kind} timeout"))
-                    .with_hint(format!("The setting {setting} says how long is waited.")),
+                () = interrupt::until(deadline) => {
+                    SqlError::new(code, format!("terminating connection due to {kind} timeout"))
+                        .with_hint(format!("The timeout is set by {setting}."))
+                }
                 () = stopping.cancelled() => interrupt::shutdown_error(),
             }
         }
@@ -143,9 +156,10 @@ impl Session {
     /// pool would keep it although it rejects everything.
     pub fn check_still_leader(&self) -> Result {
         match self.was_leader.then(|| self.shared.console.daemon.require_leader()) {
-            Some(Err(elsewhere)) => {
-                Err(SqlError::new("57P01", format!("terminating connection: {elsewhere}")))
-            }
+            Some(Err(elsewhere)) => Err(SqlError::new(
+                SqlState::ADMIN_SHUTDOWN,
+                format!("terminating connection: {elsewhere}"),
+            )),
             _ => Ok(()),
         }
     }
@@ -169,8 +183,9 @@ impl Session {
         if count > 1 {
             self.check_syntax(&statements).await?;
         }
+        let arrival = if count == 1 { Arrival::Alone } else { Arrival::WithOthers };
         for (index, statement) in statements.into_iter().enumerate() {
-            self.start(count == 1, client)?;
+            self.start(arrival, client)?;
             let analysis = self.analyze(statement, &[], client).await?;
             let mut portal = Portal::without_parameters(analysis, Formats::default())?;
             let tag = self.run(&mut portal, Demand::ALL, client).await?;
@@ -234,9 +249,9 @@ impl Session {
         self.shared.lock_settings().timeout(setting).map(|timeout| Instant::now() + timeout)
     }
 
-    fn start(&mut self, is_alone: bool, client: &mut dyn Client) -> Result {
+    fn start(&mut self, arrival: Arrival, client: &mut dyn Client) -> Result {
         self.interrupts.deadline = self.deadline("statement_timeout");
-        self.apply(Event::Start { is_alone }, client).map(drop)
+        self.apply(Event::Start { is_alone: arrival == Arrival::Alone }, client).map(drop)
     }
 
     async fn end(&mut self, client: &mut dyn Client) -> Result {

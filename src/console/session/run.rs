@@ -4,10 +4,10 @@ use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
 use super::portal::{Portal, Progress};
 use super::rows::{Rows, SendLimit, Sink};
-use super::{Client, Protocol, Reply, Session, subscribe};
+use super::{Arrival, Client, Protocol, Reply, Session, subscribe};
 use crate::database::Values;
 use crate::engine::{Field, Prepared, QueryResult};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::statement::{Assignment, Statement};
 use crate::values::{Formats, RowEncoder};
 use crate::{settings, views};
@@ -54,7 +54,10 @@ impl Session {
             return self.fetch(fetch, remaining, &portal.formats, demand, client).await;
         }
         let Progress::Open(rows) = &mut portal.progress else {
-            return Err(SqlError::new("55000", "this portal has run, and cannot be run again"));
+            return Err(SqlError::new(
+                SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "portal has already completed and cannot be run again",
+            ));
         };
         let encoder = self.row_encoder(fields.as_deref().unwrap_or_default(), &portal.formats)?;
         if let (Some(fields), true) = (&fields, demand.with_fields) {
@@ -95,8 +98,11 @@ impl Session {
             && client.protocol() == Protocol::Http
             && analysis.fields.is_some()
         {
-            return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API")
-                .with_hint("Use /ws."));
+            return Err(SqlError::new(
+                SqlState::FEATURE_NOT_SUPPORTED,
+                "SUBSCRIBE is not supported by POST /sql",
+            )
+            .with_hint("Use /ws."));
         }
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
@@ -148,8 +154,7 @@ impl Session {
     ) -> Result<Option<&'static str>> {
         Ok(Some(match statement {
             Statement::Begin { tag, modes } => {
-                self.apply(Event::Begin, client)?;
-                self.assign(modes, true)?;
+                self.begin(modes, client)?;
                 tag
             }
             Statement::Commit { is_chained } => {
@@ -167,6 +172,12 @@ impl Session {
         }))
     }
 
+    /// Runs `BEGIN`. Its modes are local to the transaction.
+    fn begin(&mut self, modes: &[Assignment], client: &mut dyn Client) -> Result {
+        self.apply(Event::Begin, client)?;
+        self.assign(modes, true)
+    }
+
     /// Runs `COMMIT` or `ROLLBACK`. `AND CHAIN` begins the next transaction with the same modes.
     async fn finish(
         &mut self,
@@ -180,7 +191,7 @@ impl Session {
             Status::Failed => Some(std::mem::take(&mut self.failed_modes)),
             _ => {
                 return Err(SqlError::new(
-                    "25P01",
+                    SqlState::NO_ACTIVE_SQL_TRANSACTION,
                     "AND CHAIN can only be used in transaction blocks",
                 ));
             }
@@ -191,9 +202,8 @@ impl Session {
             _ => self.commit().await.map(|()| "COMMIT")?,
         };
         if let Some(modes) = chained {
-            self.start(true, client)?;
-            self.apply(Event::Begin, client)?;
-            self.assign(&modes, true)?;
+            self.start(Arrival::Alone, client)?;
+            self.begin(&modes, client)?;
         }
         Ok(tag)
     }
@@ -228,7 +238,7 @@ impl Session {
             (Statement::Set { tag, assignments, is_local }, _) => {
                 if *is_local && self.state.status == Status::Started {
                     let warning = SqlError::new(
-                        "25P01",
+                        SqlState::NO_ACTIVE_SQL_TRANSACTION,
                         "SET LOCAL and SET TRANSACTION can only be used in transaction blocks",
                     );
                     self.notify("WARNING", &warning, client);
@@ -279,7 +289,7 @@ impl Session {
                     .run(result)
                     .await
                     .map_err(|error| query.adjust_position(error))?;
-                self.send_notices(notices, client);
+                self.send_notices(&notices, client);
                 Rows::from_query(rows, tag)
             }
             (Statement::Subscribe(options), Subject::Table(table)) => Rows::streaming(
@@ -295,17 +305,18 @@ impl Session {
             (Statement::Show(name), _) => {
                 Rows::from_vec(self.show_settings(name.as_deref())?, "SHOW")
             }
-            _ => return Err(SqlError::new("XX000", "this statement has no rows")),
+            _ => {
+                return Err(SqlError::new(
+                    SqlState::INTERNAL_ERROR,
+                    "statement does not return rows",
+                ));
+            }
         })
     }
 
-    pub(super) fn send_notices(
-        &self,
-        notices: Vec<(&'static str, String)>,
-        client: &mut dyn Client,
-    ) {
-        for (code, message) in notices {
-            self.notify("NOTICE", &SqlError::new(code, message), client);
+    pub(super) fn send_notices(&self, notices: &[SqlError], client: &mut dyn Client) {
+        for notice in notices {
+            self.notify("NOTICE", notice, client);
         }
     }
 

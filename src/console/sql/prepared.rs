@@ -11,7 +11,7 @@ use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
 use crate::database::{Transaction, Values};
 use crate::engine::{Access, Context, Description, Prepared, QueryResult};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -47,16 +47,21 @@ fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
 fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
     let types = &compiled.description.parameters;
     if texts.len() < types.len() {
-        return fail("42P02", format!("there is no parameter ${}", types.len()));
+        return fail(
+            SqlState::UNDEFINED_PARAMETER,
+            format!("there is no parameter ${}", types.len()),
+        );
     }
     let mut bytes = 0;
     let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
-        _ if bytes > SQL_VALUE_BYTES_MAX => {
-            fail("54000", format!("the parameters have more than {SQL_VALUE_BYTES_MAX} bytes"))
-        }
-        Some(text) if text.contains(&0) => {
-            fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00")
-        }
+        _ if bytes > SQL_VALUE_BYTES_MAX => fail(
+            SqlState::PROGRAM_LIMIT_EXCEEDED,
+            format!("parameters exceed the limit of {SQL_VALUE_BYTES_MAX} bytes"),
+        ),
+        Some(text) if text.contains(&0) => fail(
+            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+            "invalid byte sequence for encoding \"UTF8\": 0x00",
+        ),
         Some(text) => {
             compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes())
         }
@@ -163,7 +168,8 @@ impl Invocation {
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env.value(time)?.text().parse().map_err(|hint| {
-                    SqlError::new("22007", "AS OF names no time").with_hint(hint)
+                    SqlError::new(SqlState::INVALID_DATETIME_FORMAT, "invalid time in AS OF")
+                        .with_hint(hint)
                 })?;
                 Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }
@@ -177,8 +183,10 @@ impl Invocation {
 
     fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>)> {
         let (env, compiled) = self.begin(worker)?;
-        let change =
-            compiled.change.as_ref().ok_or_else(|| internal("a query is run as a write"))?;
+        let change = compiled
+            .change
+            .as_ref()
+            .ok_or_else(|| internal("attempted to run a query as a write"))?;
         run::write(&env, &compiled.plan, change, &compiled.outputs)
     }
 
@@ -198,8 +206,8 @@ impl Invocation {
             Some(Err(error)) if is_folded => return Err(error),
             Some(first) => first,
         };
-        let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, leash)| {
-            Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, leash))))
+        let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, guard)| {
+            Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, guard))))
         });
         Ok(QueryResult {
             rows: futures::stream::iter([first]).chain(rest).boxed(),

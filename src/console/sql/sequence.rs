@@ -5,10 +5,10 @@
 //! twice, even after a crash, and writers never conflict over a sequence.
 
 use super::errors::{fail, internal};
-use super::syntax::keywords::quoted;
 use crate::database::{Change, Database, SEQUENCES, Table, TableColumn};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_SEQUENCE_RESERVED;
+use crate::statement::keywords::quoted;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -95,9 +95,8 @@ impl Sequence {
             let before = row.map_or(Some(0), |row| {
                 std::str::from_utf8(row.get(2)?.as_ref()?).ok()?.parse().ok()
             });
-            let before = before.ok_or_else(|| {
-                internal(format_args!("{SEQUENCES} is not as the console made it"))
-            })?;
+            let before = before
+                .ok_or_else(|| internal(format_args!("{SEQUENCES} contains an invalid row")))?;
             let after = change(before);
             let change = match after {
                 Some(after) => Some(Change::Put(
@@ -107,7 +106,7 @@ impl Sequence {
             };
             match transaction.write(&table, change.into_iter().collect()).await {
                 // The commit of a canceled statement is still in flight.
-                Err(error) if error.code == "40001" => {
+                Err(error) if error.code == SqlState::T_R_SERIALIZATION_FAILURE => {
                     tokio::time::sleep(std::time::Duration::from_millis(1)).await
                 }
                 result => {
@@ -133,11 +132,11 @@ async fn reservations(database: &dyn Database) -> Result<Arc<Table>> {
             .create_table(SEQUENCES, ["table_id", "column_index", "reserved"].map(column).into())
             .await
         {
-            Err(error) if error.code != "42P07" => return Err(error),
+            Err(error) if error.code != SqlState::DUPLICATE_TABLE => return Err(error),
             _ => {}
         }
     }
-    find().ok_or_else(|| internal(format_args!("{SEQUENCES} was dropped just now")))
+    find().ok_or_else(|| internal(format_args!("{SEQUENCES} was dropped concurrently")))
 }
 
 /// The range that is reserved for this process: the values greater than `issued`, up to `last`.
@@ -175,7 +174,7 @@ impl Sequences {
         }
         if reserved.issued >= reserved.last {
             return fail(
-                "2200H",
+                SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
                 format!(
                     "nextval: reached maximum value of sequence \"{}\" ({max_value})",
                     sequence.name()
@@ -197,7 +196,7 @@ impl Sequences {
         if !(1..=max_value).contains(&value) {
             let name = sequence.name();
             return fail(
-                "22003",
+                SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
                 format!(
                     "setval: value {value} is out of bounds for sequence \"{name}\" \
                      (1..{max_value})"

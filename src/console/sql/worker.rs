@@ -6,7 +6,7 @@
 //! that it had to wait for a CPU.
 
 use super::errors::{fail, internal};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_REST_MS, SQL_SLICE_MS, SQL_STACK_BYTES, SQL_THREADS_MAX, SQL_UNPACED_MS};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -29,16 +29,19 @@ pub struct Worker {
 struct Throttle {
     next_check: Instant,
     /// The result of [`cpu_times`] at the last check.
-    times: Option<[u64; 2]>,
+    times: Option<CpuTimes>,
 }
 
 /// Cancels its statement when dropped.
-pub struct CancelGuard(Arc<Worker>, Thread);
+pub struct CancelGuard {
+    worker: Arc<Worker>,
+    thread: Thread,
+}
 
 impl Drop for CancelGuard {
     fn drop(&mut self) {
-        self.0.is_canceled.store(true, Ordering::Release);
-        self.1.unpark();
+        self.worker.is_canceled.store(true, Ordering::Release);
+        self.thread.unpark();
     }
 }
 
@@ -47,12 +50,15 @@ fn builder() -> thread::Builder {
 }
 
 fn no_thread(reason: impl std::fmt::Display) -> SqlError {
-    SqlError::new("53000", format!("no thread for this statement: {reason}"))
-        .with_hint("Try again when others are done, or close portals that are left open.")
+    SqlError::new(
+        SqlState::INSUFFICIENT_RESOURCES,
+        format!("could not start a thread for the statement: {reason}"),
+    )
+    .with_hint("Retry when other statements have finished, or close unused cursors and portals.")
 }
 
 pub fn ended_early() -> SqlError {
-    internal("its thread ended early")
+    internal("the worker thread exited unexpectedly")
 }
 
 /// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that cannot
@@ -70,8 +76,9 @@ impl Workers {
 
     pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<CancelGuard> {
         let permit = self.0.clone().try_acquire_owned();
-        let permit =
-            permit.map_err(|_| no_thread(format_args!("{SQL_THREADS_MAX} are running")))?;
+        let permit = permit.map_err(|_| {
+            no_thread(format_args!("{SQL_THREADS_MAX} statements are already running"))
+        })?;
         let throttle = Mutex::new(Throttle {
             next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS),
             times: None,
@@ -83,7 +90,7 @@ impl Workers {
             work(thread_worker);
             drop(permit);
         });
-        Ok(CancelGuard(worker, thread.map_err(no_thread)?.thread().clone()))
+        Ok(CancelGuard { worker, thread: thread.map_err(no_thread)?.thread().clone() })
     }
 
     pub async fn run<T: Send + 'static>(
@@ -96,27 +103,36 @@ impl Workers {
     }
 }
 
-/// Returns the nanoseconds that this thread has spent running and waiting for a CPU. Available only
-/// on Linux.
-fn cpu_times() -> Option<[u64; 2]> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
-    Some([numbers.next()?, numbers.next()?])
+/// The nanoseconds that a thread has spent running, and waiting for a CPU.
+#[derive(Clone, Copy)]
+struct CpuTimes {
+    running: u64,
+    waiting: u64,
 }
 
-struct Unparker(AtomicBool, Thread);
+/// Returns the current thread's times. Available only on Linux.
+fn cpu_times() -> Option<CpuTimes> {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
+    Some(CpuTimes { running: numbers.next()?, waiting: numbers.next()? })
+}
+
+struct Unparker {
+    is_woken: AtomicBool,
+    thread: Thread,
+}
 
 impl Wake for Unparker {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Release);
-        self.1.unpark();
+        self.is_woken.store(true, Ordering::Release);
+        self.thread.unpark();
     }
 }
 
 impl Worker {
     fn check(&self) -> Result {
         if self.is_canceled.load(Ordering::Acquire) {
-            fail("57014", "the statement was cancelled")
+            fail(SqlState::QUERY_CANCELED, "the statement was canceled")
         } else {
             Ok(())
         }
@@ -129,7 +145,8 @@ impl Worker {
         if Instant::now() >= throttle.next_check {
             let before = std::mem::replace(&mut throttle.times, cpu_times());
             if let (Some(before), Some(now)) = (before, throttle.times)
-                && now[1].saturating_sub(before[1]) * 10 > now[0].saturating_sub(before[0])
+                && now.waiting.saturating_sub(before.waiting) * 10
+                    > now.running.saturating_sub(before.running)
             {
                 self.pause();
             }
@@ -150,14 +167,15 @@ impl Worker {
     /// Blocks on a DataFusion operator's future without entering the runtime, so that the operator
     /// cannot spawn tasks. Calls may be nested.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        let unparker = Arc::new(Unparker(AtomicBool::new(false), thread::current()));
+        let unparker =
+            Arc::new(Unparker { is_woken: AtomicBool::new(false), thread: thread::current() });
         let (waker, mut future) = (Waker::from(unparker.clone()), std::pin::pin!(future));
         loop {
             self.check()?;
             if let Poll::Ready(outcome) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(outcome);
             }
-            while !unparker.0.swap(false, Ordering::Acquire) {
+            while !unparker.is_woken.swap(false, Ordering::Acquire) {
                 self.check()?;
                 thread::park();
             }

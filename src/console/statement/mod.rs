@@ -3,6 +3,8 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod cursor;
+pub mod keywords;
 pub mod lexer;
 mod operators;
 pub mod parser;
@@ -11,12 +13,11 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-use super::error::{Result, SqlError};
+use super::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_STATEMENT_BYTES_MAX, CONSOLE_STATEMENTS_MAX};
 use lexer::Lexer;
 use parser::Parser;
 use std::time::Duration;
-use untorn_pg_client::quote;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Statement {
@@ -224,13 +225,15 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
 
 fn check_limits(bytes: usize, earlier: usize) -> Result {
     if bytes > CONSOLE_STATEMENT_BYTES_MAX {
-        let message = format!("a statement is longer than {CONSOLE_STATEMENT_BYTES_MAX} bytes");
-        return Err(SqlError::new("54000", message)
-            .with_hint("Send large values as parameters, and many rows in parts."));
+        let message = format!("statement exceeds the limit of {CONSOLE_STATEMENT_BYTES_MAX} bytes");
+        return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
+            .with_hint("Send large values as parameters, and many rows in batches."));
     }
     if earlier >= CONSOLE_STATEMENTS_MAX {
-        let message = format!("a string has more than {CONSOLE_STATEMENTS_MAX} statements");
-        return Err(SqlError::new("54000", message).with_hint("Send it in parts."));
+        let message =
+            format!("query string exceeds the limit of {CONSOLE_STATEMENTS_MAX} statements");
+        return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
+            .with_hint("Split it into smaller messages."));
     }
     Ok(())
 }
@@ -280,7 +283,9 @@ fn statement(first: &str, query: Query) -> Result<Statement> {
     }
     match read(&mut parser) {
         Ok(statement) => parser.end().map(|()| statement),
-        Err(error) if error.code == "0A000" => Ok(Statement::Unsupported(error)),
+        Err(error) if error.code == SqlState::FEATURE_NOT_SUPPORTED => {
+            Ok(Statement::Unsupported(error))
+        }
         Err(error) => Err(error),
     }
 }
@@ -295,16 +300,6 @@ fn inner(query: Query) -> Result<Box<Statement>> {
 }
 
 fn unsupported(what: &str, hint: &str) -> SqlError {
-    SqlError::new("0A000", format!("{what} is not supported")).with_hint(hint)
-}
-
-/// Quotes an identifier if it is not a plain lowercase name.
-#[must_use]
-pub fn quoted(name: &str) -> String {
-    let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    if is_plain && name.starts_with(|first: char| !first.is_ascii_digit()) {
-        name.to_owned()
-    } else {
-        quote(name)
-    }
+    SqlError::new(SqlState::FEATURE_NOT_SUPPORTED, format!("{what} is not supported"))
+        .with_hint(hint)
 }

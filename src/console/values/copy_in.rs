@@ -2,7 +2,7 @@
 
 use super::copy::SIGNATURE;
 use crate::database::Values;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
 use crate::statement::lexer::digits;
 use crate::statement::{CopyFormat, Quoting};
@@ -14,9 +14,10 @@ pub struct CopyReader<'a> {
     format: &'a CopyFormat,
     width: usize,
     buffer: BytesMut,
-    /// How many bytes of the buffer are known to contain no line ending, and whether a quote is
-    /// open at that offset.
-    searched: (usize, bool),
+    /// How many bytes of the buffer are known to contain no line ending.
+    searched: usize,
+    /// Whether a quote is open at the offset `searched`.
+    is_quoted: bool,
     /// The number of lines or tuples so far, including the header.
     lines: usize,
     /// The line ending of the first line. All lines must use it; otherwise a stray line ending
@@ -34,7 +35,8 @@ impl<'a> CopyReader<'a> {
             format,
             width,
             buffer: BytesMut::new(),
-            searched: (0, false),
+            searched: 0,
+            is_quoted: false,
             lines: 0,
             line_ending: None,
             is_eof: false,
@@ -73,13 +75,13 @@ impl<'a> CopyReader<'a> {
             }
             None if self.has_end_marker => Ok(None),
             None if self.is_eof && !self.buffer.is_empty() => {
-                Err(self.malformed(1, "the data ends within a row"))
+                Err(self.malformed(1, "unexpected end of data within a row"))
             }
             None if self.buffer.len() > CONSOLE_MESSAGE_BYTES_MAX => Err(self.malformed(
                 1,
                 &format!(
-                    "a row has more than {CONSOLE_MESSAGE_BYTES_MAX} bytes, or a quote is not \
-                     closed"
+                    "row exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes or has an \
+                     unterminated quote"
                 ),
             )),
             row => Ok(row),
@@ -87,11 +89,14 @@ impl<'a> CopyReader<'a> {
     }
 
     fn malformed(&self, ahead: usize, what: &str) -> SqlError {
-        SqlError::new("22P04", format!("{what}, in line {} of the COPY", self.lines + ahead))
+        SqlError::new(
+            SqlState::BAD_COPY_FILE_FORMAT,
+            format!("{what} at line {} of the COPY data", self.lines + ahead),
+        )
     }
 
     fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
-        let (at, is_quoted) = &mut self.searched;
+        let (at, is_quoted) = (&mut self.searched, &mut self.is_quoted);
         let escape = csv.map_or(b'\\', |csv| csv.escape);
         let ending = loop {
             match self.buffer[*at..] {
@@ -120,8 +125,7 @@ impl<'a> CopyReader<'a> {
         {
             return Err(self.malformed(
                 1,
-                "a carriage return or newline that is not quoted, and not the one that ends \
-                     the lines",
+                "unquoted carriage return or newline that differs from the first line's ending",
             ));
         }
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {

@@ -2,7 +2,7 @@
 
 use super::input::{Frame, protocol_violation};
 use crate::engine::Field;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
 use crate::session::{Client, Protocol, Reply};
 use crate::values::{Formats, copy, types};
@@ -42,7 +42,7 @@ impl<W: Writer> Output<W> {
 
     pub fn put(&mut self, message: &impl Message) {
         if let Err(error) = message.encode(&mut self.buffer) {
-            tracing::warn!(%error, "an answer of the console does not fit into a message; its connection ends");
+            tracing::warn!(%error, "could not encode a console response; closing the connection");
             self.is_broken = true;
         }
     }
@@ -153,7 +153,7 @@ impl<W: Writer> Client for Output<W> {
         self.is_broken = self.is_broken
             || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
         if self.is_broken {
-            Err(SqlError::new("08006", "the client is gone, or takes no answers"))
+            Err(SqlError::new(SqlState::CONNECTION_FAILURE, "could not send data to client"))
         } else {
             Ok(())
         }
@@ -165,15 +165,18 @@ impl<W: Writer> Client for Output<W> {
             let (reply, next) = oneshot::channel();
             drop(self.frame_requests.as_ref().map(|requests| requests.try_send(reply)));
             let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
-            match next
-                .ok_or_else(|| SqlError::new("08006", "the rest of the COPY does not come"))?
-                .1?
-            {
+            let (_, message) = next.ok_or_else(|| {
+                SqlError::new(
+                    SqlState::CONNECTION_FAILURE,
+                    "could not receive the rest of the COPY data",
+                )
+            })?;
+            match message? {
                 Sent::CopyData(data) => return Ok(Some(data.data)),
                 Sent::CopyDone(_) => return Ok(None),
                 Sent::CopyFail(fail) => {
                     return Err(SqlError::new(
-                        "57014",
+                        SqlState::QUERY_CANCELED,
                         format!("COPY from stdin failed: {:.200}", fail.message),
                     ));
                 }
@@ -190,7 +193,7 @@ fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
     let fields = [
         (b'S', Some(severity)),
         (b'V', Some(severity)),
-        (b'C', Some(error.code)),
+        (b'C', Some(error.code.code())),
         (b'M', Some(&*error.message)),
         (b'D', error.detail.as_deref()),
         (b'H', error.hint.as_deref()),

@@ -2,15 +2,15 @@
 //! memory; the caller supplies the time.
 
 use super::replication::LATE_SECONDS;
-use super::status::{DaemonRole, Status, StreamCondition};
-use crate::limits::{HISTORY_EVERY, HISTORY_PROBLEMS_MAX, HISTORY_SAMPLES};
+use super::status::{DaemonRole, Status, StreamHealth};
+use crate::limits::{HISTORY_INTERVAL, HISTORY_PROBLEMS_MAX, HISTORY_SAMPLES};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 use std::collections::VecDeque;
 use untorn_core::record::HybridTime;
 
 /// How long samples and finished disruptions are retained.
-const RETENTION_SECONDS: u64 = HISTORY_EVERY.as_secs() * HISTORY_SAMPLES as u64;
+const RETENTION_SECONDS: u64 = HISTORY_INTERVAL.as_secs() * HISTORY_SAMPLES as u64;
 /// A disruption that recurs within this many seconds counts as the same one.
 const MERGE_WITHIN_SECONDS: u64 = 60;
 /// The maximum length of a stored cause, in characters.
@@ -45,7 +45,20 @@ struct Disruption {
     until: Option<u64>,
     /// The number of samples in which the disruption was seen.
     #[serde(skip)]
-    looks: u32,
+    sample_count: u32,
+}
+
+/// A disruption as seen in one sample.
+struct Observation {
+    stream: Option<String>,
+    state: &'static str,
+    cause: String,
+}
+
+impl Observation {
+    fn is_of(&self, disruption: &Disruption) -> bool {
+        self.stream == disruption.stream && self.state == disruption.state
+    }
 }
 
 /// The samples and disruptions of the last hour.
@@ -78,8 +91,8 @@ impl History {
             at,
             lag_seconds: has_lag.then_some(status.safe_time_lag_seconds as f32),
             commits_per_second: self.last_count.map_or(0.0, rate),
-            waiting: count(StreamCondition::Waiting),
-            stopped: count(StreamCondition::Stopped),
+            waiting: count(StreamHealth::Waiting),
+            stopped: count(StreamHealth::Stopped),
             wal_retained: slots.iter().map(|(_, bytes)| *bytes).max().unwrap_or_default(),
         };
         self.last_count = Some((now, total));
@@ -96,23 +109,22 @@ impl History {
         // Only the leader records streams; those pulled by another process are that process's
         // concern.
         for stream in status.streams.iter().filter(|_| status.role == DaemonRole::Leader) {
-            if matches!(stream.state, StreamCondition::Stopped | StreamCondition::Waiting) {
+            if matches!(stream.state, StreamHealth::Stopped | StreamHealth::Waiting) {
                 let cause = stream.cause.as_ref().map(|cause| cause.sentence()).unwrap_or_default();
-                current.push((Some(stream.name.clone()), stream.state.as_str(), cause));
+                let state = stream.state.as_str();
+                current.push(Observation { stream: Some(stream.name.clone()), state, cause });
             }
         }
         let late = status.safe_time.is_some() && status.safe_time_lag_seconds >= LATE_SECONDS;
         if late && current.is_empty() {
-            current.push((
-                status.held_by.clone(),
-                "late",
-                "readers were a minute behind, or more".into(),
-            ));
+            current.push(Observation {
+                stream: status.held_by.clone(),
+                state: "late",
+                cause: "readers were at least a minute behind".into(),
+            });
         }
         for disruption in self.disruptions.iter_mut().filter(|past| past.until.is_none()) {
-            if !current.iter().any(|(stream, state, _)| {
-                (stream, *state) == (&disruption.stream, disruption.state)
-            }) {
+            if !current.iter().any(|observed| observed.is_of(disruption)) {
                 disruption.until = Some(at);
             }
         }
@@ -120,18 +132,18 @@ impl History {
         self.disruptions.retain(|disruption| match disruption.until {
             Some(until) => {
                 until + RETENTION_SECONDS > at
-                    && (disruption.looks > 1 || disruption.state == "stopped")
+                    && (disruption.sample_count > 1 || disruption.state == "stopped")
             }
             None => true,
         });
-        for (stream, state, cause) in current {
+        for observed in current {
             let same = |disruption: &&mut Disruption| {
-                (&disruption.stream, disruption.state) == (&stream, state)
+                observed.is_of(disruption)
                     && disruption.until.is_none_or(|until| until + MERGE_WITHIN_SECONDS > at)
             };
             if let Some(disruption) = self.disruptions.iter_mut().rev().find(same) {
                 disruption.until = None;
-                disruption.looks += 1;
+                disruption.sample_count += 1;
                 continue;
             }
             if self.disruptions.len() == HISTORY_PROBLEMS_MAX {
@@ -142,6 +154,7 @@ impl History {
                     None => continue,
                 }
             }
+            let Observation { stream, state, cause } = observed;
             let cause = cause.chars().take(CAUSE_MAX).collect();
             self.disruptions.push(Disruption {
                 stream,
@@ -149,7 +162,7 @@ impl History {
                 cause,
                 from: at,
                 until: None,
-                looks: 1,
+                sample_count: 1,
             });
         }
     }
@@ -202,7 +215,7 @@ mod tests {
     const START: u64 = 1_798_011_611;
 
     /// Returns a status with two streams, the second of which is in `state`.
-    fn status(state: StreamCondition, committed: u64) -> Status {
+    fn status(state: StreamHealth, committed: u64) -> Status {
         let mut status = sample();
         status.streams[1].state = state;
         status.transactions.committed_total = committed;
@@ -225,23 +238,28 @@ mod tests {
 
     #[test]
     fn golden_json() {
-        let (_, json) = history_of([
-            status(StreamCondition::Running, 10),
-            status(StreamCondition::Stopped, 20),
-        ]);
+        let (_, json) =
+            history_of([status(StreamHealth::Running, 10), status(StreamHealth::Stopped, 20)]);
         let expected = json!({
             "at": [START, START + 5], "lag_seconds": [2.5, 2.5], "commits_per_second": [0.0, 2.0],
             "streams_waiting": [0, 0], "streams_stopped": [0, 1], "wal_retained_bytes": [9, 9],
-            "slots": [{ "stream": "a", "wal_retained_bytes": 7 }, { "stream": "b", "wal_retained_bytes": 9 }],
-            "troubles": [{ "stream": "b", "state": "stopped", "cause": "the counts do not match", "from": START + 5,
-                           "until": null }],
+            "slots": [
+                { "stream": "a", "wal_retained_bytes": 7 },
+                { "stream": "b", "wal_retained_bytes": 9 },
+            ],
+            "troubles": [
+                {
+                    "stream": "b", "state": "stopped", "cause": "the counts do not match",
+                    "from": START + 5, "until": null,
+                },
+            ],
         });
         assert_eq!(json, expected);
     }
 
     #[test]
     fn a_disruption_has_a_start_and_an_end() {
-        use StreamCondition::{Running, Stopped, Waiting};
+        use StreamHealth::{Running, Stopped, Waiting};
         // A wait seen in a single sample does not count, and a stop that recurs soon is one
         // disruption.
         let states = [Waiting, Running, Stopped, Running, Stopped, Running];
@@ -263,22 +281,19 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept_and_no_more() {
-        let statuses = (0..3 * HISTORY_SAMPLES).map(|i| {
-            status(if i < 9 { StreamCondition::Stopped } else { StreamCondition::Running }, 0)
-        });
+        let statuses = (0..3 * HISTORY_SAMPLES)
+            .map(|i| status(if i < 9 { StreamHealth::Stopped } else { StreamHealth::Running }, 0));
         let (history, json) = history_of(statuses);
         assert_eq!((history.samples.len(), &json["troubles"]), (HISTORY_SAMPLES, &json!([])));
         // An ongoing disruption keeps its original start time.
-        let (_, json) = history_of(std::iter::repeat_n(
-            status(StreamCondition::Stopped, 0),
-            2 * HISTORY_SAMPLES,
-        ));
+        let (_, json) =
+            history_of(std::iter::repeat_n(status(StreamHealth::Stopped, 0), 2 * HISTORY_SAMPLES));
         assert_eq!(json["troubles"][0]["from"], json!(START));
     }
 
     #[test]
     fn the_earliest_ongoing_disruptions_are_retained() {
-        let mut many = status(StreamCondition::Stopped, 0);
+        let mut many = status(StreamHealth::Stopped, 0);
         let stream = many.streams[1].clone();
         let named = |i: usize| super::super::status::StreamStatus {
             name: format!("s{i}"),

@@ -1,10 +1,10 @@
 //! A one-sentence summary of replication, and the problems that affect it, derived solely from a
 //! [`Status`].
 
-use super::status::{DaemonRole, Status, StreamCondition, StreamStatus, TableState};
+use super::status::{DaemonRole, Status, StreamHealth, StreamStatus, TableState};
 use crate::standby::Roster;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::HybridTime;
@@ -120,17 +120,16 @@ impl Replication {
 fn headline(status: &Status) -> (ReplicationState, String) {
     let streams = &status.streams;
     let count = |state| streams.iter().filter(|stream| stream.state == state).count();
-    let (stopped, waiting, of) =
-        (count(StreamCondition::Stopped), count(StreamCondition::Waiting), streams.len());
-    let of_total = format!("of {of} {}", if of == 1 { "stream" } else { "streams" });
+    let (stopped, waiting) = (count(StreamHealth::Stopped), count(StreamHealth::Waiting));
+    let total = streams.len();
+    let of_total = format!("of {total} {}", if total == 1 { "stream" } else { "streams" });
     let failing = streams
         .iter()
-        .filter(|stream| stream.state == StreamCondition::Copying && stream.copy.is_interrupted())
+        .filter(|stream| stream.state == StreamHealth::Copying && stream.copy.is_interrupted())
         .count();
     let waits = match waiting {
         0 => format!("{failing} {of_total} cannot copy a table"),
-        1 => format!("1 {of_total} waits"),
-        _ => format!("{waiting} {of_total} wait"),
+        _ => format!("{waiting} {of_total} waiting"),
     };
     if stopped > 0 {
         return (
@@ -139,7 +138,8 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         );
     }
     if status.role == DaemonRole::Standby {
-        let unnamed = || "another process leads, and knows the state of replication".into();
+        let unnamed =
+            || "another process is the leader and reports the state of replication".into();
         let leader = status.leadership.as_ref().map_or_else(unnamed, Roster::who_leads);
         return (ReplicationState::Standby, format!("standby: {leader}"));
     }
@@ -163,7 +163,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         };
         return (ReplicationState::Degraded, format!("replication degraded: {what}"));
     }
-    if count(StreamCondition::Copying) > 0
+    if count(StreamHealth::Copying) > 0
         || !tables(|state| matches!(state, TableState::CopyPending | TableState::Copying))
             .is_empty()
     {
@@ -188,7 +188,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
     }
     if status.safe_time == Some(HybridTime::MAX) {
         return match status.warnings.is_empty() {
-            true => (ReplicationState::Running, "no source: readers see the latest".into()),
+            true => (ReplicationState::Running, "no source: readers see the latest data".into()),
             false => (
                 ReplicationState::Degraded,
                 "no source, and some rows cannot be read or written".into(),
@@ -199,7 +199,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
     if backlog_mib > 0 {
         return (
             ReplicationState::Degraded,
-            format!("replication catches up: {backlog_mib} MiB of WAL to read"),
+            format!("replication is catching up: {backlog_mib} MiB of WAL to read"),
         );
     }
     let lag = status.safe_time_lag_seconds;
@@ -213,7 +213,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         status.held_by.as_ref().map(|name| format!(", held by {name}")).unwrap_or_default();
     (
         ReplicationState::Degraded,
-        format!("replication is late: {} behind{held_by}", format_age(lag)),
+        format!("replication is lagging: {} behind{held_by}", format_age(lag)),
     )
 }
 
@@ -242,34 +242,33 @@ fn summarize_problems(status: &Status) -> Vec<ProblemSummary> {
         }
     }
     groups.sort_by_key(|(_, affected)| {
-        !affected.iter().any(|stream| stream.state == StreamCondition::Stopped)
+        !affected.iter().any(|stream| stream.state == StreamHealth::Stopped)
     });
-    let names =
-        |affected: &[&StreamStatus]| affected.iter().map(|stream| stream.name.clone()).collect();
-    let of_streams = groups.iter().map(|(problem, affected)| {
-        (format!("{}: ", describe_streams(affected)), *problem, names(affected))
-    });
-    let of_copies = status.streams.iter().filter_map(|stream| {
-        Some((
-            format!("copies from {}: ", stream.name),
-            stream.copy.cause.as_ref()?,
-            names(&[stream]),
-        ))
-    });
-    let of_tables = status.problems.iter().map(|problem| (String::new(), problem, Vec::new()));
-    let mut seen = std::collections::HashSet::new();
-    let distinct = of_streams
-        .chain(of_copies)
-        .chain(of_tables)
-        .filter(|(_, problem, _)| seen.insert(*problem));
-    distinct
-        .map(|(prefix, problem, streams)| ProblemSummary::new(&prefix, problem, streams))
-        .collect()
+    let mut seen = HashSet::new();
+    let mut summaries = Vec::new();
+    let mut add = |prefix: &str, problem, affected: &[&StreamStatus]| {
+        if seen.insert(problem) {
+            let names = affected.iter().map(|stream| stream.name.clone()).collect();
+            summaries.push(ProblemSummary::new(prefix, problem, names));
+        }
+    };
+    for (problem, affected) in groups {
+        add(&format!("{}: ", describe_streams(&affected)), problem, &affected);
+    }
+    for stream in &status.streams {
+        if let Some(problem) = &stream.copy.cause {
+            add(&format!("copies from {}: ", stream.name), problem, &[stream]);
+        }
+    }
+    for problem in &status.problems {
+        add("", problem, &[]);
+    }
+    summaries
 }
 
 /// Describes the states of streams, as in `a is stopped, b and c are waiting`.
 fn describe_streams(streams: &[&StreamStatus]) -> String {
-    let describe = |state: StreamCondition| {
+    let describe = |state: StreamHealth| {
         let names: Vec<_> = streams
             .iter()
             .filter(|stream| stream.state == state)
@@ -286,10 +285,10 @@ fn describe_streams(streams: &[&StreamStatus]) -> String {
         Some(format!("{listed} are {}", state.as_str()))
     };
     let parts = [
-        StreamCondition::Stopped,
-        StreamCondition::Waiting,
-        StreamCondition::Copying,
-        StreamCondition::Running,
+        StreamHealth::Stopped,
+        StreamHealth::Waiting,
+        StreamHealth::Copying,
+        StreamHealth::Running,
     ]
     .into_iter()
     .filter_map(describe);
@@ -301,11 +300,11 @@ mod tests {
     use super::super::sample_status::sample;
     use super::*;
 
-    fn status_with(states: &[StreamCondition]) -> Status {
+    fn status_with(states: &[StreamHealth]) -> Status {
         let mut status = sample();
         let mut stream = StreamStatus { cause: None, ..status.streams[0].clone() };
         stream.copy.cause = None;
-        let named = |(i, state): (usize, &StreamCondition)| StreamStatus {
+        let named = |(i, state): (usize, &StreamHealth)| StreamStatus {
             name: format!("s{i}"),
             state: *state,
             ..stream.clone()
@@ -323,7 +322,7 @@ mod tests {
     #[test]
     fn the_headline_describes_replication_and_not_the_process() {
         use ReplicationState::{Copying, Degraded, Running, Standby, Starting, Stopped};
-        use StreamCondition as S;
+        use StreamHealth as S;
         let starting = |states: &[S]| Status { ready: false, ..status_with(states) };
         let late = Status { safe_time_lag_seconds: 700.0, ..status_with(&[S::Running]) };
         let no_source =
@@ -331,7 +330,7 @@ mod tests {
         let mut behind = status_with(&[S::Running, S::Running]);
         behind.streams[1].backlog_bytes = Some(3 << 20);
         let cases = [
-            (behind, Degraded, "replication catches up: 3 MiB of WAL to read"),
+            (behind, Degraded, "replication is catching up: 3 MiB of WAL to read"),
             (status_with(&[S::Running, S::Running]), Running, "replication runs, 2.5 s behind"),
             (
                 status_with(&[S::Running, S::Stopped]),
@@ -346,10 +345,10 @@ mod tests {
             (
                 status_with(&[S::Waiting, S::Running]),
                 Degraded,
-                "replication degraded: 1 of 2 streams waits",
+                "replication degraded: 1 of 2 streams waiting",
             ),
-            (late, Degraded, "replication is late: 12 min behind, held by shard-b"),
-            (starting(&[S::Waiting, S::Waiting]), Starting, "starting: 2 of 2 streams wait"),
+            (late, Degraded, "replication is lagging: 12 min behind, held by shard-b"),
+            (starting(&[S::Waiting, S::Waiting]), Starting, "starting: 2 of 2 streams waiting"),
             (
                 starting(&[S::Running]),
                 Starting,
@@ -357,11 +356,11 @@ mod tests {
             ),
             (starting(&[S::Copying, S::Running]), Copying, "copying: 2 of 4 tables"),
             (status_with(&[S::Copying]), Copying, "copying: 1 of 2 tables"),
-            (no_source, Running, "no source: readers see the latest"),
+            (no_source, Running, "no source: readers see the latest data"),
             (
                 Status { role: DaemonRole::Standby, ..starting(&[S::Waiting]) },
                 Standby,
-                "standby: another process leads, and knows the state of replication",
+                "standby: another process is the leader and reports the state of replication",
             ),
         ];
         for (status, state, headline) in cases {
@@ -372,10 +371,10 @@ mod tests {
     #[test]
     fn each_cause_appears_once_with_its_sql_last() {
         let mut status = status_with(&[
-            StreamCondition::Waiting,
-            StreamCondition::Stopped,
-            StreamCondition::Waiting,
-            StreamCondition::Stopped,
+            StreamHealth::Waiting,
+            StreamHealth::Stopped,
+            StreamHealth::Waiting,
+            StreamHealth::Stopped,
         ]);
         let refused =
             Problem::new(Kind::RowRefused, "duplicate key").with_command("untorn skip x1".into());
@@ -401,7 +400,7 @@ mod tests {
     #[test]
     fn replication_runs_only_if_every_table_does() {
         for state in TableState::ALL {
-            let mut status = status_with(&[StreamCondition::Running]);
+            let mut status = status_with(&[StreamHealth::Running]);
             status.streams[0].tables =
                 vec![super::super::status::TableStatus { name: "public.t".into(), state }];
             assert_eq!(
@@ -424,7 +423,7 @@ mod tests {
 
     #[test]
     fn many_streams_with_one_cause_are_counted() {
-        let mut status = status_with(&[StreamCondition::Stopped; 9]);
+        let mut status = status_with(&[StreamHealth::Stopped; 9]);
         status.streams.iter_mut().for_each(|stream| stream.cause = Some("disk full".into()));
         let troubles = Replication::of(&status).troubles;
         assert_eq!(troubles[0].text, "s0, s1, s2, s3 and 5 more are stopped: disk full");

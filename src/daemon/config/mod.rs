@@ -174,7 +174,8 @@ impl SourceConfig {
     pub fn key(&self) -> &str {
         match self {
             Self::Postgres(source) => &source.key,
-            Self::None | Self::Cdc(_) => "source.tablets",
+            Self::Cdc(tablets) => tablets.first().map_or("source.tablets", |first| &first.list_key),
+            Self::None => "source.tablets",
         }
     }
 
@@ -194,8 +195,9 @@ impl SourceConfig {
 /// PostgreSQL servers as a source.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PostgresSourceConfig {
-    /// Which part of a gid identifies the transaction: `citus`, `xa`, or a valid regular expression
-    /// with a group `txn`. `None` means the entire gid.
+    /// Which part of a gid identifies the transaction: `citus`, `pgdog`, `xa`, or a valid regular
+    /// expression with a group `txn`. `None` means the known coordinators' patterns, or else the
+    /// entire gid.
     pub gid_pattern: Option<String>,
     /// How far the servers' clocks may differ.
     pub clock_skew: Duration,
@@ -233,6 +235,8 @@ pub struct CdcTabletConfig {
     pub tls: Option<ClientFiles>,
     /// The tablet's name at the service.
     pub tablet: String,
+    /// The configuration key under which it is listed: `source.tablets` or `source.servers`.
+    pub list_key: String,
 }
 
 impl CdcTabletConfig {
@@ -241,7 +245,7 @@ impl CdcTabletConfig {
     /// # Errors
     /// Fails if a certificate cannot be loaded or an address is invalid.
     pub fn sources(entries: &[Self], keys: &mut Keyring) -> Result<Vec<CdcSource>, String> {
-        let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet }| {
+        let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet, .. }| {
             let keys = tls
                 .map(|files| keys.client(files))
                 .transpose()
@@ -327,6 +331,8 @@ pub struct GrpcTabletConfig {
     /// order on every tablet except the first, or on none, in which case keys are partitioned by
     /// hash.
     pub from_key: Option<String>,
+    /// The configuration key under which it is listed: `replica.tablets` or `replica.servers`.
+    pub list_key: String,
 }
 
 /// The order in which transactions of a source without a common clock are decided. A `cdc` source
@@ -396,8 +402,8 @@ impl Configuration {
         };
         let bytes = std::fs::read(path).map_err(|error| {
             file_error(
-                format!("cannot be read: {error}"),
-                "name a file with --config, or make one: untorn config > untorn.toml",
+                format!("could not be read: {error}"),
+                "specify a file with --config, or create one: untorn config > untorn.toml",
             )
         })?;
         let text =
@@ -449,7 +455,7 @@ impl Configuration {
             Self::Daemon(_) => Err(ConfigErrors::one(
                 "tablet",
                 "is missing",
-                "write [tablet] with listen and names, or start it with `untorn run`",
+                "add [tablet] with listen and names, or start it with `untorn run`",
             )),
         }
     }

@@ -1,15 +1,15 @@
 //! Reports the WAL that a slot retains, and drops slots.
 
 use super::source::PostgresSource;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::inspect::{self, Slot};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::server::slot;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_core::flow::Retention;
-use untorn_core::problem::Kind;
 use untorn_pg_client::{Failure, Sql};
 
 /// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or
@@ -39,7 +39,7 @@ impl PostgresSource {
     /// The slot could not be dropped.
     pub async fn drop_slot(&self, force: bool) -> Result<DropOutcome, SourceError> {
         let (label, name) = (self.target.label(), &self.options.slot);
-        let stop = |text: String| Err(SourceError::Stop(label.problem(Kind::SourceError, text)));
+        let stop = |text: String| Err(fatal(&label, text));
         let to_error = |failure: Failure| failure.to_source_error(&label);
         let mut sql = self.target.session().await?;
         for _ in 0..DROP_ATTEMPTS {
@@ -53,13 +53,13 @@ impl PostgresSource {
             if plugin == "pgoutput" && !two_phase && !force {
                 return stop(format!(
                     "slot {name:?} has no two-phase decoding, like the slots of Patroni and \
-                     Debezium; if nobody reads it, use --force"
+                     Debezium; if it is unused, use --force"
                 ));
             }
             if plugin != "pgoutput" || database != self.target.database() {
                 return stop(format!(
                     "slot {name:?} was not created by untorn for this database (plugin \
-                     {plugin:?}, database {database:?}); if nobody needs it: SELECT \
+                     {plugin:?}, database {database:?}); if it is not needed, run: SELECT \
                      pg_drop_replication_slot({});",
                     untorn_pg_client::literal(name)
                 ));
@@ -67,7 +67,8 @@ impl PostgresSource {
             match active_pid {
                 Some(pid) if !force => {
                     return stop(format!(
-                        "process {pid} reads slot {name:?}: stop untorn first, or use --force"
+                        "slot {name:?} is in use by process {pid}; stop untorn first, or use \
+                         --force"
                     ));
                 }
                 Some(pid) => {
@@ -78,7 +79,7 @@ impl PostgresSource {
                     for _ in 0..DROP_ATTEMPTS {
                         tokio::time::sleep(READER_EXIT_WAIT).await;
                         match drop_now(&mut sql, name).await {
-                            Err(failure) if failure.code == "55006" => {}
+                            Err(failure) if failure.code == SqlState::OBJECT_IN_USE.code() => {}
                             dropped => {
                                 return dropped.map(|()| DropOutcome::Dropped).map_err(to_error);
                             }
@@ -87,14 +88,14 @@ impl PostgresSource {
                 }
                 None => match drop_now(&mut sql, name).await {
                     // The reader has reconnected.
-                    Err(failure) if force && failure.code == "55006" => {}
+                    Err(failure) if force && failure.code == SqlState::OBJECT_IN_USE.code() => {}
                     dropped => return dropped.map(|()| DropOutcome::Dropped).map_err(to_error),
                 },
             }
             tokio::time::sleep(DROP_RETRY_INTERVAL).await;
         }
         stop(format!(
-            "slot {name:?} is in use again, because its reader reconnects; stop the reader first"
+            "slot {name:?} is in use again, because its reader reconnected; stop the reader first"
         ))
     }
 
@@ -112,7 +113,10 @@ impl PostgresSource {
             Err(error) => Err(error),
         };
         if let Err(error) = dropped {
-            tracing::warn!(%error, "an interrupted copy left its slot behind: untorn source drop removes it");
+            tracing::warn!(
+                %error,
+                "an interrupted copy left its slot behind; remove it with `untorn source drop`"
+            );
         }
     }
 

@@ -17,7 +17,7 @@ use super::tables::publication_watch::{Publication, PublicationError, Publicatio
 use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::unpublished;
 use crate::limits::FRAME_GROUPS;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -166,7 +166,7 @@ impl PostgresSource {
         };
         let result = tokio::time::timeout(CONNECT_TIMEOUT, run(&mut sql)).await;
         let result =
-            result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+            result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
         // Do not cache a standby's session: it outlives a promotion, and would then match any
         // primary.
         if result.is_ok() && identity.timeline != 0 {
@@ -184,13 +184,13 @@ impl PostgresSource {
         let followed = self.followed.lock();
         match followed.as_ref().filter(|followed| !followed.is_same_server(identity)) {
             None => Ok(()),
-            Some(followed) => Err(SourceError::Retry(self.target.label().problem(
-                Kind::SourceUnavailable,
+            Some(followed) => Err(transient(
+                &self.target.label(),
                 format!(
-                    "another server answers than the one that is followed: {identity} instead of \
-                     {followed}"
+                    "connected to a different server than the stream follows: {identity} instead \
+                     of {followed}"
                 ),
-            ))),
+            )),
         }
     }
 
@@ -219,9 +219,7 @@ impl PostgresSource {
             PublicationError::Missing => {
                 SourceError::Retry(inspect::no_publication(&server, publication))
             }
-            PublicationError::NameClash(clash) => {
-                SourceError::Stop(server.problem(Kind::SourceError, clash))
-            }
+            PublicationError::NameClash(clash) => fatal(&server, clash),
         })?;
         *self.definitions.lock() = Some(Arc::clone(&read.definitions));
         Ok(read)
@@ -275,8 +273,10 @@ impl Source for PostgresSource {
         self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await.map_err(
             |error| {
                 SourceError::Retry(
-                    format!("an earlier leader's sessions at the slot could not be ended: {error}")
-                        .into(),
+                    format!(
+                        "could not terminate a previous leader's sessions on the slot: {error}"
+                    )
+                    .into(),
                 )
             },
         )
@@ -290,10 +290,10 @@ impl Source for PostgresSource {
                 Some(creation_guard) => Some(Box::new(creation_guard)),
                 None => {
                     let label = self.target.label();
-                    return Err(SourceError::Retry(label.problem(
-                        Kind::SourceUnavailable,
-                        format!("another process is making slot {slot:?}"),
-                    )));
+                    return Err(transient(
+                        &label,
+                        format!("another process is creating slot {slot:?}"),
+                    ));
                 }
             };
         let successor_lsn = self.successor_lsn.load(Ordering::Relaxed);
@@ -505,10 +505,10 @@ impl Probe for PostgresSource {
         // Two statements, because both calls lock the positions.
         let is_behind = self.lag() > Duration::ZERO;
         let warning = self.positions().standby_warning().filter(|_| is_behind)?;
-        let problem = self
-            .target
-            .label()
-            .problem(Kind::SourceWaitsForStandby, format!("it sends no changes: {warning}"));
+        let problem = self.target.label().problem(
+            Kind::SourceWaitsForStandby,
+            format!("the server is holding back changes: {warning}"),
+        );
         Some(problem.with_remedy(
             "start that standby, or remove its slot from synchronized_standby_slots and reload",
         ))
@@ -603,10 +603,12 @@ impl SourceTables for PostgresSource {
         let publication = &self.options.publication;
         let message =
             format!("publication {publication:?} has stopped sending some kinds of changes");
-        (self.target.label().problem(Kind::PublicationRestricted, message))
+        self.target
+            .label()
+            .problem(Kind::PublicationRestricted, message)
             .with_remedy(
-                "if that is intended, say so with `untorn skip --table '*'`; otherwise send them \
-                 again",
+                "if that is intended, confirm it with `untorn skip --table '*'`; otherwise \
+                 publish them again",
             )
             .with_sql(format!(
                 "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",

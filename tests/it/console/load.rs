@@ -138,7 +138,7 @@ async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
         for kill in 0..=4 {
             for counter in &load.iterations {
                 let target = counter.load(Relaxed) + 5;
-                eventually("each client goes on", async || {
+                eventually("each client makes progress", async || {
                     (counter.load(Relaxed) >= target).then_some(())
                 })
                 .await;
@@ -184,8 +184,9 @@ async fn a_table_is_read_while_it_is_copied_again() {
             assert_eq!(count(&session).await, 100);
             let scan = console.daemon.admin_command(&["scan", "--table", "public.t"]);
             assert!(scan.status.success(), "{scan:?}");
-            after_the_copy +=
-                usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
+            after_the_copy += usize::from(
+                console.daemon.log().matches("finished copying a table").count() >= copies,
+            );
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }

@@ -1,6 +1,6 @@
 //! The errors and warnings that the state machine reports to a client.
 
-use crate::error::SqlError;
+use crate::error::{SqlError, SqlState};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
@@ -18,41 +18,54 @@ pub enum Refusal {
 
 impl From<Refusal> for SqlError {
     fn from(refusal: Refusal) -> Self {
-        const MIX: &str = "SET transaction_rule = mixed lets a transaction read and write.";
-        const SUBSCRIBE: &str = "SUBSCRIBE in transactions must be the only read statement";
-        const SEPARATE: &str = "Give SUBSCRIBE a transaction of its own.";
+        const MIX: &str = "To read and write in one transaction, SET transaction_rule = mixed.";
+        const SUBSCRIBE: &str = "SUBSCRIBE must be the only query in its transaction";
+        const SEPARATE: &str = "Run SUBSCRIBE in a separate transaction.";
         let (code, message, hint) = match refusal {
             Refusal::Aborted => {
                 return Self::new(
-                    "25P02",
+                    SqlState::IN_FAILED_SQL_TRANSACTION,
                     "current transaction is aborted, commands ignored until end of transaction \
                      block",
                 );
             }
             Refusal::NotStarted => {
-                return Self::new("XX000", "a statement came outside of every transaction");
+                return Self::new(
+                    SqlState::INTERNAL_ERROR,
+                    "statement received outside a transaction",
+                );
             }
             Refusal::InBlock => (
-                "25001",
+                SqlState::ACTIVE_SQL_TRANSACTION,
                 "this statement cannot be run inside a transaction block",
-                "Send it by itself.",
+                "Send it as a separate query, without BEGIN.",
             ),
-            Refusal::NoBlock => {
-                ("25P01", "savepoints can only be used in transaction blocks", "BEGIN first.")
+            Refusal::NoBlock => (
+                SqlState::NO_ACTIVE_SQL_TRANSACTION,
+                "savepoints can only be used in transaction blocks",
+                "Run BEGIN first.",
+            ),
+            Refusal::ReadOnly => (
+                SqlState::READ_ONLY_SQL_TRANSACTION,
+                "transaction in read-only mode",
+                "Start the transaction with BEGIN READ WRITE.",
+            ),
+            Refusal::ReadAfterWrite => {
+                (SqlState::INVALID_TRANSACTION_STATE, "transaction in write-only mode", MIX)
             }
-            Refusal::ReadOnly => {
-                ("25006", "transaction in read-only mode", "Begin one with BEGIN READ WRITE.")
+            Refusal::WriteAfterRead => {
+                (SqlState::READ_ONLY_SQL_TRANSACTION, "transaction in read-only mode", MIX)
             }
-            Refusal::ReadAfterWrite => ("25000", "transaction in write-only mode", MIX),
-            Refusal::WriteAfterRead => ("25006", "transaction in read-only mode", MIX),
             Refusal::SingleStatement => (
-                "25000",
+                SqlState::INVALID_TRANSACTION_STATE,
                 "this transaction can only execute a single statement",
-                "CREATE, DROP and the operators' commands run at COMMIT: give each a transaction \
-                 of its own.",
+                "CREATE, DROP and operator commands are deferred until COMMIT. Run each in a \
+                 separate transaction.",
             ),
-            Refusal::SubscribeOnly => ("25000", SUBSCRIBE, SEPARATE),
-            Refusal::SubscribeAfterRead => ("25006", SUBSCRIBE, SEPARATE),
+            Refusal::SubscribeOnly => (SqlState::INVALID_TRANSACTION_STATE, SUBSCRIBE, SEPARATE),
+            Refusal::SubscribeAfterRead => {
+                (SqlState::READ_ONLY_SQL_TRANSACTION, SUBSCRIBE, SEPARATE)
+            }
         };
         Self::new(code, message).with_hint(hint)
     }
@@ -67,10 +80,14 @@ pub enum Warning {
 impl From<Warning> for SqlError {
     fn from(warning: Warning) -> Self {
         match warning {
-            Warning::InTransaction => {
-                Self::new("25001", "there is already a transaction in progress")
-            }
-            Warning::NoTransaction => Self::new("25P01", "there is no transaction in progress"),
+            Warning::InTransaction => Self::new(
+                SqlState::ACTIVE_SQL_TRANSACTION,
+                "there is already a transaction in progress",
+            ),
+            Warning::NoTransaction => Self::new(
+                SqlState::NO_ACTIVE_SQL_TRANSACTION,
+                "there is no transaction in progress",
+            ),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Binds calls of scalar, aggregate, window and set-returning functions.
 
-use super::{Binder, Output};
-use crate::error::Result;
+use super::{Binder, Collected, Output};
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, too_complex, unsupported};
 use crate::sql::expr::{Expr, Op};
 use crate::sql::functions::{AggregateKind, Body, Overload, is_known, resolve};
@@ -22,17 +22,32 @@ struct ResolvedCall {
     results: Vec<(&'static str, Type)>,
 }
 
+impl ResolvedCall {
+    /// Returns the result type of a function that has a single result.
+    fn result_type(&self) -> Type {
+        let (_, ty) = self.results[0];
+        ty
+    }
+}
+
+/// How many calls of each kind the current `SELECT` has collected.
+struct CallCounts {
+    aggregates: usize,
+    windows: usize,
+    sets: usize,
+}
+
 fn text(text: &str) -> Expr {
     Expr::constant(TEXT, text)
 }
 
 pub fn sort_key(expr: Expr, order: &Order) -> Result<SortKey> {
-    order::check(expr.ty, true)?;
+    order::check_ordering(expr.ty)?;
     Ok(SortKey { key: expr.key(), descending: order.descending, nulls_first: order.nulls_first })
 }
 
 pub fn group_key(expr: Expr) -> Result<Expr> {
-    order::check(expr.ty, false).map(|()| expr.key())
+    order::check_equality(expr.ty).map(|()| expr.key())
 }
 
 impl Binder<'_> {
@@ -48,7 +63,7 @@ impl Binder<'_> {
 
     fn scalar(&mut self, resolved: ResolvedCall) -> Expr {
         self.volatile_calls += usize::from(resolved.overload.is_volatile());
-        Expr::new(Op::Call(resolved.overload), resolved.results[0].1, resolved.args)
+        Expr::new(Op::Call(resolved.overload), resolved.result_type(), resolved.args)
     }
 
     /// Binds a call of a scalar function or an operator.
@@ -64,7 +79,7 @@ impl Binder<'_> {
     ) -> Result<(SetCall, Vec<Output>)> {
         let resolved = self.resolve_call(name, args)?;
         if matches!(resolved.overload.body, Body::Aggregate(_) | Body::Window(_)) {
-            return fail("42803", format!("{name} is not allowed in FROM"));
+            return fail(SqlState::GROUPING_ERROR, format!("{name} is not allowed in FROM"));
         }
         Ok(self.row_source(resolved))
     }
@@ -83,12 +98,13 @@ impl Binder<'_> {
         (SetCall { overload, args, columns }, outputs)
     }
 
+    fn call_counts(&self) -> CallCounts {
+        let Collected { aggregates, windows, sets, .. } = &self.collected;
+        CallCounts { aggregates: aggregates.len(), windows: windows.len(), sets: sets.len() }
+    }
+
     pub(super) fn explicit_call(&mut self, call: &Call) -> Result<Expr> {
-        let before = (
-            self.collected.aggregates.len(),
-            self.collected.windows.len(),
-            self.collected.sets.len(),
-        );
+        let before = self.call_counts();
         let is_star = call.name == "count"
             && matches!(&call.arguments[..], [Term::Star(name)] if name.parts.is_empty());
         let mut args = if is_star { Vec::new() } else { self.terms(&call.arguments)? };
@@ -108,28 +124,31 @@ impl Binder<'_> {
             return self.special_form(&call.name, args);
         }
         let resolved = self.resolve_call(&call.name, args)?;
-        let is_nested =
-            self.collected.windows.len() > before.1 || self.collected.sets.len() > before.2;
+        // Binding the arguments has collected any such calls that they contain.
+        let after = self.call_counts();
+        let contains_aggregate = after.aggregates > before.aggregates;
+        let contains_window = after.windows > before.windows;
+        let contains_set = after.sets > before.sets;
         match (resolved.overload.body, &call.over) {
-            (Body::Aggregate(_) | Body::Window(_), Some(_)) if is_nested => {
-                fail("42P20", "window functions cannot be nested")
+            (Body::Aggregate(_) | Body::Window(_), Some(_)) if contains_window || contains_set => {
+                fail(SqlState::WINDOWING_ERROR, "window functions cannot be nested")
             }
             (Body::Aggregate(_) | Body::Window(_), Some(window)) => {
                 self.window_call(call, resolved, window)
             }
-            (Body::Aggregate(_), None)
-                if is_nested || self.collected.aggregates.len() > before.0 =>
-            {
-                fail("42803", "aggregate function calls cannot be nested")
+            (Body::Aggregate(_), None) if contains_aggregate || contains_window || contains_set => {
+                fail(SqlState::GROUPING_ERROR, "aggregate function calls cannot be nested")
             }
             (Body::Aggregate(kind), None) => self.aggregate_call(call, resolved, kind),
-            (Body::Window(_), None) => {
-                fail("42809", format!("window function {} requires an OVER clause", call.name))
-            }
-            _ if !is_plain => fail("42809", format!("{} is not an aggregate function", call.name)),
-            (Body::Set(_), _) if self.collected.sets.len() > before.2 => {
-                unsupported("nested functions with several rows")
-            }
+            (Body::Window(_), None) => fail(
+                SqlState::WRONG_OBJECT_TYPE,
+                format!("window function {} requires an OVER clause", call.name),
+            ),
+            _ if !is_plain => fail(
+                SqlState::WRONG_OBJECT_TYPE,
+                format!("{} is not an aggregate function", call.name),
+            ),
+            (Body::Set(_), _) if contains_set => unsupported("nested set-returning functions"),
             (Body::Set(_), _) => self.set_in_list(resolved),
             _ => Ok(self.scalar(resolved)),
         }
@@ -141,7 +160,7 @@ impl Binder<'_> {
             ("greatest" | "least", 1.., _) => {
                 let ordering = if name == "least" { Ordering::Less } else { Ordering::Greater };
                 let expr = self.unified(&name.to_uppercase(), Op::Extreme(ordering), args)?;
-                order::check(expr.ty, true).map(|()| expr)
+                order::check_ordering(expr.ty).map(|()| expr)
             }
             ("nullif", 2, _) => self.let_value(args.remove(0), |binder, value| {
                 let is_equal = binder.binary("=", value.clone(), args.remove(0))?;
@@ -161,14 +180,14 @@ impl Binder<'_> {
         }
     }
 
-    fn check_allowed(&self, code: &'static str, what: &str) -> Result {
+    fn check_allowed(&self, code: SqlState, what: &str) -> Result {
         self.collected
             .forbidden_in
             .map_or(Ok(()), |clause| fail(code, format!("{what} are not allowed in {clause}")))
     }
 
     fn set_in_list(&mut self, resolved: ResolvedCall) -> Result<Expr> {
-        self.check_allowed("0A000", "set-returning functions")?;
+        self.check_allowed(SqlState::FEATURE_NOT_SUPPORTED, "set-returning functions")?;
         let (call, outputs) = self.row_source(resolved);
         let name = call.overload.name;
         self.collected.sets.push(call);
@@ -215,8 +234,12 @@ impl Binder<'_> {
     ) -> Result<Aggregate> {
         if call.is_within_group != matches!(kind, AggregateKind::Percentile { .. }) {
             return fail(
-                "42809",
-                format!("WITHIN GROUP is for percentiles, and they need it: {}", call.name),
+                SqlState::WRONG_OBJECT_TYPE,
+                format!(
+                    "invalid call of {}: WITHIN GROUP is required for percentiles and not allowed \
+                     otherwise",
+                    call.name
+                ),
             );
         }
         let mut order = self.scalar_only("an aggregate", |binder| binder.sort_keys(&call.order))?;
@@ -250,7 +273,8 @@ impl Binder<'_> {
         resolved: ResolvedCall,
         kind: AggregateKind,
     ) -> Result<Expr> {
-        self.check_allowed("42803", "aggregate functions")?;
+        self.check_allowed(SqlState::GROUPING_ERROR, "aggregate functions")?;
+        let ty = resolved.result_type();
         let aggregate = self.aggregate(call, kind, resolved.args)?;
         let local = self.scopes.iter().rev().take(1).flat_map(|scope| {
             scope.relations.iter().flat_map(|relation| &relation.columns).chain(&scope.columns)
@@ -267,7 +291,7 @@ impl Binder<'_> {
         {
             return Ok((*column).into());
         }
-        let column = self.new_column(resolved.results[0].1, -1);
+        let column = self.new_column(ty, -1);
         self.collected.aggregates.push((column, aggregate));
         Ok(column.into())
     }
@@ -278,9 +302,9 @@ impl Binder<'_> {
         resolved: ResolvedCall,
         window: &syntax::Window,
     ) -> Result<Expr> {
-        self.check_allowed("42P20", "window functions")?;
+        self.check_allowed(SqlState::WINDOWING_ERROR, "window functions")?;
         if call.is_distinct || !call.order.is_empty() {
-            return unsupported("DISTINCT or ORDER BY among a window function's arguments");
+            return unsupported("DISTINCT or ORDER BY in a window function's arguments");
         }
         // Each window call adds an operator on top of the others, which deepens the plan.
         if self.collected.windows.len() > self.depth_left / 8 {
@@ -291,10 +315,9 @@ impl Binder<'_> {
             Body::Window(function) => (AggregateKind::Count, Some(function)),
             _ => (AggregateKind::Count, None),
         };
-        let (call, column) = (
-            self.aggregate(call, kind, resolved.args)?,
-            self.new_column(resolved.results[0].1, -1),
-        );
+        let ty = resolved.result_type();
+        let call = self.aggregate(call, kind, resolved.args)?;
+        let column = self.new_column(ty, -1);
         let frame = Frame { with_peers: true, start: None, end: Some(0) };
         let mut bound =
             Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };
@@ -310,7 +333,10 @@ impl Binder<'_> {
             let Some(index) =
                 self.collected.named_windows[..named].iter().position(|(name, _)| name == base)
             else {
-                return fail("42704", format!("window \"{base}\" does not exist"));
+                return fail(
+                    SqlState::UNDEFINED_OBJECT,
+                    format!("window \"{base}\" does not exist"),
+                );
             };
             let base = self.collected.named_windows[index].1.clone();
             self.nested(|binder| binder.add_window(bound, &base, index))?;

@@ -2,7 +2,7 @@
 
 use super::Binder;
 use super::terms::{array_of, subquery};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Comparison, Expr, Op, SubqueryKind};
 use crate::sql::plan::{Node, Plan};
@@ -45,11 +45,11 @@ impl Binder<'_> {
             return self.call(operator, vec![left, right]);
         };
         if [left.ty, right.ty].contains(&FOREIGN) {
-            order::check(FOREIGN, false)?;
+            order::check_equality(FOREIGN)?;
         }
         let Some(ty) = comparison_type(left.ty, right.ty) else {
             return fail(
-                "42883",
+                SqlState::UNDEFINED_FUNCTION,
                 format!("operator does not exist: {} {operator} {}", left.ty, right.ty),
             );
         };
@@ -73,7 +73,7 @@ impl Binder<'_> {
 
     fn compare_rows(&mut self, operator: &str, left: &[Term], right: &[Term]) -> Result<Expr> {
         if left.len() != right.len() {
-            return fail("42601", "unequal number of entries in row expressions");
+            return fail(SqlState::SYNTAX_ERROR, "unequal number of entries in row expressions");
         }
         let Some(comparison) = Comparison::named(operator) else {
             return unsupported(format_args!("{operator} for rows"));
@@ -121,7 +121,7 @@ impl Binder<'_> {
         if let Term::Row(left) = value {
             let tests = items.iter().map(|item| match item {
                 Term::Row(right) => self.compare_rows("=", left, right),
-                _ => unsupported("comparing a row with what is none"),
+                _ => unsupported("comparing a row with a value that is not a row"),
             });
             return Ok(Expr::predicate(Op::Or, tests.collect::<Result<Vec<_>>>()?));
         }
@@ -130,7 +130,7 @@ impl Binder<'_> {
         if let (true, Ok(ty)) =
             (is_list, common([&value].into_iter().chain(&items).map(|expr| expr.ty)))
         {
-            order::check(ty, false)?;
+            order::check_equality(ty)?;
             items = self.convert_all(items, ty)?;
             let key = |item: &Expr| {
                 if let Op::Constant(value) = &item.op { Some(order::key(ty, value)) } else { None }
@@ -179,7 +179,7 @@ impl Binder<'_> {
             _ => array,
         };
         let Some(element) = array.ty.element() else {
-            return fail("42809", "ANY and ALL need an array or a subquery");
+            return fail(SqlState::WRONG_OBJECT_TYPE, "ANY and ALL require an array or a subquery");
         };
         if is_in && matches!(array.op, Op::Constant(_) | Op::Parameter(_)) {
             return self.in_fixed_array(value, array);
@@ -200,7 +200,10 @@ impl Binder<'_> {
                 test if test.ty == BOOL => {
                     Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>()))
                 }
-                _ => fail("42809", "ANY and ALL need an operator that yields a boolean"),
+                _ => fail(
+                    SqlState::WRONG_OBJECT_TYPE,
+                    "ANY and ALL require an operator that yields a boolean",
+                ),
             }
         })
     }

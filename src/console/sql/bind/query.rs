@@ -4,7 +4,7 @@ use super::calls::{group_key, sort_key};
 use super::coerce::{common_modifier, common_type};
 use super::scope::Relation;
 use super::{Binder, Bound, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_COLUMNS_MAX;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr, Op};
@@ -23,6 +23,13 @@ pub struct Cte {
     is_used: bool,
     /// While its recursive term is being bound: the ID and columns of the work table.
     work: Option<(u32, Vec<Output>)>,
+}
+
+/// The two sides of a set operation, after conversion to the same columns.
+struct Aligned {
+    plans: [Plan; 2],
+    columns: Vec<Column>,
+    outputs: Vec<Output>,
 }
 
 fn keys_of(outputs: &[Output]) -> Result<Vec<Expr>> {
@@ -106,8 +113,11 @@ impl Binder<'_> {
         let width = rows.first().map_or(0, Vec::len);
         if width > SQL_COLUMNS_MAX || rows.iter().any(|row| row.len() != width) {
             return fail(
-                "42601",
-                format!("VALUES lists must all be the same length, of at most {SQL_COLUMNS_MAX}"),
+                SqlState::SYNTAX_ERROR,
+                format!(
+                    "VALUES lists must all be the same length, with at most {SQL_COLUMNS_MAX} \
+                     entries"
+                ),
             );
         }
         let column = |index| {
@@ -134,11 +144,11 @@ impl Binder<'_> {
     }
 
     /// Converts the results of two queries to the same columns.
-    fn align(&mut self, sides: [Bound; 2]) -> Result<([Plan; 2], Vec<Column>, Vec<Output>)> {
+    fn align(&mut self, sides: [Bound; 2]) -> Result<Aligned> {
         let [left, right] = sides;
         if left.outputs.len() != right.outputs.len() {
             return fail(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 "each query of a UNION, INTERSECT or EXCEPT must have the same number of columns",
             );
         }
@@ -152,11 +162,11 @@ impl Binder<'_> {
             outputs.push(Output::new(first.name, column));
         }
         let [first, second] = maps;
-        Ok(([left.plan.map(first), right.plan.map(second)], columns, outputs))
+        Ok(Aligned { plans: [left.plan.map(first), right.plan.map(second)], columns, outputs })
     }
 
     fn combine(&mut self, operation: SetOperation, all: bool, sides: [Bound; 2]) -> Result<Bound> {
-        let (plans, _, outputs) = self.align(sides)?;
+        let Aligned { plans, outputs, .. } = self.align(sides)?;
         let plan = match (operation, all) {
             (SetOperation::Union, true) => Plan::new(Node::Union, plans.into()),
             (SetOperation::Union, false) => Plan::new(Node::Union, plans.into())
@@ -185,7 +195,7 @@ impl Binder<'_> {
             )
         });
         let (one, least) = (Expr::constant(INT8, 1), Op::Extreme(std::cmp::Ordering::Less));
-        let (mut left, right) = (Expr::from(counts[0].0), Expr::from(counts[1].0));
+        let [mut left, right] = counts.each_ref().map(|(column, _)| Expr::from(*column));
         if !all {
             left = Expr::new(least.clone(), INT8, [left, one.clone()]);
         }
@@ -207,7 +217,7 @@ impl Binder<'_> {
         let mut names = std::collections::HashSet::new();
         if let Some(duplicate) = with.iter().find(|cte| !names.insert(&cte.alias.name)) {
             return fail(
-                "42712",
+                SqlState::DUPLICATE_ALIAS,
                 format!("WITH query name \"{}\" specified more than once", duplicate.alias.name),
             );
         }
@@ -253,16 +263,19 @@ impl Binder<'_> {
 
     /// Plans a CTE, with only the names that were visible where it was defined.
     fn expand(&mut self, index: usize, cte: &Cte) -> Result<Bound> {
-        let hidden = (self.scopes.split_off(cte.scopes), self.ctes.split_off(index));
+        let hidden_scopes = self.scopes.split_off(cte.scopes);
+        let hidden_ctes = self.ctes.split_off(index);
         let volatile_calls = self.volatile_calls;
         let bound = match self.recursive(cte)? {
             Some(bound) => bound,
             None => self.query(&cte.definition.query).and_then(|bound| self.finalize(bound))?,
         };
-        self.scopes.extend(hidden.0);
-        self.ctes.extend(hidden.1);
+        self.scopes.extend(hidden_scopes);
+        self.ctes.extend(hidden_ctes);
         if cte.is_used && self.volatile_calls > volatile_calls {
-            return unsupported("naming a WITH query twice that calls random() or its like");
+            return unsupported(
+                "multiple references to a WITH query that calls a volatile function",
+            );
         }
         Ok(bound)
     }
@@ -287,12 +300,12 @@ impl Binder<'_> {
             return self.combine(SetOperation::Union, *all, [seed, step]).map(Some);
         }
         let types: Vec<_> = seed.outputs.iter().map(|output| output.expr.ty).collect();
-        let (plans, columns, outputs) = self.align([seed, step])?;
+        let Aligned { plans, columns, outputs } = self.align([seed, step])?;
         if !columns.iter().map(|column| column.ty).eq(types) {
             return fail(
-                "42804",
-                "the columns of a recursive query must have the types of its first part: cast \
-                 them there",
+                SqlState::DATATYPE_MISMATCH,
+                "the columns of a recursive query must have the types of its non-recursive term; \
+                 cast them in that term",
             );
         }
         let keys = if *all { None } else { Some(keys_of(&outputs)?) };

@@ -3,7 +3,7 @@
 use super::calls::{group_key, sort_key};
 use super::scope::{Scope, named};
 use super::{Binder, Bound, Collected, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_COLUMNS_MAX;
 use crate::sql::errors::fail;
 use crate::sql::expr::{Column, Expr, SubqueryKind};
@@ -32,15 +32,20 @@ fn name_of(term: &Term) -> Option<(&str, bool)> {
         Term::Cast(term, to) => {
             name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false)))
         }
-        Term::Case { otherwise, .. } => {
-            otherwise.as_deref().and_then(name_of).filter(|it| it.1).or(Some(("case", false)))
-        }
+        Term::Case { otherwise, .. } => otherwise
+            .as_deref()
+            .and_then(name_of)
+            .filter(|(_, is_kept)| *is_kept)
+            .or(Some(("case", false))),
         _ => None,
     }
 }
 
 fn too_many_columns<T>() -> Result<T> {
-    fail("54011", format!("target lists can have at most {SQL_COLUMNS_MAX} entries"))
+    fail(
+        SqlState::TOO_MANY_COLUMNS,
+        format!("target lists can have at most {SQL_COLUMNS_MAX} entries"),
+    )
 }
 
 impl Binder<'_> {
@@ -107,7 +112,7 @@ impl Binder<'_> {
             .collect::<Result<_>>()?;
         if !(self.collected.windows.is_empty() && self.collected.sets.is_empty()) {
             return fail(
-                "42P20",
+                SqlState::WINDOWING_ERROR,
                 "window functions and set-returning functions are not allowed in HAVING",
             );
         }
@@ -149,10 +154,18 @@ impl Binder<'_> {
         let index = match term {
             Term::Number(digits) => match digits.parse::<usize>() {
                 Ok(position) if (1..=outputs.len()).contains(&position) => Some(position - 1),
-                _ => return fail("42P10", format!("position {digits} is not in select list")),
+                _ => {
+                    return fail(
+                        SqlState::INVALID_COLUMN_REFERENCE,
+                        format!("position {digits} is not in select list"),
+                    );
+                }
             },
             Term::String(_) | Term::Null => {
-                return fail("42601", "non-integer constant in ORDER BY or GROUP BY");
+                return fail(
+                    SqlState::SYNTAX_ERROR,
+                    "non-integer constant in ORDER BY or GROUP BY",
+                );
             }
             Term::Column(name)
                 if name.parts.len() == 1 && named(outputs, name.last())?.is_some() =>
@@ -169,8 +182,8 @@ impl Binder<'_> {
         Ok(outputs[index].expr.clone())
     }
 
-    /// Binds a `TRANSACTIONS_PER_SYNC BY` term. Here an input column takes precedence over an
-    /// output column of the same name.
+    /// Binds a `GROUP BY` term. Here an input column takes precedence over an output column of
+    /// the same name.
     fn group_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
         let is_input = |name: &str| {
             self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name))
@@ -182,12 +195,13 @@ impl Binder<'_> {
         };
         let key = self.scalar_only("GROUP BY", |binder| binder.order_term(term, outputs))?;
         let Collected { aggregates, windows, sets, .. } = &self.collected;
-        let later = aggregates.iter().map(|it| it.0).chain(windows.iter().map(|it| it.column));
+        let later =
+            aggregates.iter().map(|(column, _)| *column).chain(windows.iter().map(|it| it.column));
         if key.reads_any(
             &later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>(),
         ) {
             return fail(
-                "42803",
+                SqlState::GROUPING_ERROR,
                 "aggregate, window and set-returning functions are not allowed in GROUP BY",
             );
         }
@@ -249,8 +263,8 @@ impl Binder<'_> {
         let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
             return fail(
-                "42P10",
-                "the expressions of SELECT DISTINCT must match the first ones of ORDER BY",
+                SqlState::INVALID_COLUMN_REFERENCE,
+                "SELECT DISTINCT expressions must match initial ORDER BY expressions",
             );
         }
         let originals: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();

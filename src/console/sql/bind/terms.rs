@@ -1,7 +1,7 @@
 //! Binds expressions.
 
 use super::{Binder, Bound, Output};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Expr, Op, Subquery, SubqueryKind};
 use crate::sql::optimize::optimize;
@@ -78,10 +78,10 @@ impl Binder<'_> {
             Term::Field(record, field) => self.field(record, field),
             Term::Collate(term, name) if COLLATIONS.contains(&name.as_str()) => self.term(term),
             Term::Collate(_, name) => unsupported(format_args!(
-                "the collation \"{name}\": texts are ordered by their bytes"
+                "the collation \"{name}\"; text is always sorted by bytes"
             )),
-            Term::Row(_) | Term::Star(_) => unsupported("a whole row as one value"),
-            Term::Default => fail("42601", "DEFAULT is not allowed in this context"),
+            Term::Row(_) | Term::Star(_) => unsupported("whole-row values"),
+            Term::Default => fail(SqlState::SYNTAX_ERROR, "DEFAULT is not allowed in this context"),
         }
     }
 
@@ -129,22 +129,22 @@ impl Binder<'_> {
     }
 
     fn explicit_cast(&mut self, term: &Term, type_name: &TypeName) -> Result<Expr> {
-        let to = modifier::resolve(type_name)?;
-        let expr = match (term, to.0.element()) {
+        let (ty, modifier) = modifier::resolve(type_name)?;
+        let expr = match (term, ty.element()) {
             (Term::Array(elements), Some(element)) => {
                 let elements = elements
                     .iter()
                     .map(|it| self.term(it).and_then(|expr| self.cast(expr, (element, -1))));
-                Expr::new(Op::Array, to.0, elements.collect::<Result<Vec<_>>>()?)
+                Expr::new(Op::Array, ty, elements.collect::<Result<Vec<_>>>()?)
             }
             _ => self.term(term)?,
         };
-        self.cast(expr, to)
+        self.cast(expr, (ty, modifier))
     }
 
     fn array(&mut self, elements: &[Term]) -> Result<Expr> {
         if elements.is_empty() {
-            return fail("42P18", "cannot determine type of empty array");
+            return fail(SqlState::INDETERMINATE_DATATYPE, "cannot determine type of empty array");
         }
         let elements = self.terms(elements)?;
         let array = self.unified("ARRAY", Op::Array, elements)?;
@@ -170,7 +170,7 @@ impl Binder<'_> {
     pub(super) fn one_column(&mut self, query: &Query) -> Result<(Plan, Output)> {
         let Bound { plan, outputs } = self.query(query)?;
         let Ok([output]) = <[_; 1]>::try_from(outputs) else {
-            return fail("42601", "subquery must return only one column");
+            return fail(SqlState::SYNTAX_ERROR, "subquery must return only one column");
         };
         Ok((plan, Output { expr: self.resolve_unknown(output.expr, TEXT)?, ..output }))
     }

@@ -3,7 +3,7 @@
 use super::scope::{Relation, Scope};
 use super::{Binder, Bound, Output};
 use crate::database::Table;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::Origin;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr, Op};
@@ -59,17 +59,17 @@ impl Change {
             return Ok(());
         }
         Err(SqlError::new(
-            "428C9",
-            format!("column \"{}\" is GENERATED ALWAYS, and takes only DEFAULT", column.name),
+            SqlState::GENERATED_ALWAYS,
+            format!("column \"{}\" is GENERATED ALWAYS and accepts only DEFAULT", column.name),
         )
-        .with_hint("An INSERT may say OVERRIDING SYSTEM VALUE."))
+        .with_hint("In an INSERT, use OVERRIDING SYSTEM VALUE to override."))
     }
 
     fn index_of(&self, name: &str) -> Result<usize> {
         let index = self.table.columns.iter().position(|column| column.name == name);
         index.ok_or_else(|| {
             SqlError::new(
-                "42703",
+                SqlState::UNDEFINED_COLUMN,
                 format!("column \"{name}\" of relation \"{}\" does not exist", self.table.name),
             )
         })
@@ -78,7 +78,7 @@ impl Change {
     fn indexes_of<'a>(
         &self,
         names: impl Iterator<Item = &'a String>,
-        code: &'static str,
+        code: SqlState,
     ) -> Result<Vec<usize>> {
         let mut indexes = Vec::new();
         for name in names {
@@ -99,11 +99,8 @@ impl Binder<'_> {
             let (scan, mut relation) = binder.scan(&write.table)?;
             let Origin::Table(table) = scan.origin.clone() else {
                 return fail(
-                    "42809",
-                    format!(
-                        "\"{}\" shows the daemon's state, and cannot be written to",
-                        write.table
-                    ),
+                    SqlState::WRONG_OBJECT_TYPE,
+                    format!("cannot write to \"{}\" because it is a system relation", write.table),
                 );
             };
             if let Some(alias) = &write.alias {
@@ -173,11 +170,16 @@ impl Binder<'_> {
         Ok((plan.join(JoinKind::Inner, other, Vec::new()), Scope::from(target).concat(scope)?))
     }
 
-    fn coerce_to_column(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
-        self.coerce(expr, to, Coercion::Assignment, &|from| {
+    fn coerce_to_column(
+        &mut self,
+        name: &str,
+        (ty, modifier): (Type, i32),
+        expr: Expr,
+    ) -> Result<Expr> {
+        self.coerce(expr, (ty, modifier), Coercion::Assignment, &|from| {
             SqlError::new(
-                "42804",
-                format!("column \"{name}\" is of type {} but expression is of type {from}", to.0),
+                SqlState::DATATYPE_MISMATCH,
+                format!("column \"{name}\" is of type {ty} but expression is of type {from}"),
             )
             .with_hint("You will need to rewrite or cast the expression.")
         })
@@ -186,20 +188,20 @@ impl Binder<'_> {
     pub fn default_of(
         &mut self,
         name: &str,
-        to: (Type, i32),
+        (ty, modifier): (Type, i32),
         default: Option<&str>,
     ) -> Result<Expr> {
         fn reads_outside(expr: &Expr) -> bool {
             matches!(expr.op, Op::Subquery(..) | Op::Parameter(_))
                 || expr.args.iter().any(reads_outside)
         }
-        let Some(default) = default else { return Ok(Expr::constant(to.0, Value::Null)) };
+        let Some(default) = default else { return Ok(Expr::constant(ty, Value::Null)) };
         let term = parse_expression(default, self.depth_left)?;
         let expr = self.scalar_only("DEFAULT expressions", |binder| binder.term(&term))?;
         if reads_outside(&expr) {
             unsupported("subqueries and parameters in DEFAULT")
         } else {
-            self.coerce_to_column(name, to, expr)
+            self.coerce_to_column(name, (ty, modifier), expr)
         }
     }
 
@@ -216,7 +218,7 @@ impl Binder<'_> {
             };
         }
         change.check_accepts_value(index)?;
-        let expr = self.scalar_only("the values of a row", |binder| binder.term(term))?;
+        let expr = self.scalar_only("column values", |binder| binder.term(term))?;
         self.coerce_to_column(&defined.name, (column.ty, column.modifier), expr)
     }
 
@@ -232,7 +234,8 @@ impl Binder<'_> {
             .filter(|_| !assignments.is_empty())
             .map(|it| (*it).into())
             .collect();
-        let indexes = change.indexes_of(assignments.iter().map(|(name, _)| name), "42601")?;
+        let indexes =
+            change.indexes_of(assignments.iter().map(|(name, _)| name), SqlState::SYNTAX_ERROR)?;
         for (index, (_, term)) in indexes.into_iter().zip(assignments) {
             row[index] = self.value_for(change, index, term)?;
         }
@@ -247,14 +250,14 @@ impl Binder<'_> {
     ) -> Result<Plan> {
         let indexes = match names {
             [] => (0..change.columns.len()).collect(),
-            _ => change.indexes_of(names.iter(), "42701")?,
+            _ => change.indexes_of(names.iter(), SqlState::DUPLICATE_COLUMN)?,
         };
         let check_width = |width: usize| match width == indexes.len()
             || (width < indexes.len() && names.is_empty())
         {
             true => Ok(()),
             false => fail(
-                "42601",
+                SqlState::SYNTAX_ERROR,
                 format!("INSERT has {width} expressions for {} target columns", indexes.len()),
             ),
         };
@@ -297,7 +300,7 @@ impl Binder<'_> {
         rows: &[Vec<Term>],
     ) -> Result<Bound> {
         if rows.iter().any(|row| row.len() != indexes.len()) {
-            return fail("42601", "VALUES lists must all be the same length");
+            return fail(SqlState::SYNTAX_ERROR, "VALUES lists must all be the same length");
         }
         let bind = |row: &Vec<Term>| {
             indexes.iter().zip(row).map(|(at, term)| self.value_for(change, *at, term)).collect()
@@ -318,11 +321,11 @@ impl Binder<'_> {
         let table = &change.table;
         let key: Vec<_> =
             (0..table.columns.len()).filter(|index| table.columns[*index].key).collect();
-        let mut named = change.indexes_of(conflict.columns.iter(), "42701")?;
+        let mut named = change.indexes_of(conflict.columns.iter(), SqlState::DUPLICATE_COLUMN)?;
         named.sort_unstable();
         if !named.is_empty() && named != key {
             return fail(
-                "42P10",
+                SqlState::INVALID_COLUMN_REFERENCE,
                 "there is no unique or exclusion constraint matching the ON CONFLICT specification",
             );
         }
@@ -332,7 +335,7 @@ impl Binder<'_> {
             .filter(|it| key.is_empty() || **it != format!("{}_pkey", table.name))
         {
             return fail(
-                "42704",
+                SqlState::UNDEFINED_OBJECT,
                 format!("constraint \"{name}\" for table \"{}\" does not exist", table.name),
             );
         }

@@ -7,14 +7,14 @@ mod system;
 
 use super::errors::fail;
 use super::sequence::Numbering;
-use super::syntax::keywords::quoted;
 use super::syntax::{Name, parse_name, parse_type};
 use super::types::{
     FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
 };
 use crate::database::{Table, TableColumn};
 use crate::engine::{Context, View};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
+use crate::statement::keywords::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 pub use system::System;
@@ -106,9 +106,10 @@ impl Origin {
                 .iter()
                 .map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier))
                 .collect(),
-            Self::System(system) => {
-                system.columns().map(|(name, ty, _)| Attribute::plain(name, ty, -1)).collect()
-            }
+            Self::System(system) => system
+                .columns()
+                .map(|column| Attribute::plain(column.name, column.ty, -1))
+                .collect(),
         }
     }
 }
@@ -132,7 +133,7 @@ pub fn search_path(context: &dyn Context) -> Vec<String> {
 }
 
 pub fn missing_relation(name: &Name) -> SqlError {
-    SqlError::new("42P01", format!("relation \"{name}\" does not exist"))
+    SqlError::new(SqlState::UNDEFINED_TABLE, format!("relation \"{name}\" does not exist"))
 }
 
 /// Resolves a relation name. The database is consulted only if necessary, because on a standby that
@@ -354,9 +355,11 @@ impl Catalog {
             return Ok(number.int());
         }
         if ty == REGTYPE {
-            return Ok(modifier::resolve(&parse_type(text)?)?.0.0.into());
+            let (Type(oid), _) = modifier::resolve(&parse_type(text)?)?;
+            return Ok(oid.into());
         }
-        let name = parse_name(text).or_else(|_| fail("42602", "invalid name syntax"))?;
+        let name =
+            parse_name(text).or_else(|_| fail(SqlState::INVALID_NAME, "invalid name syntax"))?;
         let missing = |code, what| SqlError::new(code, format!("{what} \"{name}\" does not exist"));
         match ty {
             REGCLASS => {
@@ -366,16 +369,20 @@ impl Catalog {
                     .map(|relation| relation.oid)
                     .ok_or_else(|| missing_relation(&name))
             }
-            REGNAMESPACE => {
-                self.schemas.get(name.last()).copied().ok_or_else(|| missing("3F000", "schema"))
-            }
+            REGNAMESPACE => self
+                .schemas
+                .get(name.last())
+                .copied()
+                .ok_or_else(|| missing(SqlState::UNDEFINED_SCHEMA, "schema")),
             REGPROC => {
                 let found = PROCEDURES.iter().find(|(_, known)| *known == name.last());
-                found.map(|(number, _)| *number).ok_or_else(|| missing("42883", "function"))
+                found
+                    .map(|(number, _)| *number)
+                    .ok_or_else(|| missing(SqlState::UNDEFINED_FUNCTION, "function"))
             }
             _ => (name.last() == self.context.user())
                 .then_some(USER_OID)
-                .ok_or_else(|| missing("42704", "role")),
+                .ok_or_else(|| missing(SqlState::UNDEFINED_OBJECT, "role")),
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::sql::errors::unsupported;
 use crate::sql::types::Value;
 use untorn_core::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_offset};
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("to_char", "timestamp,text>text timestamptz,text>text", Strict(to_char)),
     (
@@ -120,9 +121,7 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
             }
             Some(Field::Text(text)) if after_fm.is_none() => out += &text,
             _ => {
-                return unsupported(format_args!(
-                    "the pattern {spelling} of to_char as it is used here"
-                ));
+                return unsupported(format_args!("this use of the to_char pattern {spelling}"));
             }
         }
     }

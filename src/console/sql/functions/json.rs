@@ -2,13 +2,14 @@
 
 use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::fail;
 use crate::sql::types::array::Array;
 use crate::sql::types::json::{self, Json};
 use crate::sql::types::text_form::parse;
 use crate::sql::types::{TEXT, Value};
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("->", "json,text>json json,int4>json jsonb,text>jsonb jsonb,int4>jsonb", Strict(step)),
     ("->>", "json,text>text json,int4>text jsonb,text>text jsonb,int4>text", Strict(step)),
@@ -99,7 +100,7 @@ fn kind(call: &Call<'_>) -> Result<Value> {
 fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
     match json::open(call[0].text())? {
         Json::Array(elements) => Ok(elements.into_iter().map(|raw| raw.get()).collect()),
-        _ => fail("22023", "the JSON value is not an array"),
+        _ => fail(SqlState::INVALID_PARAMETER_VALUE, "the JSON value is not an array"),
     }
 }
 
@@ -120,8 +121,8 @@ fn object(call: &Call<'_>) -> Result<Value> {
     while let Some((name_type, name)) = arguments.next() {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
             return fail(
-                "22023",
-                "the arguments must be pairs of a key that is not NULL and a value",
+                SqlState::INVALID_PARAMETER_VALUE,
+                "arguments must be key-value pairs, and keys must not be NULL",
             );
         };
         let name = json::from_value(name_type, name, call.caller.zone)?;

@@ -4,7 +4,7 @@
 use super::Body::Strict;
 use super::strings::{check_size, lower};
 use super::{Call, Entry, ok};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERNS_MAX};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::types::Value;
@@ -16,6 +16,7 @@ use std::sync::Arc;
 /// A `char(n)` value is matched including its padding.
 const MATCH: &str = "text,text>bool bpchar,text>bool";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("~~", MATCH, Strict(|call| ok(like(call, call[0].text(), call[1].text())?))),
     ("!~~", MATCH, Strict(|call| ok(!like(call, call[0].text(), call[1].text())?))),
@@ -26,16 +27,22 @@ pub(super) const ENTRIES: &[Entry] = &[
         Strict(|call| ok(!like(call, &lower(call[0].text()), &lower(call[1].text()))?)),
     ),
     ("like_escape", "text,text>text", Strict(with_escape)),
-    ("~", MATCH, Strict(|call| ok(compiled(call, false)?.is_match(call[0].text())))),
-    ("!~", MATCH, Strict(|call| ok(!compiled(call, false)?.is_match(call[0].text())))),
-    ("~*", MATCH, Strict(|call| ok(compiled(call, true)?.is_match(call[0].text())))),
-    ("!~*", MATCH, Strict(|call| ok(!compiled(call, true)?.is_match(call[0].text())))),
+    ("~", MATCH, Strict(|call| ok(compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
+    ("!~", MATCH, Strict(|call| ok(!compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
+    ("~*", MATCH, Strict(|call| ok(compiled(call, Case::Insensitive)?.is_match(call[0].text())))),
+    ("!~*", MATCH, Strict(|call| ok(!compiled(call, Case::Insensitive)?.is_match(call[0].text())))),
     ("substring", "text,text>text", Strict(substring)),
     ("regexp_replace", "text,text,text>text text,text,text,text>text", Strict(replace)),
 ];
 
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Case {
+    Sensitive,
+    Insensitive,
+}
+
 #[derive(Default)]
-pub(super) struct RegexCache(Mutex<HashMap<(String, bool), Arc<Regex>>>);
+pub(super) struct RegexCache(Mutex<HashMap<(String, Case), Arc<Regex>>>);
 
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
     let (mut text, mut pattern) = (text.chars(), pattern.chars());
@@ -52,7 +59,10 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             Some('_') => text.next().is_some(),
             Some('\\') => match (text.next(), pattern.next()) {
                 (Some(_), None) => {
-                    return fail("22025", "LIKE pattern must not end with escape character");
+                    return fail(
+                        SqlState::INVALID_ESCAPE_SEQUENCE,
+                        "LIKE pattern must not end with escape character",
+                    );
                 }
                 (c, expected) => c.is_some() && c == expected,
             },
@@ -60,11 +70,11 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             expected => text.next() == expected,
         };
         if !is_match {
-            let Some(start) = &mut retry else { break };
-            if start.0.next().is_none() {
+            let Some((retry_text, retry_pattern)) = &mut retry else { break };
+            if retry_text.next().is_none() {
                 break;
             }
-            (text, pattern) = start.clone();
+            (text, pattern) = (retry_text.clone(), retry_pattern.clone());
         }
         if step % 0x10000 == 0 {
             call.caller.worker.tick()?;
@@ -78,7 +88,7 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     let (mut out, mut chars, mut escapes) =
         (String::new(), call[0].text().chars(), call[1].text().chars());
     let (escape, None) = (escapes.next(), escapes.next()) else {
-        return fail("22025", "invalid escape string");
+        return fail(SqlState::INVALID_ESCAPE_SEQUENCE, "invalid escape string");
     };
     while let Some(c) = chars.next() {
         match c {
@@ -90,21 +100,28 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     ok(out)
 }
 
-fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
-    let (key, mut cache) =
-        ((call[1].text().to_owned(), ignores_case), call.caller.patterns.0.lock());
+fn compiled(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
+    let pattern = call[1].text();
+    let key = (pattern.to_owned(), case);
+    let mut cache = call.caller.patterns.0.lock();
     if let Some(regex) = cache.get(&key) {
         return Ok(regex.clone());
     }
-    if key.0.len() > SQL_PATTERN_BYTES_MAX {
-        return fail("2201B", "invalid regular expression: it is too long");
+    if pattern.len() > SQL_PATTERN_BYTES_MAX {
+        return fail(
+            SqlState::INVALID_REGULAR_EXPRESSION,
+            "invalid regular expression: pattern is too long",
+        );
     }
-    let mut builder = RegexBuilder::new(&translate_regex(&key.0)?);
-    let regex = builder.case_insensitive(ignores_case).dot_matches_new_line(true).build();
+    let mut builder = RegexBuilder::new(&translate_regex(pattern)?);
     let regex =
-        Arc::new(regex.map_err(|error| {
-            SqlError::new("2201B", format!("invalid regular expression: {error}"))
-        })?);
+        builder.case_insensitive(case == Case::Insensitive).dot_matches_new_line(true).build();
+    let regex = Arc::new(regex.map_err(|error| {
+        SqlError::new(
+            SqlState::INVALID_REGULAR_EXPRESSION,
+            format!("invalid regular expression: {error}"),
+        )
+    })?);
     if cache.len() >= SQL_PATTERNS_MAX {
         cache.clear();
     }
@@ -125,7 +142,7 @@ fn translate_regex(pattern: &str) -> Result<String> {
                 class_start = Some(out.len());
             }
             ('[', Some(_)) if matches!(chars.peek(), Some(':' | '.' | '=')) => {
-                return unsupported("named classes in patterns");
+                return unsupported("named character classes in regular expressions");
             }
             (']', Some(start)) if out.len() > start => {
                 out.push(c);
@@ -133,7 +150,7 @@ fn translate_regex(pattern: &str) -> Result<String> {
             }
             ('[' | ']' | '&' | '~', Some(_)) => out.extend(['\\', c]),
             ('-', Some(_)) if out.ends_with('-') => {
-                return unsupported("two hyphens in a class of a pattern");
+                return unsupported("consecutive hyphens in a character class");
             }
             ('{', None) if !chars.peek().is_some_and(char::is_ascii_digit) => out.push_str("\\{"),
             _ => out.push(c),
@@ -151,27 +168,33 @@ fn translate_escape(c: Option<char>) -> Result<String> {
             return unsupported(format_args!("\\{c} in regular expressions"));
         }
         Some(c) => regex::escape(&c.to_string()),
-        None => return fail("2201B", "invalid regular expression: it ends with a backslash"),
+        None => {
+            return fail(
+                SqlState::INVALID_REGULAR_EXPRESSION,
+                "invalid regular expression: pattern ends with a backslash",
+            );
+        }
     })
 }
 
 /// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the
 /// longest match and `regex` the first: they agree on whether there is a match, but not always on
 /// its extent.
-fn compile_for_extents(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
+fn compile_for_extents(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
     if ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"]
         .iter()
         .any(|it| call[1].text().contains(it))
     {
         return unsupported(
-            "alternatives, repeated groups and lazy repeats where a match's extent counts",
+            "alternation, repeated groups and non-greedy quantifiers in substring and \
+             regexp_replace",
         );
     }
-    compiled(call, ignores_case)
+    compiled(call, case)
 }
 
 fn substring(call: &Call<'_>) -> Result<Value> {
-    let found = compile_for_extents(call, false)?.captures(call[0].text());
+    let found = compile_for_extents(call, Case::Sensitive)?.captures(call[0].text());
     ok(found
         .and_then(|groups| groups.get(usize::from(groups.len() > 1)))
         .map(|group| group.as_str()))
@@ -179,12 +202,14 @@ fn substring(call: &Call<'_>) -> Result<Value> {
 
 fn replace(call: &Call<'_>) -> Result<Value> {
     let (text, flags) = (call[0].text(), call[3].text());
-    let regex = compile_for_extents(call, flags.contains('i'))?;
+    let case = if flags.contains('i') { Case::Insensitive } else { Case::Sensitive };
+    let regex = compile_for_extents(call, case)?;
     if flags.contains(|flag| flag != 'g' && flag != 'i')
         || (flags.contains('g') && regex.is_match(""))
     {
         return unsupported(
-            "flags of regexp_replace but g and i, and g with a pattern that matches nothing",
+            "regexp_replace flags other than g and i, or g with a pattern that matches the empty \
+             string",
         );
     }
     let (mut out, mut end) = (String::new(), 0);

@@ -2,14 +2,15 @@
 
 use super::Body::{Strict, Volatile};
 use super::{Call, Caller, Entry, ok};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::{self, Origin};
 use crate::sql::errors::fail;
 use crate::sql::sequence::Sequence;
-use crate::sql::syntax::keywords::quoted;
 use crate::sql::syntax::parse_name;
 use crate::sql::types::Value;
+use crate::statement::keywords::quoted;
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("nextval", "text>int8", Volatile(next)),
     ("setval", "text,int8>int8 text,int8,bool>int8", Volatile(set)),
@@ -31,7 +32,10 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
     let context = &call.caller.context;
     context.check_read_privilege()?;
     if context.setting("transaction_read_only").as_deref() == Some("on") {
-        return fail("25006", "cannot change a sequence in a read-only transaction");
+        return fail(
+            SqlState::READ_ONLY_SQL_TRANSACTION,
+            "cannot change a sequence in a read-only transaction",
+        );
     }
     let name = parse_name(call[0].text())?;
     let mut tables = context.database()?.tables();
@@ -42,8 +46,8 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
         (Some(sequence), None) => Ok(sequence),
         (None, _) => Err(catalog::missing_relation(&name)),
         _ => fail(
-            "42P09",
-            format!("two columns have a sequence \"{name}\"; rename a table or a column"),
+            SqlState::AMBIGUOUS_ALIAS,
+            format!("sequence name \"{name}\" is ambiguous; rename one of the tables or columns"),
         ),
     }
 }
@@ -76,7 +80,7 @@ fn name_of(call: &Call<'_>) -> Result<Value> {
     let column =
         table.columns.iter().position(|column| column.name == call[1].text()).ok_or_else(|| {
             SqlError::new(
-                "42703",
+                SqlState::UNDEFINED_COLUMN,
                 format!(
                     "column \"{}\" of relation \"{}\" does not exist",
                     call[1].text(),

@@ -2,13 +2,14 @@
 
 use super::Body::{NonStrict, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok, rows_of};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::{Origin, Relation};
 use crate::sql::errors::fail;
-use crate::sql::syntax::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
 use crate::sql::syntax::parse_name;
 use crate::sql::types::array::Array;
 use crate::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
+use crate::statement::keywords::{COLUMN_NAME_KEYWORDS, RESERVED, quoted};
+use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::cell::RefCell;
 use untorn_core::pg_text::scalar::print_uuid;
@@ -25,6 +26,7 @@ const DEFINITIONS: &str = "pg_get_viewdef pg_get_partkeydef pg_get_triggerdef pg
      pg_get_function_identity_arguments pg_get_statisticsobjdef pg_get_statisticsobjdef_columns";
 const SIZES: &str = "pg_relation_size pg_table_size pg_indexes_size pg_total_relation_size";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("version", ">text", Strict(version)),
     (
@@ -103,7 +105,7 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 pub(super) fn random_bits() -> u128 {
-    thread_local!(static GENERATOR: RefCell<rand::rngs::StdRng> = RefCell::new(SeedableRng::from_os_rng()));
+    thread_local!(static GENERATOR: RefCell<StdRng> = RefCell::new(StdRng::from_os_rng()));
     GENERATOR.with_borrow_mut(|generator| generator.random())
 }
 
@@ -135,9 +137,10 @@ fn setting(call: &Call<'_>) -> Result<Value> {
     match call.caller.context.setting(call[0].text()) {
         // SQLAlchemy compares each table's access method with this setting.
         None if call[0].text() == "default_table_access_method" => ok("heap"),
-        None if !call[1].is_true() => {
-            fail("42704", format!("unrecognized configuration parameter \"{}\"", call[0].text()))
-        }
+        None if !call[1].is_true() => fail(
+            SqlState::UNDEFINED_OBJECT,
+            format!("unrecognized configuration parameter \"{}\"", call[0].text()),
+        ),
         value => ok(value),
     }
 }
@@ -211,7 +214,10 @@ fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
 
 fn identifiers(call: &Call<'_>) -> Result<Value> {
     let invalid = |_| {
-        SqlError::new("22023", format!("string is not a valid identifier: \"{}\"", call[0].text()))
+        SqlError::new(
+            SqlState::INVALID_PARAMETER_VALUE,
+            format!("string is not a valid identifier: \"{}\"", call[0].text()),
+        )
     };
     ok(Array::new(
         TEXT,

@@ -2,7 +2,7 @@
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{division_by_zero, fail, unsupported};
 use crate::sql::types::calendar::{
     self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow,
@@ -27,6 +27,7 @@ const BINS: &str =
 const SERIES: &str =
     "timestamp,timestamp,interval>timestamp timestamptz,timestamptz,interval>timestamptz";
 
+/// See [the signature notation](super#signatures).
 pub(super) const ENTRIES: &[Entry] = &[
     ("+", "date,int4>date", Strict(|call| days_later(call[0].int(), call[1].int()))),
     ("+", "int4,date>date", Strict(|call| days_later(call[1].int(), call[0].int()))),
@@ -111,7 +112,10 @@ fn days_later(date: i64, days: i64) -> Result<Value> {
 
 fn difference(call: &Call<'_>) -> Result<i64> {
     if is_infinite(call[0].int()) || is_infinite(call[1].int()) {
-        return fail("22008", "cannot subtract infinite dates or timestamps");
+        return fail(
+            SqlState::DATETIME_FIELD_OVERFLOW,
+            "cannot subtract infinite dates or timestamps",
+        );
     }
     call[0].int().checked_sub(call[1].int()).ok_or_else(|| overflow("interval"))
 }
@@ -207,7 +211,7 @@ pub(super) fn date_field(unit: &str, days: i64) -> Option<i64> {
     let (year, month, day) = calendar::civil(days);
     // A week belongs to the year of its Thursday.
     let thursday = days - calendar::weekday(days) + 3;
-    let iso_year = calendar::civil(thursday).0;
+    let (iso_year, ..) = calendar::civil(thursday);
     let without_zero = |number: i64| if number > 0 { number } else { number - 1 };
     Some(match unit {
         "day" => day,
@@ -258,7 +262,12 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
         ("decade", _) => calendar::days(year - year.rem_euclid(10), 1, 1),
         ("century", _) => calendar::days(year - (year - 1).rem_euclid(100), 1, 1),
         ("millennium", _) => calendar::days(year - (year - 1).rem_euclid(1_000), 1, 1),
-        _ => return fail("22023", format!("unit \"{unit}\" not recognized for type {}", call.ty)),
+        _ => {
+            return fail(
+                SqlState::INVALID_PARAMETER_VALUE,
+                format!("unit \"{unit}\" not recognized for type {}", call.ty),
+            );
+        }
     };
     ok(zone.to_utc(calendar::timestamp(first, 0)?)?)
 }
@@ -270,12 +279,15 @@ fn bin(call: &Call<'_>) -> Result<Value> {
     }
     if stride.months != 0 {
         return fail(
-            "0A000",
+            SqlState::FEATURE_NOT_SUPPORTED,
             "timestamps cannot be binned into intervals containing months or years",
         );
     }
     if stride.length() <= 0 || is_infinite(origin) {
-        return fail("22008", "the stride must be greater than zero, and the origin finite");
+        return fail(
+            SqlState::DATETIME_FIELD_OVERFLOW,
+            "stride must be greater than zero, and origin must be finite",
+        );
     }
     let start =
         i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());
@@ -295,7 +307,7 @@ fn from_epoch(call: &Call<'_>) -> Result<Value> {
     let micros =
         ((call[0].float() + (UNIX_EPOCH * 86_400) as f64) * SECOND as f64).round_ties_even();
     if micros.is_nan() {
-        return fail("22008", "timestamp cannot be NaN");
+        return fail(SqlState::DATETIME_FIELD_OVERFLOW, "timestamp cannot be NaN");
     }
     ok(if call[0].float().is_infinite() {
         micros as i64
@@ -315,13 +327,14 @@ fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
     let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
     let (early, late) = (call.zone_of(0).to_local(early), call.zone_of(0).to_local(late));
-    let (from, to) =
-        (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
+    let (early_year, early_month, early_day) = calendar::civil(early.div_euclid(DAY));
+    let (late_year, late_month, late_day) = calendar::civil(late.div_euclid(DAY));
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
-    let (mut months, mut days) =
-        ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
+    let mut months = (late_year - early_year) * 12 + late_month - early_month;
+    let mut days = late_day - early_day + micros.div_euclid(DAY);
     while days < 0 {
-        (months, days) = (months - 1, days + calendar::days_in_month(from.0, from.1));
+        months -= 1;
+        days += calendar::days_in_month(early_year, early_month);
     }
     ok(Interval::new(
         (months * sign).into(),

@@ -3,7 +3,7 @@
 use super::evaluate::{Arguments, Row};
 use super::memory::Budget;
 use super::repeated::key_bytes;
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::fail;
 use crate::sql::functions::AggregateKind;
@@ -181,8 +181,8 @@ impl State {
         text.extend([separator, part]);
         if text.len() > SQL_VALUE_BYTES_MAX {
             return fail(
-                "54000",
-                format!("an aggregate's value has more than {SQL_VALUE_BYTES_MAX} bytes"),
+                SqlState::PROGRAM_LIMIT_EXCEEDED,
+                format!("aggregate value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
             );
         }
         Ok(text.capacity() - before)
@@ -210,7 +210,7 @@ impl State {
             .as_mut()
             .map(|extra| std::mem::take(&mut extra.buffered))
             .unwrap_or_default();
-        buffered.sort_by(|left, right| compare_rows(&aggregate.order, &left.0, &right.0));
+        buffered.sort_by(|(left, _), (right, _)| compare_rows(&aggregate.order, left, right));
         if let AggregateKind::Percentile { is_continuous } = aggregate.kind {
             buffered.retain(|(_, values)| !values.iter().any(Value::is_null));
             return percentile(&buffered, is_continuous);
@@ -279,9 +279,15 @@ fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result
         return Ok(Value::Null);
     };
     if !(0.0..=1.0).contains(&fraction) {
-        return fail("22003", format!("percentile value {fraction} is not between 0 and 1"));
+        return fail(
+            SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
+            format!("percentile value {fraction} is not between 0 and 1"),
+        );
     }
-    let at = |position: f64| &sorted[position as usize].1[1];
+    let at = |position: f64| {
+        let (_, arguments) = &sorted[position as usize];
+        &arguments[1]
+    };
     if !is_continuous {
         return Ok(at((fraction * sorted.len() as f64).ceil() - 1.0).clone());
     }

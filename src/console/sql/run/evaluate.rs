@@ -2,7 +2,7 @@
 
 use super::chunk::value_at;
 use super::{Chunk, Env};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::{SQL_CHUNK_BYTES, SQL_VALUE_BYTES_MAX};
 use crate::sql::errors::{fail, internal};
 use crate::sql::expr::{ColumnIds, Comparison, Expr, Op, Subquery, SubqueryKind};
@@ -78,9 +78,10 @@ impl<'a> Row<'a> {
         for expr in exprs {
             if bytes > SQL_VALUE_BYTES_MAX {
                 return fail(
-                    "54000",
+                    SqlState::PROGRAM_LIMIT_EXCEEDED,
                     format!(
-                        "the values of a call or a row have more than {SQL_VALUE_BYTES_MAX} bytes"
+                        "function arguments or row values exceed the limit of \
+                         {SQL_VALUE_BYTES_MAX} bytes"
                     ),
                 );
             }
@@ -98,9 +99,9 @@ impl<'a> Row<'a> {
     pub fn value(&self, expr: &Expr) -> Result<Value> {
         let args = &*expr.args;
         match &expr.op {
-            Op::Column(id) => {
-                self.column(*id)?.ok_or_else(|| internal("an expression lacks a column"))
-            }
+            Op::Column(id) => self
+                .column(*id)?
+                .ok_or_else(|| internal("a column is missing from an expression's input")),
             Op::Constant(value) => Ok(value.clone()),
             Op::Parameter(index) => {
                 Ok(self.env.execution.parameters.get(*index).cloned().unwrap_or_default())
@@ -169,7 +170,7 @@ impl<'a> Row<'a> {
             Body::Strict(run) | Body::NonStrict(run) | Body::Volatile(run) => {
                 run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })
             }
-            _ => Err(internal(format_args!("{} is no plain function", overload.name))),
+            _ => Err(internal(format_args!("{} is not a scalar function", overload.name))),
         }
     }
 
@@ -234,9 +235,10 @@ impl<'a> Row<'a> {
             false => Arc::new(self.inner_env(&subquery.outer_refs)?.run_subquery(kind, subquery)?),
         };
         match kind {
-            SubqueryKind::Scalar if result.values.len() > 1 => {
-                fail("21000", "more than one row returned by a subquery used as an expression")
-            }
+            SubqueryKind::Scalar if result.values.len() > 1 => fail(
+                SqlState::CARDINALITY_VIOLATION,
+                "more than one row returned by a subquery used as an expression",
+            ),
             SubqueryKind::Scalar => Ok(result.values.first().cloned().unwrap_or_default()),
             SubqueryKind::Exists => Ok((!result.values.is_empty()).into()),
             SubqueryKind::Array => Ok(Array::new(subquery.output.ty, result.values.clone()).into()),

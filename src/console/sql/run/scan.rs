@@ -3,7 +3,7 @@
 use super::chunk::{build, printed};
 use super::{Chunk, Chunks, Env};
 use crate::database::{Page, Table, TextColumn, Transaction, Values};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::Origin;
 use crate::sql::errors::internal;
 use crate::sql::expr::Column;
@@ -24,7 +24,7 @@ impl Env {
             .transaction
             .get()
             .map(Arc::as_ref)
-            .ok_or_else(|| internal("a table is read without a transaction"))
+            .ok_or_else(|| internal("attempted to read a table outside a transaction"))
     }
 }
 
@@ -130,9 +130,12 @@ fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
             [0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect(),
         );
         let array = LargeStringArray::try_new(offsets, texts.text.into(), nulls);
-        return Ok(Arc::new(
-            array.map_err(|_| SqlError::new("22021", "a value of the table is not UTF-8"))?,
-        ));
+        return Ok(Arc::new(array.map_err(|_| {
+            SqlError::new(
+                SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+                "table contains a value that is not valid UTF-8",
+            )
+        })?));
     }
     let text = utf8(&texts.text)?;
     let value = |row: usize| {

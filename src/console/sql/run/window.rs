@@ -4,7 +4,7 @@ use super::aggregate::State;
 use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::limits::SQL_CHUNK_ROWS;
 use crate::sql::errors::fail;
 use crate::sql::expr::Expr;
@@ -107,14 +107,14 @@ impl WindowEvaluator {
         state.current_value(call.kind, column.ty)
     }
 
-    fn evaluate(&self, rank: WindowFunction, index: usize) -> Result<Value> {
+    fn evaluate(&self, function: WindowFunction, index: usize) -> Result<Value> {
         let (args, start, size) =
             (&self.window.call.args, self.partition.start, self.partition.len());
         let argument = |position: usize, row: usize| {
             args.get(position).map_or(Ok(Value::Null), |arg| self.row(row).value(arg))
         };
         let first_at = |row: Option<usize>| row.map_or(Ok(Value::Null), |row| argument(0, row));
-        match rank {
+        match function {
             WindowFunction::RowNumber => Ok(((index - start + 1) as i64).into()),
             WindowFunction::Rank => Ok(((self.peers.start - start + 1) as i64).into()),
             WindowFunction::DenseRank => Ok(self.peer_groups.into()),
@@ -145,7 +145,10 @@ impl WindowEvaluator {
 /// Computes `ntile`. The first buckets get one extra row.
 fn ntile(tiles: &Value, row: i64, rows: i64) -> Result<Value> {
     match *tiles {
-        Value::Int(..=0) => fail("22014", "argument of ntile must be greater than zero"),
+        Value::Int(..=0) => fail(
+            SqlState::INVALID_ARGUMENT_FOR_NTILE,
+            "argument of ntile must be greater than zero",
+        ),
         Value::Int(tiles) => {
             let (size, larger) = (rows / tiles, rows % tiles);
             Ok((1 + if row < larger * (size + 1) {

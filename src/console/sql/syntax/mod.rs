@@ -2,12 +2,13 @@
 //! cannot represent anything that the engine would ignore.
 
 mod expression;
-pub mod keywords;
-mod lexemes;
+
 mod parser;
 mod primary;
 mod query;
 mod statement;
+#[cfg(test)]
+mod tests;
 
 use super::sequence::Numbering;
 pub use parser::{parse_expression, parse_name, parse_statement, parse_type};
@@ -203,6 +204,13 @@ pub enum JoinOn {
     Condition(Term),
     Using(Vec<String>),
     Natural,
+}
+
+#[derive(Debug)]
+pub struct Statement {
+    /// Whether `EXPLAIN` precedes the statement.
+    pub is_explained: bool,
+    pub parsed: Parsed,
 }
 
 #[derive(Debug)]

@@ -4,18 +4,21 @@
 use super::expression::{Level, call};
 use super::parser::Parser;
 use super::{Call, Frame, Name, Term, Window};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::statement::lexer::Class;
 
 impl Parser<'_> {
     pub fn primary(&mut self) -> Result<Term> {
         match self.class(0) {
-            Some(Class::Number) => Ok(Term::Number(self.take())),
-            Some(Class::Text) => Ok(Term::String(self.take())),
-            Some(Class::Parameter) => match self.take().parse::<u16>() {
+            Some(Class::Number) => Ok(Term::Number(self.advance())),
+            Some(Class::Text) => Ok(Term::String(self.advance())),
+            Some(Class::Parameter) => match self.advance().parse::<u16>() {
                 Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
-                _ => fail("42P02", "parameters are $1 to $65535"),
+                _ => fail(
+                    SqlState::UNDEFINED_PARAMETER,
+                    "parameter number must be between 1 and 65535",
+                ),
             },
             Some(Class::Word) => self.keyword()?.map_or_else(|| self.named(), Ok),
             Some(Class::Quoted) => self.named(),
@@ -42,7 +45,7 @@ impl Parser<'_> {
     }
 
     fn keyword(&mut self) -> Result<Option<Term>> {
-        let (word, is_called) = (self.take(), self.is_at("("));
+        let (word, is_called) = (self.advance(), self.is_at("("));
         Ok(Some(match word.as_str() {
             "null" => Term::Null,
             "true" | "false" => Term::Bool(word == "true"),
@@ -96,7 +99,7 @@ impl Parser<'_> {
             self.next = start;
             return Ok(None);
         };
-        let mut text = self.take();
+        let mut text = self.advance();
         if type_name.name == "bpchar" && self.next == start + 2 {
             type_name.modifiers.clear();
         }
@@ -104,9 +107,11 @@ impl Parser<'_> {
             && matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
         {
             if text.trim().parse::<i32>().is_err() || self.peek(1) == "to" {
-                return unsupported("fields behind an interval, but for one behind a whole number");
+                return unsupported(
+                    "interval field qualifiers, except for a single field after an integer",
+                );
             }
-            text = format!("{text} {}", self.take());
+            text = format!("{text} {}", self.advance());
         }
         Ok(Some(Term::Cast(Box::new(Term::String(text)), type_name)))
     }
@@ -146,7 +151,7 @@ impl Parser<'_> {
         self.enclosed(|parser| {
             let has_base = parser.is_at_identifier()
                 && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
-            let base = has_base.then(|| parser.take());
+            let base = has_base.then(|| parser.advance());
             let partition = parser.list_after("partition by", Self::term)?;
             let order = parser.list_after("order by", Self::order)?;
             let frame = if matches!(parser.peek(0), "rows" | "range") {
@@ -160,7 +165,7 @@ impl Parser<'_> {
     }
 
     fn frame(&mut self) -> Result<Frame> {
-        let with_peers = self.take() == "range";
+        let with_peers = self.advance() == "range";
         let is_between = self.eat("between");
         let start = self.frame_bound("unbounded preceding", with_peers)?;
         let end = match is_between {
@@ -180,7 +185,7 @@ impl Parser<'_> {
             return Ok(Some(0));
         }
         if with_peers || self.class(0) != Some(Class::Number) {
-            return unsupported("distances in a window's frame, but for numbers behind ROWS");
+            return unsupported("window frame offsets, except for integer constants with ROWS");
         }
         let rows = i64::from(self.integer()?);
         if self.eat("preceding") {
@@ -208,7 +213,7 @@ impl Parser<'_> {
             return Ok(Term::Array(Vec::new()));
         }
         if self.is_at("[ [") {
-            return unsupported("arrays of several dimensions");
+            return unsupported("multidimensional arrays");
         }
         let elements = self.list_after("[", Self::term)?;
         self.expect("]").map(|()| Term::Array(elements))
@@ -221,7 +226,7 @@ impl Parser<'_> {
     }
 
     fn extract(&mut self) -> Result<Term> {
-        let field = if self.class(0) == Some(Class::Text) { self.take() } else { self.label()? };
+        let field = if self.class(0) == Some(Class::Text) { self.advance() } else { self.label()? };
         self.expect("from")?;
         Ok(call("extract", vec![Term::String(field), self.term()?]))
     }

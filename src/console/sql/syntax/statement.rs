@@ -1,13 +1,22 @@
 //! Parses complete statements, including writes and table definitions.
 
 use super::expression::Level;
-use super::keywords::COMMANDS;
 use super::parser::Parser;
 use super::{Action, ColumnDefinition, Conflict, Cte, Definition, Parsed, Term, Write};
-use crate::error::Result;
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::sequence::Numbering;
 use std::sync::Arc;
+
+/// The first words of PostgreSQL's other statements, which are reported as unsupported instead of
+/// as syntax errors.
+#[rustfmt::skip]
+const COMMANDS: [&str; 34] = [
+    "alter", "analyse", "analyze", "call", "checkpoint", "close", "cluster", "comment", "copy",
+    "create", "deallocate", "declare", "discard", "do", "drop", "execute", "explain", "fetch",
+    "grant", "import", "listen", "load", "lock", "merge", "move", "notify", "prepare", "reassign",
+    "refresh", "reindex", "revoke", "security", "set", "vacuum",
+];
 
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
 const SERIALS: [([&str; 2], &str); 3] = [
@@ -24,7 +33,9 @@ impl Parser<'_> {
         let has_list = self.is_at("(")
             && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
         if has_list || self.is_at("verbose") || COMMANDS.contains(&self.peek(0)) {
-            return unsupported("EXPLAIN with options, or of anything but queries and writes");
+            return unsupported(
+                "EXPLAIN with options, or of statements other than queries and writes",
+            );
         }
         Ok(true)
     }
@@ -52,7 +63,7 @@ impl Parser<'_> {
     }
 
     fn write(&mut self, with: Vec<Arc<Cte>>) -> Result<Write> {
-        let verb = self.take();
+        let verb = self.advance();
         match verb.as_str() {
             "insert" => self.expect("into")?,
             "delete" => self.expect("from")?,
@@ -67,7 +78,7 @@ impl Parser<'_> {
             "insert" => self.insert()?,
             "truncate" if self.is_at(",") => return unsupported("TRUNCATE of several tables"),
             "truncate" if self.is_at("restart identity") => {
-                return unsupported("RESTART IDENTITY; call setval");
+                return unsupported("RESTART IDENTITY; use setval instead");
             }
             "truncate" => Action::Truncate,
             _ => Action::Change {
@@ -107,7 +118,9 @@ impl Parser<'_> {
             return Ok(Conflict { columns, constraint, assignments: Vec::new(), filter: None });
         }
         if columns.is_empty() && constraint.is_none() {
-            return Err(self.error("ON CONFLICT DO UPDATE requires the key's columns or its name"));
+            return Err(self.error(
+                "ON CONFLICT DO UPDATE requires inference specification or constraint name",
+            ));
         }
         self.expect("do update")?;
         Ok(Conflict {
@@ -171,7 +184,7 @@ impl Parser<'_> {
         ])?;
         if keys.len() > 1 {
             return fail(
-                "42P16",
+                SqlState::INVALID_TABLE_DEFINITION,
                 format!("multiple primary keys for table \"{}\" are not allowed", table.last()),
             );
         }
@@ -204,12 +217,9 @@ impl Parser<'_> {
             } else if self.eat("not null") {
                 column.not_null = true;
             } else if self.eat("default") {
-                let start = self.position();
+                let first = self.next;
                 self.term_above(Level::Is)?;
-                column.default = self
-                    .tokens
-                    .get(self.next - 1)
-                    .map(|last| self.text[start..last.end].to_owned());
+                column.default = Some(self.text_since(first).to_owned());
             } else if !self.eat("null") {
                 return Ok(column);
             }
@@ -223,7 +233,7 @@ impl Parser<'_> {
             self.expect("by default").map(|()| Numbering::ByDefault)?
         };
         if self.is_at("as (") || self.is_at("as identity (") {
-            return unsupported("computed columns, and options of an identity column");
+            return unsupported("generated columns and identity column options");
         }
         self.expect("as identity").map(|()| numbering)
     }

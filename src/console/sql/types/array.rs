@@ -3,7 +3,7 @@
 
 use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::errors::{excerpt, unsupported};
 use untorn_core::limits::ARRAY_ELEMENTS_MAX;
@@ -38,7 +38,7 @@ impl Array {
             INT2VECTOR | OIDVECTOR => {
                 (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect())
             }
-            BOXES => return unsupported("looking into an array of boxes"),
+            BOXES => return unsupported("accessing the elements of a box array"),
             _ => split(text)?,
         };
         Self::from_texts(ty, lower, &texts, parse)
@@ -125,9 +125,10 @@ pub fn print_element(ty: Type, value: &Value) -> String {
 
 pub fn too_large() -> SqlError {
     SqlError::new(
-        "54000",
+        SqlState::PROGRAM_LIMIT_EXCEEDED,
         format!(
-            "an array has more than {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"
+            "array exceeds the limit of {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} \
+             bytes"
         ),
     )
 }
@@ -135,11 +136,14 @@ pub fn too_large() -> SqlError {
 fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     let array = TextArray::parse(text, ARRAY_ELEMENTS_MAX).map_err(|error| match error {
         ParseError::Length => too_large(),
-        _ => SqlError::new("22P02", format!("malformed array literal: \"{}\"", excerpt(text))),
+        _ => SqlError::new(
+            SqlState::INVALID_TEXT_REPRESENTATION,
+            format!("malformed array literal: \"{}\"", excerpt(text)),
+        ),
     })?;
     match array.dimensions[..] {
         [] => Ok((1, array.elements)),
         [(_, lower)] => Ok((lower.into(), array.elements)),
-        _ => unsupported("arrays of several dimensions, but for storing and showing them"),
+        _ => unsupported("multidimensional arrays, except for storage and output"),
     }
 }

@@ -56,7 +56,7 @@ pub struct NoticeResult {
 /// The terms under which a stream of a CDC service is pulled, derived from the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StreamTerms {
-    pub phase: StreamPhase,
+    pub phase: StreamLifecycle,
     /// Transactions that committed at or before this time are contained in a copy.
     pub copied_at: HybridTime,
     /// The stream's newest SafeTime.
@@ -79,13 +79,13 @@ impl StreamTerms {
     /// Whether this puller must reopen the stream.
     #[must_use]
     pub fn must_reopen(&self, puller: Epoch) -> bool {
-        matches!(self.phase, StreamPhase::Finished | StreamPhase::Replaced)
+        matches!(self.phase, StreamLifecycle::Finished | StreamLifecycle::Replaced)
             || self.doubted >= Some(puller)
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum StreamPhase {
+pub enum StreamLifecycle {
     /// The stream is not pulled until the copy's time is chosen. The text describes what that waits
     /// for.
     Waiting(String),
@@ -113,7 +113,7 @@ impl Coordinator {
         self.check_puller(stream, puller)?;
         if self.state().commit_order != CommitOrder::CommonClock {
             return Err(Refused::Inconsistent(
-                "this log reads PostgreSQL servers, and no CDC service".into(),
+                "this transaction log is for PostgreSQL sources, not for a CDC service".into(),
             ));
         }
         let mut result = NoticeResult::default();
@@ -127,8 +127,8 @@ impl Coordinator {
                     Some(subscription) => self.subscribe(now, stream, subscription),
                     None if successors.is_empty() => {
                         return Err(Refused::Inconsistent(
-                            "the CDC service names only tablets that have ended in \
-                             `all_tablets`; correct it there"
+                            "the CDC service lists only tablets that have ended in `all_tablets`; \
+                             fix the service"
                                 .into(),
                         ));
                     }
@@ -143,7 +143,12 @@ impl Coordinator {
                 let is_doubted = |other: &&StreamRecord| {
                     other.stream != stream && !(is_first && other.identity == identity)
                 };
-                let streams = self.live().filter(is_doubted).map(|other| other.stream).collect();
+                let streams = self
+                    .state()
+                    .live_streams()
+                    .filter(is_doubted)
+                    .map(|other| other.stream)
+                    .collect();
                 let slot = Item::Slot { stream, start: OpId::ZERO, identity };
                 self.log.add_together(now, [Item::Cdc(CdcItem::Doubted { streams }), slot]);
             }
@@ -178,12 +183,12 @@ impl Coordinator {
     ) -> Result<Vec<(String, SourceTabletId)>, Refused> {
         let mut known: std::collections::BTreeMap<_, _> =
             self.state().current_streams().into_iter().collect();
-        let live = self.state().streams.iter().filter(|record| !record.left).count();
+        let live = self.state().live_streams().count();
         let new = names.iter().filter(|name| !known.contains_key(*name)).count();
         if live + new > STREAMS_MAX {
             return Err(Refused::Inconsistent(format!(
-                "the CDC service names {new} new tablets beside {live}, and untorn reads \
-                 {STREAMS_MAX} at most; let the service carry several tablets in one stream"
+                "the CDC service announces {new} new tablets in addition to {live}, which exceeds \
+                 the limit of {STREAMS_MAX}; make the service carry several tablets in one stream"
             )));
         }
         let mut stream_id = |name: &String| {
@@ -246,14 +251,16 @@ impl Coordinator {
             && (record.acknowledged >= record.checkpoint || !self.state().is_current(record))
     }
 
-    fn phase(&self, record: &StreamRecord) -> StreamPhase {
+    fn phase(&self, record: &StreamRecord) -> StreamLifecycle {
         if !record.left {
-            return self.copy_wait_reason().map_or(StreamPhase::Running, StreamPhase::Waiting);
+            return self
+                .copy_wait_reason()
+                .map_or(StreamLifecycle::Running, StreamLifecycle::Waiting);
         }
         match self.state().stream_named(&record.name) {
-            Some(named) if named.stream != record.stream => StreamPhase::Replaced,
-            _ if self.is_finished(record) => StreamPhase::Finished,
-            _ => StreamPhase::Ended,
+            Some(named) if named.stream != record.stream => StreamLifecycle::Replaced,
+            _ if self.is_finished(record) => StreamLifecycle::Finished,
+            _ => StreamLifecycle::Ended,
         }
     }
 }

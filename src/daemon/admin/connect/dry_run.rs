@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use untorn_api::limits::BATCH_BYTES;
 use untorn_api::source::{Catalog, Resume, Source, SourceError, StreamEvent};
 use untorn_core::coordinator::{
-    Coordinator, Notice, Refused, RelationInfo, Settings, StreamOpening, StreamPhase,
+    Coordinator, Notice, Refused, RelationInfo, Settings, StreamLifecycle, StreamOpening,
 };
 use untorn_core::flow::{BatchRouter, Opening};
 use untorn_core::limits::SAFE_TIME_INTERVAL_MICROS;
@@ -34,7 +34,7 @@ pub(super) struct TabletSample {
     pub(super) tables: BTreeSet<String>,
     pub(super) safe_time: Option<HybridTime>,
     /// Whether a SafeTime record was earlier than a previous one.
-    pub(super) has_gone_back: bool,
+    pub(super) has_safe_time_decreased: bool,
     /// Whether the stream was read until it had no more records.
     pub(super) has_caught_up: bool,
     pub(super) has_history: bool,
@@ -64,7 +64,7 @@ async fn with_timeout<T>(
 ) -> Result<T, SourceError> {
     let timed_out = |_| {
         Err(SourceError::Retry(
-            format!("stream {name}: the CDC service does not answer; start it").into(),
+            format!("stream {name}: the CDC service does not respond; start it").into(),
         ))
     };
     timeout_at(Instant::now() + RESPONSE_TIMEOUT, work).await.unwrap_or_else(timed_out)
@@ -185,7 +185,7 @@ impl DryRun {
         sample.has_history = opened.identity.contains(' ');
         sample.safe_time = Some(opened.terms.safe_time).filter(|time| *time > HybridTime::MIN);
         let to_copy = opened.terms.to_copy;
-        if opened.terms.phase == StreamPhase::Running {
+        if opened.terms.phase == StreamLifecycle::Running {
             self.read(source, opened, sample).await?;
         }
         sample.serves_copies = with_timeout(source.name(), source.check_copies()).await.is_ok();
@@ -226,8 +226,9 @@ impl DryRun {
                     StreamEvent::Notice(Notice::RowsChanged) => return Ok(()),
                     StreamEvent::Notice(notice) => {
                         sample.has_history |= matches!(notice, Notice::Identity { .. });
-                        let noted = self.coordinator.lock().handle_notice(self.now, puller, notice);
-                        router.add_streams(noted.map_err(stop_error)?.value.streams);
+                        let handled =
+                            self.coordinator.lock().handle_notice(self.now, puller, notice);
+                        router.add_streams(handled.map_err(stop_error)?.value.streams);
                     }
                     StreamEvent::Chunk(_) | StreamEvent::Dropped(_) => {}
                 }
@@ -326,7 +327,7 @@ impl TabletSample {
                     "Schema"
                 }
                 Record::SafeTime { time } => {
-                    self.has_gone_back |=
+                    self.has_safe_time_decreased |=
                         self.kinds.contains_key("SafeTime") && self.safe_time > Some(*time);
                     self.safe_time = Some(*time);
                     "SafeTime"

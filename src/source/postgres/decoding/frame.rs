@@ -112,21 +112,31 @@ impl Decoder {
                 }
                 Ok(Frame::Message { sent_at, wal_at, sub_xid, message })
             }
-            Some(b'w') => Err(format!("a data frame of {} bytes", frame.len())),
-            Some(tag) => Err(format!("a frame of the unknown kind {:?}", char::from(*tag))),
-            None => Err("an empty frame".into()),
+            Some(b'w') => Err(format!("a data frame of {} bytes is too short", frame.len())),
+            Some(tag) => Err(format!("unknown frame type {:?}", char::from(*tag))),
+            None => Err("received an empty frame".into()),
         }
     }
 }
 
-/// Returns whether a frame requests an immediate reply, and the position in its header, without
-/// decoding the rest.
+/// The fields of a frame that its connection needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Header {
+    /// Whether the server requests an immediate reply.
+    pub reply_requested: bool,
+    pub position: u64,
+}
+
+/// Reads a frame's header without decoding the rest.
 #[must_use]
-pub fn header(frame: &[u8]) -> (bool, u64) {
+pub fn header(frame: &[u8]) -> Header {
     match frame.first() {
-        Some(b'k') => (frame.get(17).is_some_and(|&requested| requested != 0), read_u64(frame, 1)),
-        Some(b'w') => (false, read_u64(frame, 9)),
-        _ => (false, 0),
+        Some(b'k') => Header {
+            reply_requested: frame.get(17).is_some_and(|&requested| requested != 0),
+            position: read_u64(frame, 1),
+        },
+        Some(b'w') => Header { reply_requested: false, position: read_u64(frame, 9) },
+        _ => Header::default(),
     }
 }
 
@@ -189,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_within_a_block_carries_its_sub_transaction() {
+    fn a_change_within_a_block_carries_its_subtransaction() {
         let mut decoder = Decoder::new();
         decoder.decode(data(&[b'S', 0, 0, 0, 9, 1])).unwrap();
         let insert = [b'I', 0, 0, 0, 11, 0, 0, 0, 5, b'N', 0, 1, b't', 0, 0, 0, 1, b'x'];
@@ -212,7 +222,7 @@ mod tests {
         frame.extend(77u64.to_be_bytes());
         frame.extend(0i64.to_be_bytes());
         frame.push(1);
-        assert_eq!(header(&frame), (true, 77));
+        assert_eq!(header(&frame), Header { reply_requested: true, position: 77 });
         let Frame::Keepalive { end, sent_at } = Decoder::new().decode(frame.into()).unwrap() else {
             panic!()
         };

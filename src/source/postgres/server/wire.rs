@@ -12,6 +12,7 @@ use postgres_protocol::message::backend::{AuthenticationSaslBody, ErrorFields, M
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_pg_client::login::{BindingMode, Login, Session};
@@ -139,7 +140,7 @@ impl ReplicationSession {
             while let Some((tag, body)) = self.frame()? {
                 match tag {
                     b'd' => {
-                        self.consistency.on_position(frame::header(&body).1)?;
+                        self.consistency.on_position(frame::header(&body).position)?;
                         frames.push(body.freeze());
                     }
                     b'E' => return Err(failure_of(&body)),
@@ -243,8 +244,8 @@ impl ReplicationSession {
             match self.message().await? {
                 Message::AuthenticationOk if login.binding == BindingMode::Require && !is_bound => {
                     return Err(login_error(
-                        "the login is not bound to the server's certificate, as \
-                         channel_binding=require asks",
+                        "the login is not bound to the server's certificate, which \
+                         channel_binding=require demands",
                     ));
                 }
                 Message::AuthenticationOk => {}
@@ -253,7 +254,8 @@ impl ReplicationSession {
                     if login.binding == BindingMode::Require =>
                 {
                     return Err(login_error(
-                        "the server asks for a way to log in that channel_binding=require excludes",
+                        "the server requested an authentication method that \
+                         channel_binding=require excludes",
                     ));
                 }
                 Message::AuthenticationCleartextPassword => {
@@ -276,16 +278,16 @@ impl ReplicationSession {
                     scram = Some(started);
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let scram = scram
-                        .as_mut()
-                        .ok_or_else(|| Failure::connection("SASL goes on before it began"))?;
+                    let scram = scram.as_mut().ok_or_else(|| {
+                        Failure::connection("unexpected SASL continuation message")
+                    })?;
                     scram.update(body.data())?;
                     frontend::sasl_response(scram.message(), &mut out)?;
                 }
                 Message::AuthenticationSaslFinal(body) => {
                     let scram = scram
                         .as_mut()
-                        .ok_or_else(|| Failure::connection("SASL ends before it began"))?;
+                        .ok_or_else(|| Failure::connection("unexpected SASL final message"))?;
                     scram.finish(body.data()).map_err(|e| login_error(&e.to_string()))?;
                 }
                 Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
@@ -294,7 +296,7 @@ impl ReplicationSession {
                 Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
                 _ => {
                     return Err(Failure::connection(
-                        "the server asks for a way to log in that is not known",
+                        "the server requested an unsupported authentication method",
                     ));
                 }
             }
@@ -318,11 +320,11 @@ impl ReplicationSession {
                 Ok((SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point)))
             }
             _ if login.binding == BindingMode::Require => Err(login_error(
-                "the login cannot be bound to the server's certificate, as \
-                 channel_binding=require asks",
+                "the login cannot be bound to the server's certificate, which \
+                 channel_binding=require demands",
             )),
             _ if !offered.contains(&SCRAM_SHA_256) => Err(Failure::connection(
-                "the server asks for a way to log in other than SCRAM-SHA-256",
+                "the server requested a SASL mechanism other than SCRAM-SHA-256",
             )),
             Some(_) => Ok((SCRAM_SHA_256, ChannelBinding::unrequested())),
             None => Ok((SCRAM_SHA_256, ChannelBinding::unsupported())),
@@ -355,7 +357,7 @@ impl ReplicationSession {
         let (tag, length) =
             (header[0], u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize);
         if !(4..=FRAME_BYTES_MAX).contains(&length) {
-            return Err(Failure::connection(format!("a frame that says it has {length} bytes")));
+            return Err(Failure::connection(format!("invalid frame length {length}")));
         }
         if self.input.len() <= length {
             // Also reserve space for the last read, which would otherwise double the buffer.
@@ -381,7 +383,7 @@ impl ReplicationSession {
 }
 
 fn login_error(message: &str) -> Failure {
-    Failure::new("28P01", message.to_owned())
+    Failure::new(SqlState::INVALID_PASSWORD.code(), message.to_owned())
 }
 
 fn failure_of(body: &[u8]) -> Failure {
@@ -396,17 +398,20 @@ fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
     framed.extend_from_slice(body);
     match Message::parse(&mut framed) {
         Ok(Some(Message::ErrorResponse(body))) => Ok(server_message_from(body.fields())),
-        _ => Err(Failure::connection("the server sent an error or notice that cannot be read")),
+        _ => Err(Failure::connection("the server sent a malformed error or notice")),
     }
 }
 
 /// Since PostgreSQL 18, a server that finds no publication while decoding only sends a notice, and
 /// skips the changes. This turns that notice into an error.
 fn check_publication(notice: &Failure) -> Result<(), Failure> {
-    if notice.code != "55000" {
+    if notice.code != SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE.code() {
         return Ok(());
     }
-    Err(Failure::new("42704", format!("publication not found ({})", notice.message)))
+    Err(Failure::new(
+        SqlState::UNDEFINED_OBJECT.code(),
+        format!("publication not found ({})", notice.message),
+    ))
 }
 
 fn server_failure(fields: ErrorFields<'_>) -> Failure {

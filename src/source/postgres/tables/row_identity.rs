@@ -120,10 +120,13 @@ impl TableKeys {
             .map(|name| quote(name))
             .collect();
         let cause = match &unsent[..] {
-            [] => "its partitions do not all log one key of the whole table, nor whole rows"
-                .to_owned(),
-            [one] => format!("column {one} of its key is not sent"),
-            several => format!("columns {} of its key are not sent", several.join(", ")),
+            [] => {
+                "its partitions' replica identities are neither a common key of the table nor all \
+                 FULL"
+                    .to_owned()
+            }
+            [one] => format!("column {one} of its key is not published"),
+            several => format!("columns {} of its key are not published", several.join(", ")),
         };
         let mut altered = vec![&self.quoted];
         altered.extend(&self.not_full);
@@ -140,7 +143,7 @@ pub async fn identify(
     sql: &mut Sql,
     requests: &[SentColumns<'_>],
 ) -> Result<HashMap<u32, RowIdentity>, Failure> {
-    let oids: Vec<u32> = requests.iter().map(|asked| asked.table).collect();
+    let oids: Vec<u32> = requests.iter().map(|request| request.table).collect();
     let tables = "SELECT c.oid, pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), c.relkind = 'p',
                 c.relreplident, i.indisreplident, i.indisprimary,
                 ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
