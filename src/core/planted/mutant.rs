@@ -15,7 +15,6 @@ const MUTANTS_MAX: usize = 1 << 13;
 /// variable.
 #[expect(clippy::disallowed_methods, reason = "only test builds have mutants")]
 static ON: LazyLock<AtomicU32> = LazyLock::new(|| {
-    #[allow(clippy::disallowed_methods, reason = "only in test builds, and read once")]
     let named = std::env::var("UNTORN_MUTANT").ok().and_then(|number| number.parse().ok());
     AtomicU32::new(named.unwrap_or_default())
 });
