@@ -2,8 +2,8 @@
 //!
 //! **Owns** the traits that the applier calls ([`source`], [`tablet`], [`txn_log`], [`leader`]),
 //! their gRPC messages ([`proto`]), authentication and roles ([`access`]), and the names of the
-//! [`metrics`]. The traits are implemented in other crates, which therefore do not depend on each
-//! other.
+//! [`metrics`]. The traits are implemented in other crates, so the applier depends on no source,
+//! replica or log engine.
 //!
 //! **Uses** `untorn-core`.
 

@@ -1,5 +1,5 @@
-//! Takes a consistent cut for backups. `coordinator/machine/backup_cut.rs` explains why two rounds
-//! of WAL marks yield one.
+//! Takes a consistent cut for backups. `src/core/coordinator/machine/backup_cut.rs` explains why
+//! reading every server's WAL position twice yields such a cut.
 
 use super::Inspector;
 use super::leader::{LeaderCommand, LeaderHandle};
@@ -35,8 +35,8 @@ struct ServerToCut<'a> {
     wal: &'a dyn Wal,
 }
 
-/// Makes the leader retain transactions that it would garbage-collect. The guard ends that on drop,
-/// also if the client disconnects.
+/// Makes the leader retain transactions that it would garbage-collect. Retention ends when the
+/// guard is dropped, even if the client disconnects.
 struct RetentionGuard<'a>(&'a LeaderHandle);
 
 impl Drop for RetentionGuard<'_> {

@@ -237,7 +237,7 @@ impl Inspector {
         result
     }
 
-    /// Sets the gauges that only the runtime knows: the memory budget, and the replica tablets'
+    /// Sets the gauges that only the applier knows: the memory budget, and the replica tablets'
     /// provisional records.
     pub async fn set_gauges(&self) {
         let (used, total) = self.budget();

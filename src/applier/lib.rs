@@ -1,5 +1,5 @@
-//! The runtime: the async shell around the pure state machines. It performs their I/O, executes
-//! their outputs, and starts the replication tasks.
+//! The applier: the async shell around the state machines of `untorn-core`. It performs their I/O,
+//! executes their outputs, and starts the replication tasks.
 //!
 //! [`Applier::start`] starts the task that owns the coordinator, the thread that owns the
 //! transaction log, an executor for each replica tablet, and a puller for each stream. The
@@ -7,10 +7,11 @@
 //!
 //! A stream's tasks run in the tracing span `source{stream=…}`, and a replica tablet's in
 //! `replica{tablet=…}`, so that events from other crates identify them too. The spans have the
-//! level `ERROR`, so that they are enabled with any event. An event that has the same field itself
-//! is logged with `parent: None`, so that a text line does not repeat the name.
+//! level `ERROR`, so that they are enabled with any event. An event with its own `stream` or
+//! `tablet` field is logged with `parent: None`, so that the name is not printed twice.
 //!
-//! **Owns** these tasks, and reads of the replica at a read point ([`Reader`], [`local`]).
+//! **Owns** these tasks, the gRPC service for remote pullers ([`leader`]), reads of the replica at
+//! a read point ([`Reader`]), and transactions on [`local`] tables.
 //!
 //! **Uses** `untorn-core`, and the traits of `untorn-api`. It does not know which source, replica
 //! or transaction log is behind them, so the simulator can substitute its own.
@@ -202,6 +203,7 @@ impl Applier {
     pub fn reader(&self) -> Option<Reader> {
         self.inspector.reader()
     }
+
     /// Waits until the applier exits by itself, and returns the reason.
     pub async fn wait(&mut self) -> ExitReason {
         let Some(local_leader) = &mut self.local_leader else {

@@ -1,4 +1,4 @@
-//! The limits of this crate, with their units and reasons.
+//! The limits of the commands, with their units and reasons.
 
 /// Size of the reserve file in a data directory. Recovery writes an epoch and flushes a memtable
 /// before it can free any space.

@@ -7,8 +7,9 @@
 //!
 //! **Owns** these protocols, the sessions, and the SQL engine.
 //!
-//! **Uses** `untorn-daemon` and the applier's readers. No crate on the replication path depends on
-//! the console.
+//! **Uses** `untorn-core`, `untorn-api`, `untorn-daemon`, `untorn-applier` to read and write
+//! tables, and `untorn-pg-client` to quote SQL. No crate on the replication path depends on the
+//! console.
 
 mod auth;
 pub mod basic;

@@ -1,7 +1,8 @@
 //! The protocol, as pure state machines, and the types that all other crates share.
 //!
-//! **Owns** the records ([`record`]), the decisions about them ([`coordinator`]), and the rules for
-//! routing, batching and visibility ([`router`], [`flow`], [`mvcc`], [`local`]).
+//! **Owns** the records ([`record`]), the decisions about them ([`coordinator`]), the rules for
+//! routing, batching, visibility and local tables ([`router`], [`flow`], [`mvcc`], [`local`]),
+//! PostgreSQL's text formats ([`pg_text`]), and the [`problem`]s that the status reports.
 //!
 //! **Uses** no other crate of untorn, and no async runtime. Time and randomness are arguments, and
 //! the caller performs all I/O, so the simulator can run this code deterministically. The lints in

@@ -1,9 +1,10 @@
-//! What surrounds the applier in a running daemon.
+//! The parts of a daemon that configure, supervise and inspect the applier.
 //!
 //! **Owns** the configuration ([`config`]), the election of a leader among daemons ([`standby`]),
-//! the admin API with its client ([`admin`]), and logging ([`telemetry`]).
+//! the admin API with its client, `untorn top` and `untorn verify` ([`admin`]), and logging
+//! ([`telemetry`]).
 //!
-//! **Uses** the applier, and the crates of the sources, replicas and transaction log. No record
+//! **Uses** every crate except `untorn-console`, `untorn-tools` and the root package. No record
 //! passes through this crate on its way to the replica.
 
 pub mod admin;

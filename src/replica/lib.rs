@@ -23,8 +23,8 @@
 //!    copies are stored in the data directory, with the same rules, formats and syncs as in an
 //!    embedded tablet. A write that was acknowledged to the source is therefore durable here, and
 //!    an unavailable server costs disk space, not memory.
-//! 2. **Decided.** Decisions arrive in log order. Before the first safe point they are applied in
-//!    the staging store, on top of the copied rows. The first cut (`copies`) then transfers the
+//! 2. **Decided.** Decisions arrive in log order. Before the first cut they are applied in
+//!    the staging store, on top of the copied rows. That cut (`copies`) then transfers the
 //!    result in one transaction, so no reader sees a partial copy.
 //! 3. **Merged** (`rows`). A group of transactions that changes about
 //!    `limits::REPLICA_GROUP_ROWS` rows is reduced to the last write of each key; the
@@ -64,8 +64,9 @@
 //! changes nothing (rule "fencing"). A server that is bound to another log is rejected with an
 //! explicit error.
 //!
-//! **Losing the data directory requires a new copy**, as with embedded tablets: it also contains
-//! the transaction log, and the source does not resend what was acknowledged.
+//! **Losing the data directory requires a new copy**, as with embedded tablets: it contains the
+//! staged records and, by default, the transaction log. The source does not resend what was
+//! acknowledged.
 //!
 //! # Several servers
 //!
@@ -96,7 +97,7 @@
 //!
 //! This file calls `apply`, `apply` calls `copies` and `checks`, and all of them call `state`,
 //! never the other way around. Below them are `sessions`, `statements`, `tables` and `rows`, which
-//! do not depend on the tablet.
+//! do not depend on [`PostgresReplica`].
 
 mod apply;
 mod checks;

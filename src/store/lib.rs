@@ -2,8 +2,8 @@
 //!
 //! **Owns** the tablet [`engine`], which implements [`untorn_api::tablet::TabletLeader`] over any
 //! key-value [`store`] ([`embedded`] or [`memory`]), the storage format ([`keys`], [`mod@format`]),
-//! and the tablet [`server`] with its client ([`grpc`]). A PostgreSQL replica stages its
-//! provisional records in this engine, too.
+//! the tablet [`server`] with its client ([`grpc`]), and the [`cdc_service`] for downstream
+//! replicas. A PostgreSQL replica stages its provisional records in this engine, too.
 //!
 //! **Uses** `untorn-core` and `untorn-api`. It knows nothing about the sources or the transaction
 //! log.

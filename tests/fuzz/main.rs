@@ -2,9 +2,9 @@
 //! variable selects the target; without it, the program prints the targets' names. The program
 //! generates its own seed corpus from valid messages.
 //!
-//! The crate is instrumented with LLVM's SanitizerCoverage, which the stable compiler supports
-//! (`tests/fuzz/counted`). Stable has no address sanitizer, but a crate without `unsafe` needs
-//! none.
+//! untorn's crates are instrumented with LLVM's SanitizerCoverage, which the stable compiler
+//! supports (`tests/fuzz/instrument`). Stable has no address sanitizer, but code without `unsafe`
+//! needs none.
 
 #![no_main]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a violated property is a finding")]

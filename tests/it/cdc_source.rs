@@ -372,7 +372,9 @@ async fn streams_resume_after_the_service_corrects_its_records() {
         world.retry_until_running().await;
         world.until_equal("corrected").await;
     }
-    for (how, expected) in [("no-write", "but 0 came"), ("key", "does not match the row's key")] {
+    for (how, expected) in
+        [("no-write", "but 0 were received"), ("key", "does not match the row's key")]
+    {
         world.store(&format!("spoil {how}"));
         world.store("pause");
         world.until_cause("stopped", expected).await;

@@ -129,7 +129,7 @@ fn shards_that_would_give_a_wrong_replica_are_refused() {
         (three_shards(&host(2, 5003, "")), "has several primaries"),
         (three_shards(&host(3, 5003, "role = 'replica'")), "has only replicas"),
         (three_shards("[[sharded_schemas]]\ndatabase = 'shop'\nshard = 7"), "shard 7"),
-        (two_databases.clone(), "choose one of [\"blog\", \"shop\"] by --database"),
+        (two_databases.clone(), "choose one of [\"blog\", \"shop\"] with --database"),
         ("\npassword = 's3cret".to_owned(), "line 2"),
         (String::new(), "has no [[databases]]"),
     ] {

@@ -66,7 +66,7 @@ pub struct OpenBranch {
 /// An item that a stream yields.
 #[derive(Clone, PartialEq, Debug)]
 pub enum StreamEvent {
-    /// A run of records with positions.
+    /// Consecutive records, with their positions.
     Batch(SourceBatch),
     /// A chunk of a transaction that has not ended.
     Chunk(StagedChunk),
@@ -220,9 +220,9 @@ pub struct NewSlot {
     pub identity: String,
     /// The server's data as of `start`. `None` if the stream carries everything.
     pub snapshot: Option<Box<dyn SourceSnapshot>>,
-    /// Prevents other processes from recreating the slot, which looks like the leftover of an
-    /// interrupted copy until it is read. A deposed process may also have been asked to create it,
-    /// and not yet know of the takeover.
+    /// Prevents other processes from recreating the slot. Until it is read, the slot looks as if an
+    /// interrupted copy left it behind, so a former leader that has not noticed a takeover could
+    /// recreate it.
     pub creation_guard: SlotCreationGuard,
 }
 
@@ -329,7 +329,7 @@ pub trait Probe: Send + Sync {
         Ok((0, 0))
     }
 
-    /// Advances a stream that does not reach a requested position even though the server has
+    /// Advances a stream that has not reached a requested position even though the server has
     /// flushed it. For PostgreSQL, writes an empty transactional message.
     async fn nudge(&self) -> Result<(), SourceError> {
         Ok(())

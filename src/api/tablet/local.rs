@@ -9,8 +9,8 @@ use untorn_core::record::{Key, LogPosition, PackedRow, PackedRows, Row, TableId}
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalRead {
     pub table: TableId,
-    /// The time determines what is visible. The position is only waited for: no later commit wrote
-    /// these rows at or before that time.
+    /// The read point's time determines what is visible. The tablet first waits for its log
+    /// position; no later entry writes these rows at or before that time.
     pub at: ReadPoint,
     pub rows: LocalRows,
 }

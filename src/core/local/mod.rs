@@ -1,5 +1,5 @@
 //! Local tables: write conflicts, transaction IDs and column values. This module is pure;
-//! `applier/local/` is its runtime.
+//! `src/applier/local/` runs it.
 //!
 //! # The protocol
 //!

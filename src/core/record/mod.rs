@@ -3,7 +3,7 @@
 //! A **stream** carries the change records of one source tablet: in order within the stream, at
 //! least once, and with no order across streams. An [`OpId`] is a position in one stream; a
 //! checkpoint is the last position consumed, and reading resumes strictly after it. Nothing in this
-//! module does I/O, and everything in the crate may use it.
+//! module does I/O, and every crate may use it.
 
 mod batch;
 mod change;

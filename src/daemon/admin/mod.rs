@@ -2,7 +2,7 @@
 //! [`explain`]) is served over gRPC and HTTP on a single port ([`server`]) and read by the command
 //! line ([`client`]).
 //!
-//! This module reaches the runtime only through [`Inspect`].
+//! The server reaches the applier only through [`Inspect`].
 
 mod changes;
 pub mod client;

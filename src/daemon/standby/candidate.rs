@@ -77,7 +77,7 @@ impl CandidateView {
 pub struct Candidate {
     config: CandidateConfig,
     election: watch::Sender<Election>,
-    /// The origin of the election's time.
+    /// The instant from which the election measures time.
     started: Instant,
     follower: Follower,
     applier: Option<Applier>,
@@ -213,7 +213,7 @@ impl Candidate {
         Ok(None)
     }
 
-    /// Follows the log until this daemon should take over, and returns the epoch that it succeeds.
+    /// Follows the log until this daemon should take over, and returns the previous leader's epoch.
     async fn stand_by(&mut self) -> Result<Option<Epoch>, StartError> {
         let elected = |election: &Election| election.is_elected().then(|| election.epoch());
         loop {
@@ -361,8 +361,8 @@ fn retry_on_outage(error: StartError) -> StartError {
     }
 }
 
-/// Starts the rounds on their own thread, because all the runtime's threads may be busy for
-/// seconds.
+/// Starts the heartbeat rounds on their own thread, because all the runtime's threads may be busy
+/// for seconds.
 fn start_rounds(
     log: &EngineConfig,
     election: watch::Sender<Election>,

@@ -20,7 +20,7 @@ pub(super) fn connect(log: &EngineConfig) -> Result<Box<dyn LogWatch>, LogError>
     txn_log::watch(log)?.ok_or_else(|| LogError::Unavailable(format!("{log} cannot be shared")))
 }
 
-/// Runs rounds until one has published that this daemon has left.
+/// Runs heartbeat rounds until this daemon's departure has been published.
 pub(super) async fn run_rounds(
     mut log: Box<dyn LogWatch>,
     election: watch::Sender<Election>,

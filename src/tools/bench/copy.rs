@@ -1,6 +1,6 @@
-//! Replicates one server's rows into embedded tablets. Compares the initial copy with
-//! `pg_dump | psql`, and draining a backlog with `pg_recvlogical` writing to a file, on the same
-//! data in the same run.
+//! Replicates one server's rows into embedded tablets. The baselines use the same data in the same
+//! run: `pg_dump | psql` for the initial copy, and `pg_recvlogical` writing to a file for the
+//! backlog.
 
 use super::CopyArgs;
 use super::daemon::{Daemon, write_embedded_config};

@@ -209,7 +209,7 @@ impl Chunk {
     }
 }
 
-/// Lets the values for a client borrow from a column's buffer.
+/// Lets the values sent to a client share a column's buffer instead of copying it.
 struct SharedBuffer(arrow::buffer::Buffer);
 
 impl AsRef<[u8]> for SharedBuffer {

@@ -68,8 +68,8 @@ impl PublishedTable {
     }
 }
 
-/// What a stream reports about a table before sending its changes, in addition to the columns that
-/// the log versions.
+/// What a stream reports about a table before sending its changes, in addition to its columns,
+/// whose versions the log stores.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RelationInfo {
     /// The OID that distinguishes the table from another of the same name. For a CDC service: its

@@ -20,7 +20,7 @@
 //! | why something waits; looking up transactions by name | `explain`, `naming` |
 //! | what must hold after every input | `invariants` |
 //! | the log's next entries | `pending_log` |
-//! | actions for the runtime, and responses that wait for the log | `output` |
+//! | actions for the applier, and responses that wait for the log | `output` |
 
 mod backpressure;
 mod backup_cut;
@@ -131,7 +131,7 @@ impl Default for Settings {
 }
 
 /// The transaction leader's state machine. Inputs are `handle_*`, outputs are `poll_*`, and time is
-/// an argument. The runtime
+/// an argument. The applier
 ///
 /// 1. restores it: [`Coordinator::restore`], [`Coordinator::handle_replayed`] for each entry after
 ///    the snapshot, then [`Coordinator::handle_opened`];

@@ -6,7 +6,7 @@ use crate::record::{
     Epoch, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
 };
 
-/// An action for the runtime. An output is yielded only once everything that it depends on is
+/// An action for the applier. An output is yielded only once everything that it depends on is
 /// durable, so it may run immediately. Outputs for one tablet are in log order. After a crash,
 /// every output that may not have run is yielded again.
 #[derive(Clone, PartialEq, Debug, Hash)]
@@ -31,8 +31,8 @@ pub enum Output {
         /// The streams whose servers to query.
         streams: Vec<SourceTabletId>,
     },
-    /// Check transactions from the fence's list that have not ended in the stream. If they are no
-    /// longer prepared on the server, read its flush position afterwards and call
+    /// Check the transactions that the start fence waits for and that have not ended in the stream.
+    /// If they are no longer prepared on the server, read its flush position afterwards and call
     /// `handle_fence_resolved`.
     CheckPrepared { stream: SourceTabletId, transactions: Vec<SourceTransactionId> },
     /// Ask the source whether these transactions are running, and report a `NotRunning` fact once
@@ -42,7 +42,8 @@ pub enum Output {
         stream: SourceTabletId,
         transactions: Vec<SourceTransactionId>,
     },
-    /// The stream must move past a position that its server has flushed: ping it, then nudge it.
+    /// The stream must move past a position that its server has flushed: first ping the server,
+    /// then make it write to its WAL.
     Nudge { stream: SourceTabletId },
 }
 

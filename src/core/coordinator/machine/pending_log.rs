@@ -1,5 +1,5 @@
 //! The entries to be appended to the log next. Adding an item is the only way to change the state;
-//! the change takes effect externally only once the runtime has appended the entry.
+//! the change takes effect externally only once the applier has appended the entry.
 
 use super::Promise;
 use crate::coordinator::log::{Entry, Fact, Involvement, Item, LocalItem};

@@ -19,7 +19,8 @@ pub struct LocalState {
     pub horizon: LocalHorizon,
     /// The position of the last commit or drop.
     last_position: LogPosition,
-    /// Its time. The times of commits and drops increase with their positions.
+    /// The time of the last commit or drop. The times of commits and drops increase with their
+    /// positions.
     last_time: HybridTime,
     /// The commit time of each transaction, until it ages out.
     committed: BTreeMap<LocalTransactionId, HybridTime>,

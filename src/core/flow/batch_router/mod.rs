@@ -273,7 +273,7 @@ impl BatchRouter {
                 if terms.safe_time >= terms.copied_at && !terms.skipped.contains(transaction) =>
             {
                 let what = format!(
-                    "counts {counted} writes of transaction {transaction}, but {received} arrived"
+                    "counts {counted} writes of transaction {transaction}, but {received} were received"
                 );
                 Err(self.miscounted(at, transaction, &what))
             }

@@ -24,7 +24,7 @@ use untorn_pg_client::{Failure, Sql};
 pub const SHARDS_CHANGE: &str =
     "a transaction is changing Citus shards; the stream continues after it ends";
 
-const SHELL_WRITTEN: &str = "received a change for a distributed table instead of one of its \
+const NOT_A_SHARD: &str = "received a change for a distributed table instead of one of its \
     shards. If citus.enable_change_data_capture has been on since the server started, restart the \
     server";
 
@@ -160,7 +160,7 @@ impl CitusStream {
             // The change either predates the table's distribution, in which case a copy has it, or
             // comes from Citus's own decoder.
             (Some(CitusRelation::Shell), _) => {
-                assembler.leave_out_change(relation, change, SHELL_WRITTEN.into())?
+                assembler.leave_out_change(relation, change, NOT_A_SHARD.into())?
             }
             (Some(CitusRelation::Placements), _) => self.invalidate(assembler),
             (Some(CitusRelation::Transactions { gid_column }), Message::Insert { tuple, .. }) => {
