@@ -4,7 +4,7 @@ use super::parameters::{HostAddress, Parameters};
 use super::tls::Tls;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio_postgres::config::Host;
 use untorn_core::limits::CONNECT_TIMEOUT;
@@ -16,6 +16,8 @@ pub struct Target {
     name: String,
     pub(super) parameters: Parameters,
     pub(super) hosts: Vec<HostAddress>,
+    /// The index of the host that last accepted a session. The next attempt begins there.
+    pub(super) last_host: Arc<AtomicUsize>,
     tls: Tls,
     pub(super) password_file: Option<PathBuf>,
     /// Whether only a server that accepts writes is acceptable.
@@ -53,6 +55,7 @@ impl Target {
             require_primary: wants_primary || hosts.len() > 1,
             parameters,
             hosts,
+            last_host: Arc::default(),
             tls,
             password_file,
             connect_timeout,
@@ -76,6 +79,14 @@ impl Target {
     /// The hosts of the URL, each with its port.
     pub fn servers(&self) -> impl Iterator<Item = (&Host, u16)> {
         self.hosts.iter().map(|address| (&address.host, address.port))
+    }
+
+    /// Returns a target for each host, with its address, for a caller that chooses among them.
+    pub fn each_host(&self) -> impl Iterator<Item = (String, Self)> {
+        self.hosts.iter().map(|host| {
+            let hosts = vec![host.clone()];
+            (host.to_string(), Self { hosts, last_host: Arc::default(), ..self.clone() })
+        })
     }
 
     /// Returns the TLS settings for a new connection. Certificate files are reloaded, because they

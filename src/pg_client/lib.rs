@@ -13,6 +13,7 @@ pub mod column_types;
 pub mod connect;
 pub mod copy_text;
 pub mod error;
+pub mod hosts;
 pub mod limits;
 pub mod login;
 mod open_sql;

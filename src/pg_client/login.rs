@@ -1,13 +1,17 @@
-//! Opens a session by trying the hosts and TLS modes in the same order as libpq.
+//! Opens a session by trying the hosts, and on each the TLS modes in the same order as libpq.
 
 use super::connect::Target;
 use super::error::Failure;
+use super::hosts::Search;
+use super::limits::NEXT_HOST_AFTER;
 use super::parameters::{HostAddress, Parameters};
 use super::password::{self, PasswordLookup};
 use super::require_auth::RequireAuth;
 use super::socket::{AttemptError, Socket, Wire};
 use super::tls::{Tls, Transport};
+use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::atomic::Ordering;
 use tokio::net::TcpStream;
 use tokio_postgres::error::SqlState;
 
@@ -78,37 +82,61 @@ pub trait Session: Sized + Send {
 const IDENTIFY_BACKEND: &str = "SELECT pg_catalog.pg_backend_pid() || CASE WHEN \
      pg_catalog.pg_is_in_recovery() THEN ' standby' ELSE '' END";
 
+const STANDBY_MESSAGE: &str = "the server is a standby";
+
+/// Whether a login failed only because the server is a standby or is starting.
+#[must_use]
+pub fn is_not_ready(failure: &Failure) -> bool {
+    failure.message == STANDBY_MESSAGE || failure.code == SqlState::CANNOT_CONNECT_NOW.code()
+}
+
 impl Target {
-    /// Opens a session with the first host that accepts one. If there are several hosts, it must be
-    /// the primary. Returns the session and its backend process ID.
+    /// Opens a session with the first host that accepts one, beginning with the one that did last
+    /// time. If there are several hosts, it must be the primary.
+    /// Returns the session and its backend process ID.
     pub async fn open<S: Session>(&self) -> Result<(S, i32), Failure> {
         let tls = self.tls();
-        let mut failures: Vec<(&HostAddress, Failure)> = Vec::new();
-        for host in &self.hosts {
-            let login = self.login(host).await;
-            for (attempt, transport) in tls.transports.iter().enumerate() {
-                let connecting = self.attempt(host, *transport, &tls, &login);
-                let result = tokio::time::timeout(self.connect_timeout, connecting).await;
-                let AttemptError { failure, try_next_transport } = match result {
-                    Ok(Ok(opened)) => return Ok(opened),
-                    Ok(Err(error)) => error,
-                    Err(_) => Failure::connection("the server is not responding").into(),
-                };
-                match failures.last_mut().filter(|(at, _)| attempt > 0 && *at == host) {
-                    Some((_, previous)) => {
-                        let then =
-                            if *transport == Transport::Plain { "without TLS" } else { "over TLS" };
-                        previous.message =
-                            format!("{}; {then}: {}", previous.message, failure.message);
-                    }
-                    None => failures.push((host, failure)),
+        let search = Search {
+            count: self.hosts.len(),
+            first: self.last_host.load(Ordering::Relaxed),
+            next_after: NEXT_HOST_AFTER,
+            repeat_for: self.connect_timeout,
+        };
+        let found =
+            search.run(|index| self.open_host(&self.hosts[index], &tls), is_not_ready).await;
+        let (index, opened) = found.map_err(|failures| self.combine_failures(failures))?;
+        self.last_host.store(index, Ordering::Relaxed);
+        Ok(opened)
+    }
+
+    async fn open_host<S: Session>(
+        &self,
+        host: &HostAddress,
+        tls: &Tls,
+    ) -> Result<(S, i32), Failure> {
+        let login = self.login(host).await;
+        let mut first: Option<Failure> = None;
+        for transport in tls.transports.iter() {
+            let connecting = self.attempt(host, *transport, tls, &login);
+            let result = tokio::time::timeout(self.connect_timeout, connecting).await;
+            let AttemptError { failure, try_next_transport } = match result {
+                Ok(Ok(opened)) => return Ok(opened),
+                Ok(Err(error)) => error,
+                Err(_) => Failure::connection("the server is not responding").into(),
+            };
+            match &mut first {
+                Some(first) => {
+                    let then =
+                        if *transport == Transport::Plain { "without TLS" } else { "over TLS" };
+                    first.message = format!("{}; {then}: {}", first.message, failure.message);
                 }
-                if !try_next_transport {
-                    break;
-                }
+                None => first = Some(failure),
+            }
+            if !try_next_transport {
+                break;
             }
         }
-        Err(self.combine_failures(failures))
+        Err(first.unwrap_or_else(|| Failure::connection("sslmode allows no connection")))
     }
 
     /// Connects to one host over one transport, and logs in. Returns the session and its backend
@@ -131,26 +159,28 @@ impl Target {
         })?;
         let backend = session.query_value(IDENTIFY_BACKEND).await?.unwrap_or_default();
         if self.require_primary && backend.ends_with("standby") {
-            return Err(Failure::connection("the server is a standby").into());
+            return Err(Failure::connection(STANDBY_MESSAGE).into());
         }
         let pid = backend.split(' ').next().and_then(|pid| pid.parse().ok());
         Ok((session, pid.unwrap_or_default()))
     }
 
-    fn combine_failures(&self, mut failures: Vec<(&HostAddress, Failure)>) -> Failure {
+    fn combine_failures(&self, mut failures: BTreeMap<usize, Failure>) -> Failure {
         if failures.len() < 2 {
-            return failures.pop().map_or_else(
+            return failures.pop_first().map_or_else(
                 || Failure::connection("the URL does not specify a host"),
                 |(_, failure)| failure,
             );
         }
         // An SQLSTATE from a server is more informative than a connection failure.
         let code = failures
-            .iter()
+            .values()
             .rev()
-            .map(|(_, failure)| failure.code.clone())
+            .map(|failure| failure.code.clone())
             .find(|code| !code.is_empty());
-        let each = failures.iter().map(|(host, failure)| format!("{host}: {}", failure.message));
+        let each = failures
+            .iter()
+            .map(|(index, failure)| format!("{}: {}", self.hosts[*index], failure.message));
         let each: Vec<String> = each.collect();
         Failure::new(
             &code.unwrap_or_default(),

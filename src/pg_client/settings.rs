@@ -74,11 +74,13 @@ pub fn statement(overrides: &[(&str, &str)]) -> String {
     let all = COMMON.iter().filter(|(name, _)| !is_overridden(name)).chain(overrides);
     let rows: Vec<String> =
         all.map(|(name, value)| format!("('{name}', {})", literal(value))).collect();
+    // A setting that already has the value is set too, or a reload of the server's configuration
+    // would change it.
     // Request English messages if the role may set that, both for users and for the code that
     // parses them.
     format!(
         "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES {}) AS s (name, value)
-         WHERE pg_catalog.current_setting(name, true) <> value
+         WHERE pg_catalog.current_setting(name, true) IS NOT NULL
          UNION ALL SELECT pg_catalog.set_config('client_encoding', {ENCODING}, false)
          UNION ALL SELECT pg_catalog.set_config('lc_messages', 'C', false)
          WHERE pg_catalog.current_setting('is_superuser') = 'on'",
