@@ -72,7 +72,7 @@ config:
     # certSecret: { name: etcd-client }               # or user and passwordSecret
   tracing:
     format: json
-    filter: info,fjall=warn,lsm_tree=warn,tokio_postgres=warn,rskafka=off
+    filter: info,fjall=warn,lsm_tree=warn,tokio_postgres=warn
 
 # Whether `helm uninstall` drops the replication slots. Otherwise the source servers would retain
 # WAL until their disks are full. Replication cannot resume once the slots are dropped.

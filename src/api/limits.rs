@@ -56,7 +56,8 @@ pub const RETRY_FIRST_MS: u64 = 50;
 /// Size of a page of a table that is being copied: small, so that its rows stay in the CPU caches
 /// as they are processed.
 pub const COPY_PAGE_BYTES: usize = 256 << 10;
-/// How often a daemon on a shared log writes its heartbeat and reads those of the others.
+/// How often a daemon on a shared log writes its heartbeat and reads those of the others, unless
+/// its engine or configuration sets another interval.
 pub const HEARTBEAT_EVERY: Duration = Duration::from_millis(200);
 
 const _: () = assert!(

@@ -56,6 +56,8 @@ pub const SYNC_AFTER_MS: u64 = 50;
 pub const SYNC_AT_LEAST_EVERY_MS: u64 = 1_000;
 /// The longest retry delay, so that a dead server is not flooded with attempts.
 pub const RETRY_LAST_MS: u64 = 5_000;
+/// The same for the transaction log, which has one writer and delays every commit.
+pub const LOG_RETRY_LAST_MS: u64 = 500;
 /// How long a stream must have run for its retry delay to be reset to the shortest.
 pub const RETRY_RESET_AFTER_MS: u64 = 1_000;
 /// Delay after which a stopped stream is retried, so that it resumes by itself once the cause is
@@ -94,8 +96,8 @@ pub const REPORT_IDLE_MS: u64 = 1_000;
 /// How long a drain may take before the process exits anyway. Unfinished work is resumed at the
 /// next start.
 pub const APPLIER_DRAIN_MS: u64 = 20_000;
-/// How long a leader may be unable to reach the log before it releases its slots.
-pub const LOG_LOST_AFTER: Duration = Duration::from_secs(2);
+/// How long to wait for another process where its response is useful but not required.
+pub const PEER_WAIT: Duration = Duration::from_secs(2);
 /// How long a puller waits for a response before it checks whether another daemon is the leader.
 pub const LEADER_LOOKUP_AFTER: Duration = Duration::from_millis(500);
 /// How long a page request is retried while its tablet is lagging or unreachable. A tablet takes

@@ -17,7 +17,7 @@ use untorn_daemon::config::{
     self, ConfigErrors, Configuration, ConsoleConfig, DaemonConfig, LeaderConfig, ReplicaConfig,
     SourceConfig,
 };
-use untorn_txn_log::EngineConfig;
+use untorn_txn_log::{EngineConfig, Hazard};
 
 /// The JSON output.
 #[derive(Serialize)]
@@ -46,7 +46,8 @@ struct CheckFindings {
 }
 
 /// Checks a configuration, the data directory, the ports and, with `--connect`, the configured
-/// servers. Prints a summary of the configuration. Changes nothing.
+/// servers. Prints a summary of the configuration. Changes nothing, except that it writes and
+/// deletes one object in a transaction log's bucket.
 ///
 /// # Errors
 /// [`CommandError::Configuration`] with every error. The JSON report is still written to `out`.
@@ -194,8 +195,25 @@ impl CheckFindings {
             Ok(log) => log.into_iter().for_each(|log| self.set_log(config, log)),
             Err(errors) => self.errors.extend(errors),
         }
+        if connect {
+            self.check_log_server(log).await;
+        }
         // A leader advances the slots past the state that was read here.
         self.log.take_if(|log| !log.state().streams.is_empty());
+    }
+
+    async fn check_log_server(&mut self, log: &EngineConfig) {
+        match untorn_txn_log::hazards(log).await {
+            Ok(hazards) => {
+                for Hazard { is_error, what, remedy } in hazards {
+                    let list = if is_error { &mut self.errors } else { &mut self.warnings };
+                    list.push("log", what, remedy);
+                }
+            }
+            // Reading the log has failed for the same reason.
+            Err(_) if self.errors.has("log") => {}
+            Err(error) => self.errors.push("log", error.to_string(), "see docs/transaction-log.md"),
+        }
     }
 
     async fn check_log(&mut self, config: &DaemonConfig) {

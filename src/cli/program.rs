@@ -73,9 +73,7 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
         Command::Log(tool) => {
-            start_logging(
-                &std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,rskafka=off".into()),
-            )?;
+            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
             runtime()?.block_on(super::log::log(&tool, &mut out))?;
         }
         Command::Source(SourceCommand::Drop(args)) => {

@@ -51,22 +51,27 @@ pub const HISTORY_INTERVAL: Duration = Duration::from_secs(5);
 pub const HISTORY_SAMPLES: usize = 720;
 /// Stream problems that the history retains, with their causes: 100 KiB.
 pub const HISTORY_PROBLEMS_MAX: usize = 256;
-/// Time without a heartbeat after which a leader counts as dead. It leaves the other half of 3 s
-/// for the takeover.
-pub const TAKE_OVER_AFTER: Duration = Duration::from_millis(1_500);
-/// The most that the gap between two rounds adds to the other daemons' silence. A longer gap means
-/// that the observer or the log was stalled.
-pub const ROUND_GAP_MAX: Duration = Duration::from_millis(500);
-/// Timeout of a standby's heartbeat round, which may have to connect first.
-pub const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum of `log.takeover_after`, in heartbeat intervals. One gap between rounds adds at most
+/// this fraction of it to the other daemons' silence: a longer one means that the observer or the
+/// log was stalled.
+pub const TAKEOVER_ROUNDS_MIN: u32 = 3;
+/// The maximum of `log.takeover_after`: half the time after which a heartbeat expires.
+pub const TAKEOVER_AFTER_MAX: Duration = Duration::from_secs(30);
+/// The minimum of the times in `[log]`. Less would only flood the server.
+pub const LOG_TIME_MIN: Duration = Duration::from_millis(10);
+/// The maximum of the times in `[log]`, which keeps arithmetic on them from overflowing.
+pub const LOG_TIME_MAX: Duration = Duration::from_secs(3_600);
+/// The least time between a heartbeat and the last one of an exiting daemon. Some object stores
+/// accept one write per second to a name.
+pub const LAST_HEARTBEAT_AFTER: Duration = Duration::from_millis(1_100);
+/// How often a daemon checks the settings of the log's server, and how soon after a failed check.
+pub const HAZARD_CHECK_INTERVALS: (Duration, Duration) =
+    (Duration::from_secs(60), Duration::from_secs(5));
 /// How long a standby must reach more source servers than the leader before the leader hands over:
 /// far longer than the difference in when they notice an outage.
 pub const HAND_OVER_AFTER: Duration = Duration::from_secs(30);
 /// How often a daemon on a shared log checks whether the source servers respond.
 pub const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a standby replays new log entries. It has all of them before the leader counts as
-/// dead.
-pub const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a takeover waits for a tablet to report which log it belongs to.
 pub const TAKEOVER_TABLET_TIMEOUT: Duration = Duration::from_millis(500);
 /// For how many aborted transactions the gRPC service remembers the reason.

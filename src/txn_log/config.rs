@@ -1,8 +1,11 @@
 //! Where a transaction log is stored, and how to connect to it.
 
+use crate::Observed;
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 use untorn_api::access::{Secret, ThirdPartyTls};
+use untorn_api::limits::HEARTBEAT_EVERY;
 
 /// An engine and the location of its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,9 +34,72 @@ impl EngineConfig {
     }
 }
 
+/// A log on a server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SharedConfig {
+    pub server: ServerConfig,
+    pub timing: Timing,
+    pub observed: Observed,
+}
+
+/// The times of requests and of the leader election. Safety depends on none of them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Timing {
+    /// How often a daemon writes its heartbeat and reads the others'.
+    pub heartbeat_interval: Duration,
+    /// How long a request may get no response before it is repeated on another connection.
+    pub request_timeout: Duration,
+    /// How long a daemon may be silent before the others consider it dead.
+    pub takeover_after: Duration,
+    /// How long a leader that has a standby may be unable to reach the log before it resigns.
+    pub resign_after: Duration,
+    /// After how many heartbeats a standby replays new entries.
+    pub follow_every: u32,
+}
+
+impl Timing {
+    /// For PostgreSQL, etcd and directories. A leader can repeat one request before it counts as
+    /// dead, and outlasts an election among etcd's members. A takeover has the other half of 3 s.
+    pub const FAST: Self = Self {
+        heartbeat_interval: HEARTBEAT_EVERY,
+        request_timeout: Duration::from_millis(750),
+        takeover_after: Duration::from_millis(1_500),
+        resign_after: Duration::from_secs(5),
+        follow_every: 2,
+    };
+    /// Kafka takes 9 s to notice a dead broker (`broker.session.timeout.ms`).
+    const KAFKA: Self = Self {
+        heartbeat_interval: Duration::from_millis(500),
+        request_timeout: Duration::from_secs(2),
+        takeover_after: Duration::from_secs(5),
+        resign_after: Duration::from_secs(30),
+        follow_every: 2,
+    };
+    /// Requests cost money, some stores accept one write per second to a name, and Amazon advises
+    /// repeating a request after 2 s.
+    const BUCKET: Self = Self {
+        heartbeat_interval: Duration::from_secs(4),
+        request_timeout: Duration::from_secs(2),
+        takeover_after: Duration::from_secs(12),
+        resign_after: Duration::from_secs(30),
+        follow_every: 10,
+    };
+}
+
+impl ServerConfig {
+    #[must_use]
+    pub fn default_timing(&self) -> Timing {
+        match self {
+            Self::ObjectStore(store) if !store.is_directory() => Timing::BUCKET,
+            Self::Kafka(_) => Timing::KAFKA,
+            _ => Timing::FAST,
+        }
+    }
+}
+
 /// The engines that several machines can share.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SharedConfig {
+pub enum ServerConfig {
     Postgres(PostgresLogConfig),
     Etcd(EtcdConfig),
     ObjectStore(ObjectStoreConfig),
@@ -65,14 +131,20 @@ pub struct EtcdConfig {
 pub struct ObjectStoreConfig {
     /// The log's dedicated directory: `s3://bucket/dir`, `gs://…`, `az://…` or `file:///dir`.
     pub url: String,
-    /// The address of an S3 server other than Amazon's.
-    pub endpoint: Option<String>,
+    /// The addresses of an S3 server other than Amazon's.
+    pub endpoints: Vec<String>,
     pub region: Option<String>,
     /// `None` if the endpoint is plain HTTP.
     pub tls: Option<ThirdPartyTls>,
     /// An S3 access key. Without one, the provider's environment variables and the machine's role
     /// are used.
     pub credentials: Option<Credentials>,
+}
+
+impl ObjectStoreConfig {
+    pub(crate) fn is_directory(&self) -> bool {
+        self.url.starts_with("file:")
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -127,6 +199,12 @@ impl fmt::Display for EngineConfig {
 
 impl fmt::Display for SharedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.server.fmt(f)
+    }
+}
+
+impl fmt::Display for ServerConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Postgres(config) => {
                 write!(f, "postgres {} (schema {})", config.database, config.schema)
@@ -134,8 +212,10 @@ impl fmt::Display for SharedConfig {
             Self::Etcd(config) => {
                 write!(f, "etcd {} (prefix {}/)", config.members.join(","), config.prefix)
             }
-            Self::ObjectStore(ObjectStoreConfig { url, endpoint: Some(endpoint), .. }) => {
-                write!(f, "object-store {url} (at {endpoint})")
+            Self::ObjectStore(ObjectStoreConfig { url, endpoints, .. })
+                if !endpoints.is_empty() =>
+            {
+                write!(f, "object-store {url} (at {})", endpoints.join(","))
             }
             Self::ObjectStore(config) => write!(f, "object-store {}", config.url),
             Self::Kafka(config) => {

@@ -4,7 +4,7 @@
 use super::SqliteLog;
 #[cfg(feature = "shared-log")]
 use super::shared;
-use super::{EngineConfig, MemoryLog, SledLog};
+use super::{EngineConfig, Hazard, MemoryLog, SledLog};
 use untorn_api::txn_log::{LogError, LogWatch, TransactionLog};
 
 /// The engine kinds, and whether this build includes each.
@@ -49,5 +49,19 @@ pub fn watch(config: &EngineConfig) -> Result<Option<Box<dyn LogWatch>>, LogErro
         #[cfg(feature = "shared-log")]
         EngineConfig::Shared(config) => Ok(Some(Box::new(shared::log(config)?))),
         _ => Ok(None),
+    }
+}
+
+/// Checks the settings of a shared log's server and the user's privileges. Leaves the log
+/// unchanged. Single-machine engines have no hazards.
+///
+/// # Errors
+/// The server cannot be reached, or contains something other than a log.
+#[cfg_attr(not(feature = "shared-log"), allow(clippy::unused_async, reason = "no server"))]
+pub async fn hazards(config: &EngineConfig) -> Result<Vec<Hazard>, LogError> {
+    match config {
+        #[cfg(feature = "shared-log")]
+        EngineConfig::Shared(config) => shared::log(config)?.hazards().await,
+        _ => Ok(Vec::new()),
     }
 }

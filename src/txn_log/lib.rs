@@ -13,9 +13,11 @@ mod config;
 pub mod conformance;
 mod engine;
 mod handle;
+mod hazard;
 mod head;
 pub mod limits;
 mod memory;
+mod observed;
 mod owner;
 #[cfg(feature = "shared-log")]
 pub mod shared;
@@ -28,10 +30,12 @@ mod witness;
 
 pub use config::{
     Credentials, EngineConfig, EtcdConfig, KafkaConfig, ObjectStoreConfig, PostgresLogConfig,
-    SaslMechanism, SharedConfig,
+    SaslMechanism, ServerConfig, SharedConfig, Timing,
 };
-pub use engine::{KINDS, engine, watch};
+pub use engine::{KINDS, engine, hazards, watch};
+pub use hazard::Hazard;
 pub use memory::MemoryLog;
+pub use observed::Observed;
 pub use owner::lock;
 pub use sled::SledLog;
 #[cfg(feature = "sqlite")]

@@ -17,8 +17,30 @@ pub const SLED_UNSYNCED_BYTES: usize = 64 << 10;
 pub const SQLITE_ROW_BYTES: usize = 1 << 20;
 /// Size to which SQLite's write-ahead log is truncated after a checkpoint.
 pub const SQLITE_WAL_BYTES: i64 = 4 << 20;
-/// Timeout of one request to a shared log's server: longer than a leader election there.
-pub const LOG_REQUEST_MS: u64 = 10_000;
+/// Timeout of connecting to a shared log's server, and of a repeated request: longer than a leader
+/// election there.
+pub const LOG_REQUEST_MAX: Duration = Duration::from_secs(10);
+/// How many times one request is attempted. With the pauses, this outlasts a limit of one write per
+/// second.
+pub const LOG_REQUEST_ATTEMPTS: usize = 8;
+/// The pause between attempts, and before a silent address is joined by the next one.
+pub const LOG_RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long the status shows the failure of a background request: longer than the interval between
+/// compactions.
+pub const LOG_FAILURE_SHOWN_FOR: Duration = Duration::from_secs(600);
+/// Size of a PostgreSQL log's heartbeat table that shows that vacuum is blocked: about two minutes
+/// of heartbeats. It normally has one page.
+pub const LOG_HEARTBEAT_TABLE_BYTES: i64 = 128 << 10;
+/// Age in transactions from which a snapshot is blamed for that.
+pub const LOG_OLD_SNAPSHOT_AGE: i32 = 300;
+/// Revisions after which etcd should have been compacted once: over an hour of heartbeats.
+pub const LOG_ETCD_REVISIONS_MAX: i64 = 20_000;
+/// Maximum size of a response from Kafka. A larger length means another protocol.
+pub const LOG_KAFKA_RESPONSE_BYTES: usize = 100 << 20;
+/// The longest wait for a broker's throttle time, in case it is absurd.
+pub const LOG_KAFKA_THROTTLE_MAX: Duration = Duration::from_secs(60);
+/// How often the owner checks that Kafka still retains the whole log.
+pub const LOG_KAFKA_RETENTION_EVERY: Duration = Duration::from_secs(1);
 /// How long a takeover waits for the lock on a PostgreSQL log's head before it terminates the
 /// session that holds the lock.
 pub const LOG_LOCK_MS: u64 = 500;
@@ -36,7 +58,7 @@ pub const LOG_ENTRY_OVERHEAD_BYTES: usize = 1 << 10;
 /// The same for an object store, where each entry takes a request, so that a takeover reads at most
 /// 256 entries.
 pub const LOG_OBJECT_OVERHEAD_BYTES: usize = 32 << 10;
-/// Size of one object of a snapshot: few requests, each well within [`LOG_REQUEST_MS`].
+/// Size of one object of a snapshot: few requests, each well within [`LOG_REQUEST_MAX`].
 pub const LOG_OBJECT_BYTES: usize = 4 << 20;
 /// Objects that are read concurrently.
 pub const LOG_OBJECTS_AT_ONCE: usize = 32;

@@ -212,6 +212,17 @@ async fn kafka_conforms() {
     conforms(LogKind::Kafka).await;
 }
 
+/// Covers what librdkafka's mock cluster cannot: large values, and trimming.
+#[tokio::test(flavor = "multi_thread")]
+async fn kafka_conforms_on_a_broker_that_deletes_records() {
+    let broker = &mut LogServer::start_broker();
+    for (name, case) in CASES {
+        println!("{name}");
+        case(Suite { storage: &fresh(broker).await, faults: FaultRates::NONE, seed: 37 }).await;
+    }
+    behaves_like_compare_and_set(&fresh(broker).await).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn postgresql_stays_small_and_reports_errors() {
     let server = LogServer::start(LogKind::Postgres).await;

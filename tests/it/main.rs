@@ -39,6 +39,8 @@ mod local_service;
 mod local_values;
 #[cfg(feature = "full")]
 mod log_engines;
+#[cfg(feature = "full")]
+mod log_faults;
 mod log_owners;
 mod markers;
 mod moved_rows;

@@ -50,6 +50,14 @@ impl LogServer {
         Self::start_with(kind, &[]).await
     }
 
+    /// Starts `tests/kafka/broker.py`, which [`Self::ask_mock`] configures.
+    pub fn start_broker() -> Self {
+        let (kind, address, dir) = (LogKind::Kafka, String::new(), tempfile::tempdir().unwrap());
+        let mut server = Self { kind, address, dir, postgres: None, command: None, process: None };
+        server.start_mock(&python("kafka").join("python"), "tests/kafka/broker.py");
+        server
+    }
+
     /// Starts a server. `arguments` are additional arguments for etcd.
     pub async fn start_with(kind: LogKind, arguments: &[&str]) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
@@ -110,7 +118,7 @@ impl LogServer {
         self.ask_mock(directory).parse().unwrap()
     }
 
-    fn ask_mock(&mut self, request: &str) -> String {
+    pub fn ask_mock(&mut self, request: &str) -> String {
         writeln!(self.process.as_ref().unwrap().stdin.as_ref().unwrap(), "{request}").unwrap();
         self.read_mock_line()
     }

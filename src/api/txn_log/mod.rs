@@ -188,6 +188,12 @@ pub trait TransactionLog: Send {
     fn entry_overhead(&self) -> usize {
         0
     }
+
+    /// Whether the server has dropped entries that no snapshot covers, so that the log cannot be
+    /// replayed until the owner writes a snapshot and trims.
+    fn needs_snapshot(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]
@@ -244,5 +250,9 @@ impl TransactionLog for Box<dyn TransactionLog> {
 
     fn entry_overhead(&self) -> usize {
         (**self).entry_overhead()
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        (**self).needs_snapshot()
     }
 }

@@ -3,16 +3,18 @@
 
 use super::log_stall::LogStall;
 use crate::exit::ExitReason;
-use crate::host::retry_backoff;
+use crate::limits::LOG_RETRY_LAST_MS;
 use ::metrics::{counter, histogram};
 use bytes::Bytes;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tracing::warn;
+use untorn_api::limits::RETRY_FIRST_MS;
 use untorn_api::metrics::{
     LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE,
 };
 use untorn_api::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
+use untorn_core::flow::Backoff;
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{Epoch, LogPosition};
 
@@ -34,6 +36,8 @@ pub(crate) enum LogEvent {
     Durable(LogPosition),
     /// The snapshot is durable.
     SnapshotStored,
+    /// See [`TransactionLog::needs_snapshot`].
+    SnapshotNeeded,
     /// This owner can no longer use the log.
     Exited(ExitReason),
 }
@@ -46,6 +50,7 @@ pub(crate) async fn run(
     events: mpsc::Sender<LogEvent>,
     stall: &LogStall,
 ) {
+    let mut needs_snapshot = false;
     while let Some(command) = commands.recv().await {
         stall.begin();
         let event = match command {
@@ -63,7 +68,18 @@ pub(crate) async fn run(
         if events.send(event.unwrap_or_else(LogEvent::Exited)).await.is_err() || is_last {
             return;
         }
+        // Only when the need arises: commands that were queued before the snapshot must not each
+        // request another one.
+        let needed_before = std::mem::replace(&mut needs_snapshot, log.needs_snapshot());
+        if needs_snapshot && !needed_before {
+            events.send(LogEvent::SnapshotNeeded).await.ok();
+        }
     }
+}
+
+fn log_backoff(epoch: Epoch) -> Backoff {
+    let [first, last] = [RETRY_FIRST_MS, LOG_RETRY_LAST_MS].map(Duration::from_millis);
+    Backoff::new(first, last, epoch.0)
 }
 
 /// Appends until the outcome is known. An append without a response is repeated at the same
@@ -76,7 +92,7 @@ async fn append(
     entry: Bytes,
     stall: &LogStall,
 ) -> Result<(), ExitReason> {
-    let mut backoff = retry_backoff(epoch.0);
+    let mut backoff = log_backoff(epoch);
     let started_at = Instant::now();
     let record_append = || {
         counter!(LOG_APPENDS).increment(1);
@@ -132,7 +148,7 @@ async fn store_snapshot(
     stall: &LogStall,
 ) -> Result<(), ExitReason> {
     let position = snapshot.position;
-    let mut backoff = retry_backoff(epoch.0);
+    let mut backoff = log_backoff(epoch);
     loop {
         let stored = match log.write_snapshot(epoch, snapshot.clone()).await {
             Ok(()) => log.trim(epoch, position).await,

@@ -14,6 +14,8 @@ pub(crate) struct SnapshotSchedule {
     /// The size of the last snapshot. The next is due once the entries after it are larger.
     last_size: usize,
     pub(super) in_flight: bool,
+    /// Whether the log has asked for a snapshot, regardless of size.
+    pub(super) is_needed: bool,
     /// A snapshot that waits until the entries that it covers are durable.
     pub(super) pending: Option<Snapshot>,
 }
@@ -28,6 +30,7 @@ impl SnapshotSchedule {
             entry_overhead,
             last_size: replayed.snapshot_bytes,
             in_flight: false,
+            is_needed: false,
             pending: None,
         }
     }
@@ -37,7 +40,7 @@ impl SnapshotSchedule {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        !self.in_flight && self.appended >= self.after_bytes.max(self.last_size)
+        !self.in_flight && (self.is_needed || self.appended >= self.after_bytes.max(self.last_size))
     }
 
     pub(super) fn begin(&mut self, snapshot: Snapshot) {
@@ -45,6 +48,7 @@ impl SnapshotSchedule {
             appended: 0,
             last_size: snapshot.state.len(),
             in_flight: true,
+            is_needed: false,
             pending: Some(snapshot),
             ..*self
         };

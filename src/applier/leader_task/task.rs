@@ -97,6 +97,7 @@ impl LeaderTask {
                 event = self.log_events.recv() => match event {
                     Some(LogEvent::Durable(position)) => self.on_durable(position),
                     Some(LogEvent::SnapshotStored) => self.snapshots.in_flight = false,
+                    Some(LogEvent::SnapshotNeeded) => self.snapshots.is_needed = true,
                     Some(LogEvent::Exited(exit)) => return exit,
                     None => return log_thread_exited(),
                 },

@@ -3,10 +3,10 @@
 
 use crate::cli::components::{settings, tablets};
 use untorn_api::access::Keyring;
-use untorn_applier::limits::LOG_LOST_AFTER;
+use untorn_applier::limits::PEER_WAIT;
 use untorn_core::coordinator::Coordinator;
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, ReplicaConfig};
-use untorn_daemon::standby::{FollowError, Follower, Mismatch, running_daemons};
+use untorn_daemon::standby::{FollowError, Follower, Mismatch, running_daemon};
 use untorn_txn_log::EngineConfig;
 
 /// Returns the state of the transaction log. `is_running` is whether this configuration's daemon is
@@ -38,18 +38,22 @@ async fn compare(
     follower: &mut Follower,
 ) -> Result<(), FollowError> {
     follower.catch_up().await?;
-    let live_daemons =
-        running_daemons(log).await.map_err(|error| FollowError::Unreadable(error.into()))?;
     if matches!(config.replica, ReplicaConfig::Grpc(_)) {
         // Errors in the tablets' addresses are reported by `--connect`.
         let Ok(tablets) = tablets(config, &mut Keyring::default(), &|_| Ok(())) else {
             return Ok(());
         };
-        return follower.compare(&tablets, LOG_LOST_AFTER).await.map(drop);
+        return follower.compare(&tablets, PEER_WAIT).await.map(drop);
     }
     let lacks_replica = follower.replayed.as_ref().is_some_and(|replayed| replayed.has_replica())
         && !config.data_dir.join("tablets").exists();
-    match live_daemons.first().filter(|_| !is_running) {
+    let other = match is_running {
+        true => None,
+        false => {
+            running_daemon(log).await.map_err(|error| FollowError::Unreadable(error.into()))?
+        }
+    };
+    match other {
         Some(first) => Err(Mismatch::second_daemon(&first.name).into()),
         None if lacks_replica => Err(Mismatch::second_daemon("the first daemon").into()),
         None => Ok(()),

@@ -11,6 +11,7 @@ use crate::config::{
     PostgresSourceConfig, PostgresTabletConfig, ReplicaConfig, SourceConfig,
 };
 use crate::limits::PROBLEMS_PRINTED;
+use crate::standby::LOG_WARNING;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -230,7 +231,8 @@ impl ConnectReport {
         let url = format!("http://{}", listen.address);
         let status = async { AdminClient::connect(&url).await?.status().await };
         let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, status).await else { return };
-        for warning in status.warnings {
+        // The log's server is checked directly.
+        for warning in status.warnings.iter().filter(|warning| !warning.starts_with(LOG_WARNING)) {
             self.warnings.push(
                 "source",
                 format!("the daemon at {url} reports: {warning}"),

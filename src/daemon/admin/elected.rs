@@ -49,7 +49,11 @@ impl Inspect for ElectedDaemon {
     async fn status(&self) -> Status {
         let leadership = Some(self.view.roster());
         match self.leading() {
-            Ok(applier) => Status { leadership, ..applier.status().await },
+            Ok(applier) => {
+                let mut status = Status { leadership, ..applier.status().await };
+                status.warnings.extend(self.view.log_warnings());
+                status
+            }
             Err(_) => Status {
                 ready: false,
                 role: DaemonRole::Standby,
@@ -59,7 +63,7 @@ impl Inspect for ElectedDaemon {
                 held_by: None,
                 streams: Vec::new(),
                 transactions: TransactionCounts::default(),
-                warnings: Vec::new(),
+                warnings: self.view.log_warnings(),
                 problems: Vec::new(),
                 leadership,
             },

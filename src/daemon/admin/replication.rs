@@ -2,7 +2,7 @@
 //! [`Status`].
 
 use super::status::{DaemonRole, Status, StreamHealth, StreamStatus, TableState};
-use crate::standby::Roster;
+use crate::standby::{LOG_WARNING, Roster};
 use serde::Serialize;
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -187,7 +187,7 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         return (ReplicationState::Starting, "checking the tables against their sources".into());
     }
     if status.safe_time == Some(HybridTime::MAX) {
-        return match status.warnings.is_empty() {
+        return match status.warnings.iter().all(|warning| warning.starts_with(LOG_WARNING)) {
             true => (ReplicationState::Running, "no source: readers see the latest data".into()),
             false => (
                 ReplicationState::Degraded,

@@ -110,7 +110,11 @@ impl fmt::Display for Status {
         let Replication { headline, troubles, .. } = Replication::of(self);
         if let Some(roster) = self.leadership.as_ref().filter(|_| self.role == DaemonRole::Standby)
         {
-            return write!(f, "{headline}\nstandby, epoch {}\n\n{roster}", self.epoch.0);
+            write!(f, "{headline}\nstandby, epoch {}\n\n{roster}", self.epoch.0)?;
+            return self
+                .warnings
+                .iter()
+                .try_for_each(|warning| writeln!(f, "\nwarning: {warning}"));
         }
         writeln!(f, "{headline}\n{}\n", self.process_line())?;
         self.leadership.iter().try_for_each(|roster| writeln!(f, "{roster}"))?;

@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 /// The default log filter. The storage engine is limited to warnings because it logs every file
 /// that it opens.
-pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn,tokio_postgres=warn,rskafka=off";
+pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn,tokio_postgres=warn";
 
 /// The TOML type of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -320,7 +320,8 @@ pub const KEYS: &[ConfigKey] = &[
         "log.endpoint",
         Text,
         "Amazon S3",
-        "`https://host:port` or `http://host:port` of an S3-compatible server (object-store)",
+        "`https://host:port` or `http://host:port` of an S3-compatible server, with commas \
+         between several (object-store)",
     ),
     key("log.region", Text, "AWS_REGION, else us-east-1", "S3 bucket region (object-store)"),
     key(
@@ -329,6 +330,30 @@ pub const KEYS: &[ConfigKey] = &[
         "true",
         "Whether untorn compacts the entire cluster's history; disable if something else does \
          (etcd)",
+    ),
+    key(
+        "log.heartbeat_interval",
+        Text,
+        "200ms; kafka 500ms; buckets 4s",
+        "Time between a daemon's heartbeats, such as `1s`",
+    ),
+    key(
+        "log.request_timeout",
+        Text,
+        "750ms; kafka and buckets 2s",
+        "Wait before a request is repeated at the next address, such as `1s`",
+    ),
+    key(
+        "log.takeover_after",
+        Text,
+        "1500ms; kafka 5s; buckets 12s",
+        "Silence after which this daemon is replaced, from three heartbeats to `30s`",
+    ),
+    key(
+        "log.resign_after",
+        Text,
+        "5s; kafka and buckets 30s",
+        "Log outage after which a leader with a standby resigns, such as `1m`",
     ),
     key("log.tls.ca", Path, "the system's CAs", CA),
     key("log.tls.cert", Path, "none", CONNECT_CERT),

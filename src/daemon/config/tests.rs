@@ -335,6 +335,21 @@ fn each_mistake_gives_one_error() {
             "log.path: requires log.kind",
         ),
         (
+            "election times without a shared log",
+            "data_dir='d'\n[log]\ntakeover_after='5s'".into(),
+            "log.takeover_after: requires log.kind",
+        ),
+        (
+            "heartbeats too rare for the takeover time",
+            format!("data_dir='d'\n{POSTGRES_LOG}heartbeat_interval='1s'"),
+            "log.takeover_after: is 1.5s, but must be between 3 heartbeats (3s) and 30s",
+        ),
+        (
+            "no time for a request",
+            format!("data_dir='d'\n{POSTGRES_LOG}request_timeout='0s'"),
+            "log.request_timeout: is out of range",
+        ),
+        (
             "an unknown log engine",
             "data_dir='d'\n[log]\nkind='paper'".into(),
             "log.kind: \"paper\" is not a transaction log engine",
@@ -389,6 +404,7 @@ fn each_mistake_gives_one_error() {
     }
 }
 
+const POSTGRES_LOG: &str = "[log]\nkind='postgres'\nurl='postgres://u@localhost/log'\n";
 const A: &str =
     "[[source.tablets]]\nname='a'\nurl='postgres://u@localhost/app'\npublication='p'\nslot='s'\n";
 const R: &str = "[[replica.tablets]]\nname='r0'\nurl='http://127.0.0.1:1'\n";

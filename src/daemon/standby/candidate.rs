@@ -6,7 +6,7 @@ use super::heartbeat::Profile;
 use super::mismatch::Mismatch;
 use super::roster::Roster;
 use super::rounds;
-use crate::limits::{FOLLOW_INTERVAL, TAKEOVER_TABLET_TIMEOUT};
+use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
 use ::metrics::counter;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
@@ -18,7 +18,7 @@ use untorn_api::metrics::TAKEOVERS;
 use untorn_api::source::Source;
 use untorn_api::txn_log::LogError;
 use untorn_applier::leader::grpc::CurrentLeader;
-use untorn_applier::limits::LOG_LOST_AFTER;
+use untorn_applier::limits::PEER_WAIT;
 use untorn_applier::{
     Applier, Components, ExitReason, Host, Inspector, Leadership, RecoveryError, StartError,
     Succession, Tablets,
@@ -26,7 +26,10 @@ use untorn_applier::{
 use untorn_core::coordinator::Settings;
 use untorn_core::record::Epoch;
 use untorn_txn_log as txn_log;
-use untorn_txn_log::EngineConfig;
+use untorn_txn_log::{EngineConfig, Observed, SharedConfig};
+
+/// The prefix of the status's warnings about the log's server.
+pub const LOG_WARNING: &str = "transaction log: ";
 
 /// Everything that is needed to start a candidate.
 pub struct CandidateConfig {
@@ -45,6 +48,8 @@ pub struct CandidateConfig {
 pub struct CandidateView {
     election: watch::Receiver<Election>,
     inspector: watch::Receiver<Option<Inspector>>,
+    hazards: watch::Receiver<Vec<String>>,
+    observed: Observed,
     started: Instant,
 }
 
@@ -66,6 +71,18 @@ impl CandidateView {
         self.election.borrow().is_up_to_date(self.started.elapsed())
     }
 
+    /// Returns what is wrong with the log's server: failing heartbeats, unsafe settings, and failed
+    /// background requests.
+    #[must_use]
+    pub fn log_warnings(&self) -> Vec<String> {
+        // A standby's roster already has the cause.
+        let outage = self.election.borrow().round_error().map(str::to_owned);
+        let outage = outage.filter(|_| self.inspector.borrow().is_some());
+        let hazards = self.hazards.borrow().clone();
+        let all = outage.into_iter().chain(hazards).chain(self.observed.failures());
+        all.map(|warning| format!("{LOG_WARNING}{warning}")).collect()
+    }
+
     /// Returns the applier's inspector while this daemon leads.
     #[must_use]
     pub fn inspector(&self) -> Option<Inspector> {
@@ -76,6 +93,8 @@ impl CandidateView {
 /// A daemon that is either the leader or a standby.
 pub struct Candidate {
     config: CandidateConfig,
+    shared: SharedConfig,
+    hazards: watch::Receiver<Vec<String>>,
     election: watch::Sender<Election>,
     /// The instant from which the election measures time.
     started: Instant,
@@ -88,7 +107,7 @@ pub struct Candidate {
     /// Closed after the last round.
     rounds: oneshot::Receiver<()>,
     #[expect(dead_code, reason = "dropping the candidate aborts these tasks")]
-    source_checks: JoinSet<()>,
+    checks: JoinSet<()>,
 }
 
 impl Candidate {
@@ -99,16 +118,20 @@ impl Candidate {
     /// in that case.
     pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
         let mut follower = Follower::new(config.log.clone(), config.settings.clone());
-        follower.compare(&config.tablets, LOG_LOST_AFTER).await?;
+        follower.compare(&config.tablets, PEER_WAIT).await?;
         check_map(&follower, &config.tablets)?;
-        let election = watch::Sender::new(Election::new(config.profile.clone()));
-        let mut source_checks = JoinSet::new();
-        source_checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
+        let shared = rounds::shared(&config.log).map_err(RecoveryError::from)?.clone();
+        let election = watch::Sender::new(Election::new(config.profile.clone(), shared.timing));
+        let (mut checks, (found, hazards)) = (JoinSet::new(), watch::channel(Vec::new()));
+        checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
+        checks.spawn(rounds::check_hazards(config.log.clone(), found));
         let started = Instant::now();
-        let rounds = start_rounds(&config.log, election.clone(), started)?;
+        let rounds = start_rounds(&config.log, shared.clone(), election.clone(), started)?;
         let (inspector, leader) = Default::default();
         let candidate = Self {
             config,
+            shared,
+            hazards,
             election,
             started,
             follower,
@@ -117,7 +140,7 @@ impl Candidate {
             leader,
             known_leader: None,
             rounds,
-            source_checks,
+            checks,
         };
         let first = |election: &Election| {
             (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned))
@@ -133,6 +156,8 @@ impl Candidate {
         CandidateView {
             election: self.election.subscribe(),
             inspector: self.inspector.subscribe(),
+            hazards: self.hazards.clone(),
+            observed: self.shared.observed.clone(),
             started: self.started,
         }
     }
@@ -157,7 +182,7 @@ impl Candidate {
                 Err(StartError::NotYet(cause)) => {
                     self.set_error(Some(cause));
                     // Wait long enough for the other daemons to see the error and take over first.
-                    sleep(FOLLOW_INTERVAL).await;
+                    sleep(TAKEOVER_ROUNDS_MIN * self.shared.timing.heartbeat_interval).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -172,7 +197,7 @@ impl Candidate {
             None => ExitReason::Drained,
         };
         self.election.send_modify(Election::handle_left);
-        timeout(LOG_LOST_AFTER, &mut self.rounds).await.ok();
+        timeout(PEER_WAIT + self.shared.timing.request_timeout, &mut self.rounds).await.ok();
         exit
     }
 
@@ -228,7 +253,15 @@ impl Candidate {
             if is_elected && let Some(after) = elected(&self.election.borrow()) {
                 return Ok(after);
             }
-            timeout(FOLLOW_INTERVAL, until(&self.election, elected)).await.ok();
+            let known_leader = self.known_leader.as_ref();
+            let has_news = |election: &Election| {
+                let leader = election.live_leader().map(|leader| &leader.name);
+                let has_new_leader = leader.is_some() && leader != known_leader;
+                (election.is_elected() || has_new_leader).then_some(())
+            };
+            let timing = self.shared.timing;
+            let interval = timing.follow_every * timing.heartbeat_interval;
+            timeout(interval, until(&self.election, has_news)).await.ok();
         }
     }
 
@@ -365,6 +398,7 @@ fn retry_on_outage(error: StartError) -> StartError {
 /// for seconds.
 fn start_rounds(
     log: &EngineConfig,
+    shared: SharedConfig,
     election: watch::Sender<Election>,
     started: Instant,
 ) -> Result<oneshot::Receiver<()>, StartError> {
@@ -372,14 +406,17 @@ fn start_rounds(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (running, finished) = oneshot::channel();
     std::thread::Builder::new().name("heartbeat".into()).spawn(move || {
-        runtime.block_on(rounds::run_rounds(log, election, started));
+        runtime.block_on(rounds::run_rounds(log, shared, election, started));
         drop(running);
     })?;
     Ok(finished)
 }
 
 /// Waits until `check` returns a value for the election's state.
-async fn until<T>(election: &watch::Sender<Election>, check: impl Fn(&Election) -> Option<T>) -> T {
+pub(super) async fn until<T>(
+    election: &watch::Sender<Election>,
+    check: impl Fn(&Election) -> Option<T>,
+) -> T {
     let mut election = election.subscribe();
     loop {
         if let Some(value) = check(&election.borrow_and_update()) {

@@ -5,13 +5,14 @@
 
 use super::heartbeat::{Heartbeat, Profile};
 use super::roster::{Member, Roster};
-use crate::limits::{HAND_OVER_AFTER, ROUND_GAP_MAX, ROUND_TIMEOUT, TAKE_OVER_AFTER};
+use crate::limits::{HAND_OVER_AFTER, TAKEOVER_ROUNDS_MIN};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 use untorn_api::txn_log::WatchState;
-use untorn_applier::limits::LOG_LOST_AFTER;
 use untorn_core::record::Epoch;
+use untorn_txn_log::Timing;
 use untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER;
 
 /// Another daemon.
@@ -26,8 +27,9 @@ struct PeerDaemon {
 }
 
 impl PeerDaemon {
-    fn may_be_alive(&self) -> bool {
-        self.silence < TAKE_OVER_AFTER && !self.heartbeat.has_left
+    fn may_be_alive(&self, own: &Timing) -> bool {
+        self.silence < self.heartbeat.takeover_after.unwrap_or(own.takeover_after)
+            && !self.heartbeat.has_left
     }
 }
 
@@ -45,11 +47,14 @@ struct Term {
 
 /// One daemon's state in the leader election.
 pub(super) struct Election {
+    timing: Timing,
     own: Heartbeat,
     peers: BTreeMap<String, PeerDaemon>,
     owner: Option<(Epoch, String)>,
     /// When a round last succeeded.
     succeeded_at: Option<Duration>,
+    /// When that round began, and so the earliest time at which it stored the heartbeat.
+    published_at: Duration,
     /// Why the last round failed.
     round_error: Option<String>,
     /// No round has succeeded since this daemon's last term, so it does not know the log's current
@@ -59,9 +64,12 @@ pub(super) struct Election {
 }
 
 impl Election {
-    pub(super) fn new(profile: Profile) -> Self {
-        let own = Heartbeat { profile, ..Heartbeat::default() };
+    pub(super) fn new(profile: Profile, timing: Timing) -> Self {
+        let takeover_after = Some(timing.takeover_after);
+        let own = Heartbeat { profile, takeover_after, ..Heartbeat::default() };
         Self {
+            timing,
+            published_at: Duration::ZERO,
             own,
             peers: BTreeMap::new(),
             owner: None,
@@ -81,23 +89,28 @@ impl Election {
         &self.own
     }
 
-    /// Returns the timeout of a round that starts now. A leader that was paused gets one short
-    /// attempt.
-    pub(super) fn round_timeout(&self, now: Duration) -> Duration {
-        match self.term {
-            Some(_) => {
-                LOG_LOST_AFTER.saturating_sub(self.since_last_success(now)).max(ROUND_GAP_MAX)
-            }
-            None => ROUND_TIMEOUT,
-        }
+    /// Returns the timeout of a round that starts now, if this daemon must resign when it expires.
+    /// A leader that was paused gets one short attempt.
+    pub(super) fn round_timeout(&self, now: Duration) -> Option<Duration> {
+        let left = self.timing.resign_after.saturating_sub(self.since_last_success(now));
+        self.leads_with_standby().then(|| left.max(self.timing.request_timeout))
+    }
+
+    /// Without a standby, resigning would only interrupt copies and streams.
+    fn leads_with_standby(&self) -> bool {
+        self.term.is_some() && self.peers.values().any(|peer| peer.may_be_alive(&self.timing))
     }
 
     fn since_last_success(&self, now: Duration) -> Duration {
         now.saturating_sub(self.succeeded_at.unwrap_or(now))
     }
 
-    /// Handles the result of a round.
-    pub(super) fn handle_round(&mut self, now: Duration, result: Result<WatchState, String>) {
+    /// Handles the result of a round, which ran during the given times.
+    pub(super) fn handle_round(
+        &mut self,
+        Range { start, end: now }: Range<Duration>,
+        result: Result<WatchState, String>,
+    ) {
         self.own.round += 1;
         let gap = self.since_last_success(now);
         match result {
@@ -105,14 +118,15 @@ impl Election {
                 let counted = if self.round_error.take().is_some() {
                     Duration::ZERO
                 } else {
-                    gap.min(ROUND_GAP_MAX)
+                    gap.min(self.timing.takeover_after / TAKEOVER_ROUNDS_MIN)
                 };
-                (self.succeeded_at, self.is_stale) = (Some(now), false);
+                (self.succeeded_at, self.published_at, self.is_stale) = (Some(now), start, false);
                 self.observe(watched, counted);
                 self.review_term(counted);
             }
             Err(cause) => {
-                if let Some(term) = self.term.as_mut().filter(|_| gap >= LOG_LOST_AFTER) {
+                let must_resign = gap >= self.timing.resign_after && self.leads_with_standby();
+                if let Some(term) = self.term.as_mut().filter(|_| must_resign) {
                     term.end.get_or_insert(format!(
                         "the transaction log has not responded for {gap:.1?}: {cause}"
                     ));
@@ -217,7 +231,8 @@ impl Election {
     /// Whether a recent round has shown who owns the log. If not, a successor may already be
     /// serving newer data.
     pub(super) fn is_up_to_date(&self, now: Duration) -> bool {
-        self.since_last_success(now) < TAKE_OVER_AFTER && self.term_end().is_none()
+        now.saturating_sub(self.published_at) < self.timing.takeover_after
+            && self.term_end().is_none()
     }
 
     /// Returns why this daemon must resign, if it must.
@@ -262,7 +277,8 @@ impl Election {
         }
         let (epoch, name) = self.owner.as_ref()?;
         let owner = self.peers.get(name)?;
-        (owner.may_be_alive() && owner.heartbeat.resigned < *epoch).then_some(&owner.heartbeat)
+        (owner.may_be_alive(&self.timing) && owner.heartbeat.resigned < *epoch)
+            .then_some(&owner.heartbeat)
     }
 
     /// Returns why a standby is not eligible, if it is not.
@@ -284,8 +300,11 @@ impl Election {
 
     /// Returns all daemons except the leader in order of succession, with the ineligible ones last.
     fn standbys(&self) -> Vec<&Heartbeat> {
-        let alive =
-            self.peers.values().filter(|peer| peer.may_be_alive()).map(|peer| &peer.heartbeat);
+        let alive = self
+            .peers
+            .values()
+            .filter(|peer| peer.may_be_alive(&self.timing))
+            .map(|peer| &peer.heartbeat);
         let mut standbys: Vec<_> =
             alive.chain([&self.own]).filter(|daemon| Some(*daemon) != self.leader()).collect();
         standbys.sort_by_cached_key(|&daemon| {

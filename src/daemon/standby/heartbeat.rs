@@ -7,6 +7,7 @@ use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 use untorn_core::record::Epoch;
 
 /// A daemon's identity.
@@ -58,6 +59,9 @@ pub(super) struct Heartbeat {
     pub(super) profile: Profile,
     /// Makes each heartbeat differ from the last.
     pub(super) round: u64,
+    /// The silence after which the daemon counts as dead. It depends on its own heartbeat interval,
+    /// so the observer's setting would not do.
+    pub(super) takeover_after: Option<Duration>,
     /// When the daemon last took over the log, in microseconds since 1970. For display only.
     pub(super) leads_since: Option<u64>,
     /// The daemon does not lead under this epoch or any lower one.

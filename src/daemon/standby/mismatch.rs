@@ -48,7 +48,7 @@ impl Mismatch {
         let bound = format!("replica tablet {name} belongs to transaction log {}", tablet.log_id);
         let Some(Opened { log_id, epoch, last }) = log else {
             let remedy = "correct [log], copy the transaction log here with `untorn log copy`, or \
-                 reinitialize with empty tablets";
+                 reinitialize with empty tablets (on Kafka, check the topic's retention first)";
             return Some(Self {
                 what: format!("there is no transaction log here, but {bound}"),
                 remedy,

@@ -8,13 +8,14 @@
 //!
 //! # Leader election
 //!
-//! Every daemon runs several **rounds** per second: it stores its heartbeat alongside the log, then
-//! reads the log's owner and all heartbeats. Rounds have their own thread and connection, so a long
-//! snapshot does not delay them.
+//! Every daemon runs a **round** at each heartbeat interval: it stores its heartbeat alongside the
+//! log, then reads the log's owner and all heartbeats. Rounds have their own thread and connection,
+//! so a long snapshot does not delay them. The times are those of [`Timing`].
 //!
-//! 1. A daemon is **silent** once its heartbeat has not changed for [`TAKE_OVER_AFTER`]. Only the
-//!    time between two successful rounds of the observer counts, and a long gap is capped. So
-//!    neither a log outage nor a pause of the observer is mistaken for a dead daemon.
+//! 1. A daemon is **silent** once its heartbeat has not changed for the `takeover_after` that the
+//!    heartbeat states. Only the time between two successful rounds of the observer counts, and a
+//!    long gap is capped. So neither a log outage nor a pause of the observer is mistaken for a
+//!    dead daemon.
 //! 2. The log is **vacant** if it has no owner, or its owner is silent or has resigned.
 //! 3. A standby is **eligible** if it can read the log, and has no more unreachable source servers
 //!    than the owner last had. The second condition expires [`HEARTBEAT_EXPIRES_AFTER`] after the
@@ -25,9 +26,9 @@
 //!    not just resigned; then by name.
 //! 5. The successor takes over a vacant log if the epoch is still the one that it saw. If two
 //!    daemons both consider themselves the successor, only one succeeds.
-//! 6. A leader **resigns** when it sees another owner, when the log has not responded for
-//!    [`LOG_LOST_AFTER`], or when its successor has reached more servers for [`HAND_OVER_AFTER`].
-//!    It drops its applier, which releases its slots, and becomes a standby.
+//! 6. A leader **resigns** when it sees another owner, when it has a standby and the log has not
+//!    responded for `resign_after`, or when its successor has reached more servers for
+//!    [`HAND_OVER_AFTER`]. It drops its applier, which releases its slots, and becomes a standby.
 //!
 //! # Files
 //!
@@ -35,13 +36,12 @@
 //! |---|---|
 //! | these rules, without clock or I/O | `election` |
 //! | what a daemon reports to other daemons, and to users | `heartbeat`, `roster` |
-//! | rounds, and checks of the source servers | `rounds` |
+//! | rounds, and checks of the source servers and the log's server | `rounds` |
 //! | a standby's replay of the log, and its check against the tablets | `follower`, `mismatch` |
 //! | the main loop: watch, lead, resign | `candidate` |
 //!
-//! [`TAKE_OVER_AFTER`]: crate::limits::TAKE_OVER_AFTER
+//! [`Timing`]: untorn_txn_log::Timing
 //! [`HEARTBEAT_EXPIRES_AFTER`]: untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER
-//! [`LOG_LOST_AFTER`]: untorn_applier::limits::LOG_LOST_AFTER
 //! [`HAND_OVER_AFTER`]: crate::limits::HAND_OVER_AFTER
 
 mod candidate;
@@ -52,9 +52,9 @@ mod mismatch;
 mod roster;
 mod rounds;
 
-pub use candidate::{Candidate, CandidateConfig, CandidateView};
+pub use candidate::{Candidate, CandidateConfig, CandidateView, LOG_WARNING};
 pub use follower::{FollowError, Follower};
 pub use heartbeat::Profile;
 pub use mismatch::Mismatch;
 pub use roster::{Member, Roster};
-pub use rounds::running_daemons;
+pub use rounds::running_daemon;

@@ -1,28 +1,39 @@
 //! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source
-//! servers.
+//! servers and of the log's server.
 
+use super::candidate::{LOG_WARNING, until};
 use super::election::Election;
 use super::heartbeat::{Heartbeat, Profile};
-use crate::limits::{SOURCE_CHECK_INTERVAL, TAKE_OVER_AFTER};
+use crate::limits::{HAZARD_CHECK_INTERVALS, LAST_HEARTBEAT_AFTER, SOURCE_CHECK_INTERVAL};
+use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use untorn_api::limits::HEARTBEAT_EVERY;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::warn;
 use untorn_api::source::Source;
 use untorn_api::txn_log::{LogError, LogWatch};
 use untorn_applier::limits::PROBE_DEADLINE_MS;
 use untorn_txn_log as txn_log;
-use untorn_txn_log::EngineConfig;
+use untorn_txn_log::{EngineConfig, SharedConfig};
+
+fn not_shared(log: &EngineConfig) -> LogError {
+    LogError::Unavailable(format!("{log} cannot be shared"))
+}
+
+pub(super) fn shared(log: &EngineConfig) -> Result<&SharedConfig, LogError> {
+    if let EngineConfig::Shared(config) = log { Ok(config) } else { Err(not_shared(log)) }
+}
 
 pub(super) fn connect(log: &EngineConfig) -> Result<Box<dyn LogWatch>, LogError> {
-    txn_log::watch(log)?.ok_or_else(|| LogError::Unavailable(format!("{log} cannot be shared")))
+    txn_log::watch(log)?.ok_or_else(|| not_shared(log))
 }
 
 /// Runs heartbeat rounds until this daemon's departure has been published.
 pub(super) async fn run_rounds(
     mut log: Box<dyn LogWatch>,
+    config: SharedConfig,
     election: watch::Sender<Election>,
     started: Instant,
 ) {
@@ -39,21 +50,43 @@ pub(super) async fn run_rounds(
         let round = async {
             log.put_heartbeat(&heartbeat.profile.name, heartbeat.encode()).await?;
             if let Some(expired) = expired {
-                // A heartbeat that is not removed does no harm.
-                log.remove_heartbeat(&expired).await.ok();
+                let removed = log.remove_heartbeat(&expired).await;
+                config.observed.record("delete a dead daemon's heartbeat", removed);
             }
             log.poll().await
         };
         let timed_out = |_| Err(LogError::Unavailable("it does not respond".into()));
-        let result = timeout(round_timeout, round)
+        let result = timeout(round_timeout.unwrap_or(Duration::MAX), round)
             .await
             .unwrap_or_else(timed_out)
             .map_err(|error| error.to_string());
         if heartbeat.has_left {
             return;
         }
-        election.send_modify(|election| election.handle_round(started.elapsed(), result));
-        sleep_until(round_start + HEARTBEAT_EVERY).await;
+        let times = round_start - started..started.elapsed();
+        election.send_modify(|election| election.handle_round(times, result));
+        // An exiting daemon hands over without waiting out a long interval.
+        let leaving = async {
+            sleep(LAST_HEARTBEAT_AFTER).await;
+            until(&election, |election| election.heartbeat().has_left.then_some(())).await;
+        };
+        timeout_at(round_start + config.timing.heartbeat_interval, leaving).await.ok();
+    }
+}
+
+/// Periodically checks the settings of the log's server, and logs each new finding.
+pub(super) async fn check_hazards(log: EngineConfig, warnings: watch::Sender<Vec<String>>) {
+    let (interval, after_failure) = HAZARD_CHECK_INTERVALS;
+    loop {
+        let (found, pause) = match txn_log::hazards(&log).await {
+            Ok(hazards) => (hazards.iter().map(ToString::to_string).collect(), interval),
+            Err(error) => (vec![format!("could not check its server: {error}")], after_failure),
+        };
+        let known = warnings.send_replace(found.clone());
+        for warning in found.iter().filter(|warning| !known.contains(warning)) {
+            warn!("{LOG_WARNING}{warning}");
+        }
+        sleep(pause).await;
     }
 }
 
@@ -74,24 +107,26 @@ pub(super) async fn check_sources(
     }
 }
 
-/// Returns the daemons that are running on a log, for a caller that is not one of them. Changes
+/// Returns a daemon that is running on a log, for a caller that is not one of them. Changes
 /// nothing.
-pub async fn running_daemons(log: &EngineConfig) -> Result<Vec<Profile>, LogError> {
-    let mut log = connect(log)?;
-    let before = log.poll().await?.heartbeats;
-    if before.is_empty() {
-        return Ok(Vec::new());
+pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogError> {
+    let (timing, mut log) = (shared(log)?.timing, connect(log)?);
+    let (before, started_at) = (log.poll().await?.heartbeats, Instant::now());
+    let running = |(name, bytes): (&String, &Bytes)| {
+        Some(Heartbeat::decode(name, bytes)).filter(|heartbeat| !heartbeat.has_left)
+    };
+    let patience = before
+        .iter()
+        .filter_map(running)
+        .map(|heartbeat| heartbeat.takeover_after.unwrap_or(timing.takeover_after));
+    let patience = patience.max().unwrap_or_default();
+    while started_at.elapsed() < patience {
+        sleep(timing.heartbeat_interval).await;
+        let now = log.poll().await?.heartbeats;
+        let mut changed = now.iter().filter(|(name, bytes)| before.get(*name) != Some(bytes));
+        if let Some(heartbeat) = changed.find_map(running) {
+            return Ok(Some(heartbeat.profile));
+        }
     }
-    sleep(TAKE_OVER_AFTER).await;
-    let changed = log
-        .poll()
-        .await?
-        .heartbeats
-        .into_iter()
-        .filter(|(name, bytes)| before.get(name) != Some(bytes));
-    let heartbeats = changed.map(|(name, bytes)| Heartbeat::decode(&name, &bytes));
-    Ok(heartbeats
-        .filter(|heartbeat| !heartbeat.has_left)
-        .map(|heartbeat| heartbeat.profile)
-        .collect())
+    Ok(None)
 }

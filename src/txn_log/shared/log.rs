@@ -8,6 +8,7 @@ use super::format::{Blob, BlobOwner, EntryBody, Manifest, StoredEntry, decode, d
 use super::store::{LogStore, contended};
 use crate::head::{Head, Page};
 use crate::limits::{LOG_OBJECTS_AT_ONCE, LOG_RACE_ATTEMPTS, LOG_READ_ENTRIES};
+use crate::{Hazard, Observed, SharedConfig};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use rand::rngs::SmallRng;
@@ -24,6 +25,7 @@ pub(crate) struct SharedLog {
     store: Box<dyn LogStore>,
     /// The log's location, for messages.
     location: String,
+    observed: Observed,
     /// The newest manifest and last position that this handle has seen. The log must never be
     /// behind them.
     manifest: Manifest,
@@ -34,14 +36,19 @@ pub(crate) struct SharedLog {
 }
 
 impl SharedLog {
-    pub(super) fn new(store: Box<dyn LogStore>, location: String) -> Self {
+    pub(super) fn new(store: Box<dyn LogStore>, config: &SharedConfig) -> Self {
         Self {
             store,
-            location,
+            location: config.to_string(),
+            observed: config.observed.clone(),
             manifest: Manifest::empty(),
             last: LogPosition(0),
             nonce: SmallRng::from_os_rng().random(),
         }
+    }
+
+    pub(crate) async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
+        self.store.hazards().await.map_err(|error| self.with_location(error))
     }
 
     fn head(&self) -> Head {
@@ -60,7 +67,7 @@ impl SharedLog {
         let (found, last) = self.store.load().await?;
         let Some(found) = found else {
             let is_new = self.manifest.is_empty() && last == LogPosition(0);
-            return if is_new { Ok(self.head()) } else { Err(missing("its manifest")) };
+            return if is_new { Ok(self.head()) } else { Err(self.missing("its manifest")) };
         };
         if !self.manifest.is_empty() && found.log_id != self.manifest.log_id {
             let (ours, theirs) = (&self.manifest.log_id, found.log_id);
@@ -143,14 +150,31 @@ impl SharedLog {
             EntryBody::Inline(entry)
         };
         let value = encode(&StoredEntry { position, epoch, body })?;
+        let repeats = self.store.repeats();
         for _ in 0..LOG_RACE_ATTEMPTS {
             if self.store.append(&self.manifest, position, value.clone()).await.map_err(in_doubt)? {
                 self.last = position;
                 return Ok(position);
             }
-            self.load().await?.check_append(position, epoch)?;
+            let is_repeated = self.store.repeats() != repeats;
+            if is_repeated && self.has_entry(position, &value).await.map_err(in_doubt)? {
+                return Ok(position);
+            } else if !is_repeated {
+                self.load().await?;
+            }
+            self.head().check_append(position, epoch)?;
         }
-        Err(contended())
+        Err(if self.store.repeats() == repeats { contended() } else { in_doubt(contended()) })
+    }
+
+    /// Loads the log, and returns whether an earlier attempt of a rejected append has stored it.
+    async fn has_entry(&mut self, position: LogPosition, value: &Bytes) -> Result<bool, LogError> {
+        if self.load().await?.last < position {
+            return Ok(false);
+        }
+        // A successor may have trimmed the entry, and with it the answer.
+        let stored = self.store.entries(position.0..=position.0).await?.pop();
+        Ok(stored.ok_or_else(contended)? == value)
     }
 
     async fn page(
@@ -181,7 +205,7 @@ impl SharedLog {
             if next == first {
                 // The owner may have trimmed the entry in the meantime.
                 self.load().await?.check_read(next)?;
-                return Err(missing(&format!("entry {next}")));
+                return Err(self.missing(&format!("entry {next}")));
             }
             count = (max_bytes / largest).clamp(1, LOG_READ_ENTRIES);
         }
@@ -223,7 +247,7 @@ impl SharedLog {
             // The owner may replace the snapshot while it is being read. It is damaged only if the
             // same one is incomplete twice.
             if incomplete.replace(blob) == Some(blob) {
-                return Err(missing("a part of its snapshot"));
+                return Err(self.missing("a part of its snapshot"));
             }
             if let Some(state) = self.blob(blob).await? {
                 return Ok(Some(Snapshot { position, state }));
@@ -236,14 +260,9 @@ impl SharedLog {
         for _ in 0..LOG_RACE_ATTEMPTS {
             let is_done = !self.load().await?.check_trim(epoch, trimmed)?;
             if is_done || self.swap(Manifest { trimmed, ..self.manifest.successor() }).await? {
-                // A failed sweep is only logged: commits need not wait for space to be freed.
-                if let Err(error) = self.store.sweep(&self.manifest).await {
-                    tracing::warn!(
-                        log = self.location,
-                        %error,
-                        "could not delete trimmed entries; retrying at the next snapshot"
-                    );
-                }
+                // Commits need not wait for space to be freed.
+                let swept = self.store.sweep(&self.manifest).await;
+                self.observed.record("delete trimmed entries", swept);
                 return Ok(());
             }
         }
@@ -277,6 +296,10 @@ impl SharedLog {
         Ok(Some(bytes.freeze()))
     }
 
+    fn missing(&self, item: &str) -> LogError {
+        LogError::Damaged(format!("{item} is missing{}; {RESTORE_REMEDY}", self.store.loss_cause()))
+    }
+
     /// Prefixes an error's message with the log's location.
     fn with_location(&self, mut error: LogError) -> LogError {
         use LogError::{Damaged, Indeterminate, Unavailable, Unusable};
@@ -286,10 +309,6 @@ impl SharedLog {
         }
         error
     }
-}
-
-fn missing(item: &str) -> LogError {
-    LogError::Damaged(format!("{item} is missing; {RESTORE_REMEDY}"))
 }
 
 /// Marks a failed write as indeterminate, because it may still have reached the server
@@ -361,6 +380,10 @@ impl TransactionLog for SharedLog {
 
     fn entry_overhead(&self) -> usize {
         self.store.entry_overhead()
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        self.store.needs_snapshot()
     }
 }
 

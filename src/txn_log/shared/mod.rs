@@ -3,8 +3,10 @@
 //! `SharedLog` implements the rules once for all engines. An engine is a `LogStore`: it
 //! replaces a small manifest by compare-and-set, and stores an entry only while that manifest's
 //! epoch is the highest. No engine holds a lock between requests, so a frozen or disconnected owner
-//! never blocks another process.
+//! never blocks another process. All engines send their requests through a `Connection`, which
+//! chooses among the addresses and repeats requests.
 
+mod connection;
 #[cfg(feature = "etcd")]
 mod etcd;
 pub mod floor;
@@ -20,25 +22,25 @@ mod objects;
 mod postgres;
 mod store;
 
-use super::SharedConfig;
+use super::{ServerConfig, SharedConfig};
 use log::SharedLog;
 use store::LogStore;
 use untorn_api::txn_log::LogError;
 
 pub(super) fn log(config: &SharedConfig) -> Result<SharedLog, LogError> {
-    Ok(SharedLog::new(store(config)?, config.to_string()))
+    Ok(SharedLog::new(store(config)?, config))
 }
 
 fn store(config: &SharedConfig) -> Result<Box<dyn LogStore>, LogError> {
-    match config {
+    match &config.server {
         #[cfg(feature = "postgres")]
-        SharedConfig::Postgres(config) => Ok(Box::new(postgres::PostgresStore::new(config)?)),
+        ServerConfig::Postgres(own) => Ok(Box::new(postgres::PostgresStore::new(own, config)?)),
         #[cfg(feature = "etcd")]
-        SharedConfig::Etcd(config) => Ok(Box::new(etcd::EtcdStore::new(config))),
+        ServerConfig::Etcd(own) => Ok(Box::new(etcd::EtcdStore::new(own, config))),
         #[cfg(feature = "object-store")]
-        SharedConfig::ObjectStore(config) => Ok(Box::new(objects::BucketStore::new(config))),
+        ServerConfig::ObjectStore(own) => Ok(Box::new(objects::BucketStore::new(own, config))),
         #[cfg(feature = "kafka")]
-        SharedConfig::Kafka(config) => Ok(Box::new(kafka::KafkaStore::new(config))),
+        ServerConfig::Kafka(own) => Ok(Box::new(kafka::KafkaStore::new(own, config))),
         #[allow(unreachable_patterns, reason = "a build may include every engine")]
         other => {
             Err(LogError::Unusable(format!("{other}: this build does not include the engine")))

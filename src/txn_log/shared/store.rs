@@ -1,17 +1,18 @@
 //! The interface between a shared log and its server.
 
 use super::format::Manifest;
-use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES, LOG_REQUEST_MS};
+use crate::Hazard;
+use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 use untorn_api::txn_log::{LogError, LogWatch};
 use untorn_core::record::LogPosition;
 
 /// One engine's requests. Each call connects if necessary. Every transient failure is
-/// [`LogError::Unavailable`] here, including a write whose outcome is unknown.
+/// [`LogError::Unavailable`] here, including a write whose outcome is unknown. A conditional
+/// write that was repeated may return `false` because its own first attempt succeeded.
 #[async_trait]
 pub(super) trait LogStore: LogWatch {
     /// Returns the manifest and the highest position that has an entry, both as of the same point
@@ -43,6 +44,22 @@ pub(super) trait LogStore: LogWatch {
     /// Deletes trimmed entries and obsolete parts to free their space.
     async fn sweep(&mut self, manifest: &Manifest) -> Result<(), LogError>;
 
+    /// Checks the server's settings and the user's privileges, without changing the log.
+    async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError>;
+
+    /// How many of the requests for entries and manifests have been repeated so far.
+    fn repeats(&self) -> u64;
+
+    /// The likely cause of missing data, as a clause that begins with a comma.
+    fn loss_cause(&self) -> &'static str {
+        ""
+    }
+
+    /// See [`untorn_api::txn_log::TransactionLog::needs_snapshot`].
+    fn needs_snapshot(&self) -> bool {
+        false
+    }
+
     /// The maximum size in bytes of a part, and of an entry that is stored inline.
     fn part_bytes(&self) -> usize {
         LOG_PART_BYTES
@@ -65,13 +82,6 @@ pub(super) fn connection_remedy(message: &str) -> &'static str {
     } else {
         CHECK_ADDRESS
     }
-}
-
-/// Fails a request if the server does not respond in time.
-pub(super) async fn with_timeout<T>(request: impl Future<Output = T>) -> Result<T, LogError> {
-    let limit = Duration::from_millis(LOG_REQUEST_MS);
-    let result = tokio::time::timeout(limit, request).await;
-    result.map_err(|_| unavailable(format!("no response within {limit:?}; {CHECK_ADDRESS}")))
 }
 
 pub(super) fn unavailable(message: impl Display) -> LogError {

@@ -1,6 +1,6 @@
 //! The candidate addresses of the transaction leader, and which of them currently leads.
 
-use crate::limits::{LEADER_LOOKUP_AFTER, LOG_LOST_AFTER};
+use crate::limits::{LEADER_LOOKUP_AFTER, PEER_WAIT};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::{sleep, timeout};
@@ -71,7 +71,7 @@ impl LeaderAddresses {
     /// it.
     pub(super) async fn wait_for_successor(&self) {
         if self.all.len() > 1 {
-            timeout(LOG_LOST_AFTER, self.find_leader(|_| true)).await.ok();
+            timeout(PEER_WAIT, self.find_leader(|_| true)).await.ok();
         }
     }
 

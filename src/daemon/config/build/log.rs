@@ -3,17 +3,21 @@
 use super::{ConfigBuilder, Section};
 use crate::config::value::{self, PostgresParts};
 use crate::config::{LeaderConfig, SourceConfig};
+use crate::limits::{LOG_TIME_MAX, LOG_TIME_MIN, TAKEOVER_AFTER_MAX, TAKEOVER_ROUNDS_MIN};
 use std::path::{Path, PathBuf};
 use untorn_api::access::{Secret, ThirdPartyTls};
 use untorn_txn_log::{
-    Credentials, EngineConfig, EtcdConfig, KINDS, KafkaConfig, ObjectStoreConfig,
-    PostgresLogConfig, SaslMechanism, SharedConfig,
+    Credentials, EngineConfig, EtcdConfig, KINDS, KafkaConfig, ObjectStoreConfig, Observed,
+    PostgresLogConfig, SaslMechanism, ServerConfig, SharedConfig, Timing,
 };
 
+const SHARED_KINDS: &[&str] = &["postgres", "etcd", "object-store", "kafka"];
+
 /// Groups of keys, each with the values of `log.kind` that accept them.
-const KEYS_OF_KINDS: [(&[&str], &[&str]); 6] = [
+const KEYS_OF_KINDS: [(&[&str], &[&str]); 7] = [
     (&["path"], &["sled", "sqlite"]),
-    (&["url", "name", "password_file", "insecure"], &["postgres", "etcd", "object-store", "kafka"]),
+    (&["url", "name", "password_file", "insecure"], SHARED_KINDS),
+    (&["heartbeat_interval", "request_timeout", "takeover_after", "resign_after"], SHARED_KINDS),
     (&["user", "tls"], &["etcd", "object-store", "kafka"]),
     (&["compact"], &["etcd"]),
     (&["endpoint", "region"], &["object-store"]),
@@ -25,23 +29,60 @@ impl ConfigBuilder<'_> {
         let path = |default_name: &str| {
             section.text("path").map_or_else(|| data_dir.join(default_name), PathBuf::from)
         };
-        let shared = |config| EngineConfig::Shared(Box::new(config));
-        match self.log_kind(section) {
-            Some("sled") => EngineConfig::Sled { dir: path("log") },
-            Some("sqlite") => EngineConfig::Sqlite { file: path("log.sqlite") },
-            Some("postgres") => shared(SharedConfig::Postgres(self.postgres_log(section))),
-            Some("etcd") => shared(SharedConfig::Etcd(self.etcd(section))),
-            Some("object-store") => shared(SharedConfig::ObjectStore(self.object_store(section))),
-            Some("kafka") => shared(SharedConfig::Kafka(self.kafka(section))),
-            _ => EngineConfig::Memory,
+        let server = match self.log_kind(section) {
+            Some("sled") => return EngineConfig::Sled { dir: path("log") },
+            Some("sqlite") => return EngineConfig::Sqlite { file: path("log.sqlite") },
+            Some("postgres") => ServerConfig::Postgres(self.postgres_log(section)),
+            Some("etcd") => ServerConfig::Etcd(self.etcd(section)),
+            Some("object-store") => ServerConfig::ObjectStore(self.object_store(section)),
+            Some("kafka") => ServerConfig::Kafka(self.kafka(section)),
+            _ => return EngineConfig::Memory,
+        };
+        let timing = self.log_timing(section, server.default_timing());
+        EngineConfig::Shared(Box::new(SharedConfig {
+            server,
+            timing,
+            observed: Observed::default(),
+        }))
+    }
+
+    fn log_timing(&mut self, section: &Section<'_>, default: Timing) -> Timing {
+        let mut read = |name, default| {
+            let time = self.duration(section, name, default);
+            if !(LOG_TIME_MIN..=LOG_TIME_MAX).contains(&time) {
+                let remedy = format!("use {LOG_TIME_MIN:?} to {LOG_TIME_MAX:?}");
+                self.errors.push(&section.key(name), "is out of range", remedy);
+            }
+            time.min(LOG_TIME_MAX)
+        };
+        let timing = Timing {
+            heartbeat_interval: read("heartbeat_interval", default.heartbeat_interval),
+            request_timeout: read("request_timeout", default.request_timeout),
+            takeover_after: read("takeover_after", default.takeover_after),
+            resign_after: read("resign_after", default.resign_after),
+            ..default
+        };
+        let least = TAKEOVER_ROUNDS_MIN * timing.heartbeat_interval;
+        if !(least..=TAKEOVER_AFTER_MAX).contains(&timing.takeover_after) {
+            self.errors.push(
+                &section.key("takeover_after"),
+                format!(
+                    "is {:?}, but must be between {TAKEOVER_ROUNDS_MIN} heartbeats ({least:?}) and \
+                     {TAKEOVER_AFTER_MAX:?}",
+                    timing.takeover_after
+                ),
+                format!("change it, or {}", section.key("heartbeat_interval")),
+            );
         }
+        timing
     }
 
     /// Rejects a transaction log in a source's database. There, every append would be a change to
     /// report, and every report would cause another append.
     pub(super) fn check_log_not_in_source(&mut self, leader: &LeaderConfig, source: &SourceConfig) {
         let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader else { return };
-        let (SharedConfig::Postgres(log), SourceConfig::Postgres(source)) = (&**log, source) else {
+        let (ServerConfig::Postgres(log), SourceConfig::Postgres(source)) = (&log.server, source)
+        else {
             return;
         };
         for server in &source.tablets {
@@ -142,20 +183,41 @@ impl ConfigBuilder<'_> {
                 "log.url = \"s3://…\"",
             );
         }
-        let endpoint = self.s3_endpoint(section);
+        let endpoints = self.s3_endpoints(section);
         let is_plain = url.starts_with("file:")
-            || endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+            || endpoints.first().is_some_and(|url| url.starts_with("http://"));
         ObjectStoreConfig {
             url: format!("{}/{}", url.trim_end_matches('/'), self.log_name(section)),
-            endpoint,
+            endpoints,
             region: section.text("region").map(str::to_owned),
             tls: self.log_tls(section, !is_plain),
             credentials: self.credentials(section),
         }
     }
 
-    fn s3_endpoint(&mut self, section: &Section<'_>) -> Option<String> {
-        let url = section.text("endpoint")?.trim_end_matches('/');
+    fn s3_endpoints(&mut self, section: &Section<'_>) -> Vec<String> {
+        let Some(text) = section.text("endpoint") else { return Vec::new() };
+        let urls =
+            Vec::from_iter(text.split(',').map(|url| url.trim().trim_end_matches('/').to_owned()));
+        urls.iter().for_each(|url| self.check_s3_endpoint(section, url));
+        if urls.iter().any(|url| url.starts_with("http://") != urls[0].starts_with("http://")) {
+            self.errors.push(
+                &section.key("endpoint"),
+                "mixes http:// and https://",
+                "use one scheme",
+            );
+        }
+        // Without a key, the client would get one from Amazon's metadata service, which another
+        // server would not accept.
+        if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
+            let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and \
+                 AWS_SECRET_ACCESS_KEY";
+            self.errors.push(&section.key("endpoint"), "requires an access key", remedy);
+        }
+        urls
+    }
+
+    fn check_s3_endpoint(&mut self, section: &Section<'_>, url: &str) {
         // The scheme's default port may be omitted.
         match value::http_host(url).or_else(|_| value::http_host(&format!("{url}:443"))) {
             Ok(host) if url.starts_with("http://") => {
@@ -168,14 +230,6 @@ impl ConfigBuilder<'_> {
                 "use the form https://host:port",
             ),
         }
-        // Without a key, the client would get one from Amazon's metadata service, which another
-        // server would not accept.
-        if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
-            let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY";
-            self.errors.push(&section.key("endpoint"), "requires an access key", remedy);
-        }
-        Some(url.to_owned())
     }
 
     /// Returns each `host:port` in the URL. Only the first needs a scheme.

@@ -28,7 +28,7 @@ fn daemon(name: &str, home: usize) -> Election {
         admin: "here".into(),
         version: "0.9.0".into(),
     };
-    let mut election = Election::new(profile);
+    let mut election = Election::new(profile, Timing::FAST);
     election.handle_unreachable(Vec::new());
     election
 }
@@ -70,11 +70,11 @@ impl World {
         let daemon = &mut self.daemons[index];
         match self.links[index] {
             Link::Frozen => {}
-            Link::Cut => daemon.handle_round(self.now, Err("no route".into())),
+            Link::Cut => daemon.handle_round(self.now..self.now, Err("no route".into())),
             Link::Up => {
                 self.log.heartbeats.insert(daemon.name().into(), daemon.heartbeat().encode());
                 self.log.heartbeats.remove(&daemon.expired_peer().unwrap_or_default());
-                daemon.handle_round(self.now, Ok(self.log.clone()));
+                daemon.handle_round(self.now..self.now, Ok(self.log.clone()));
             }
         }
     }
@@ -114,15 +114,45 @@ fn a_frozen_leader_is_succeeded_and_resumes_as_a_standby() {
 }
 
 #[test]
-fn a_lone_leader_resigns_during_a_log_outage_and_takes_over_again() {
+fn a_lone_leader_outlasts_a_log_outage_but_serves_no_reads() {
     let mut world = World::of(1);
     world.links[0] = Link::Cut;
-    assert_eq!(world.after(SECOND), (1, vec![0]));
-    assert_eq!(world.daemons[0].round_timeout(world.now), SECOND);
+    assert_eq!(world.after(100 * SECOND), (1, vec![0]));
+    assert_eq!(world.daemons[0].round_timeout(world.now), None);
+    assert!(!world.daemons[0].is_up_to_date(world.now));
+    world.links[0] = Link::Up;
+    assert_eq!(world.after(HEARTBEAT_EVERY), (1, vec![0]));
+    assert!(world.daemons[0].is_up_to_date(world.now));
+}
+
+#[test]
+fn a_leader_with_a_standby_resigns_only_during_a_long_log_outage() {
+    let mut world = World::of(2);
+    world.links.fill(Link::Cut);
+    assert_eq!(world.after(Timing::FAST.resign_after - SECOND), (1, vec![0]));
+    assert_eq!(world.daemons[0].round_timeout(world.now), Some(SECOND));
     assert_eq!(world.after(SECOND), (1, vec![]));
     assert_eq!(world.daemons[0].roster().own_obstacle(), Some("no route"));
-    world.links[0] = Link::Up;
-    assert_eq!(world.after(HEARTBEAT_EVERY), (2, vec![0]));
+    world.links.fill(Link::Up);
+    assert_eq!(world.after(SECOND), (2, vec![1]));
+}
+
+#[test]
+fn a_slow_round_does_not_confirm_the_leader() {
+    let mut world = World::of(2);
+    let end = world.now + 2 * SECOND;
+    world.daemons[0].handle_round(world.now..end, Ok(world.log.clone()));
+    assert!(!world.daemons[0].is_up_to_date(end));
+}
+
+#[test]
+fn a_daemon_is_judged_by_its_own_takeover_time() {
+    let mut world = World::of(2);
+    world.daemons[0].own.takeover_after = Some(10 * SECOND);
+    world.after(SECOND);
+    world.links[0] = Link::Frozen;
+    assert_eq!(world.after(9 * SECOND), (1, vec![]));
+    assert_eq!(world.after(2 * SECOND), (2, vec![1]));
 }
 
 #[test]
@@ -232,7 +262,9 @@ proptest! {
             world.after(rounds * HEARTBEAT_EVERY);
         }
         world.links[healthy] = Link::Up;
-        let (epoch, leaders) = world.after(3 * SECOND);
+        // A leader that was cut off without a standby does not resign, but serves no reads.
+        let (epoch, mut leaders) = world.after(3 * SECOND);
+        leaders.retain(|index| world.daemons[*index].is_up_to_date(world.now));
         prop_assert!(matches!(leaders[..], [one] if world.links[one] == Link::Up), "{leaders:?}");
         world.links.fill(Link::Up);
         prop_assert_eq!(world.after(4 * SECOND), (epoch, leaders));

@@ -1,9 +1,12 @@
-//! A client for an etcd cluster. After a failed or cancelled call, it connects to the next member.
+//! A client for an etcd cluster.
 
-use super::wire::{AuthenticateRequest, AuthenticateResponse};
-use crate::EtcdConfig;
+use super::wire::{AuthenticateRequest, AuthenticateResponse, KeySpan};
+use crate::shared::connection::{Connection, Connector, Fault};
 use crate::shared::https::connector;
-use crate::shared::store::{CHECK_ADDRESS, connection_remedy, unavailable, with_timeout};
+use crate::shared::store::{connection_remedy, unavailable};
+use crate::{EtcdConfig, SharedConfig};
+use async_trait::async_trait;
+use futures::FutureExt;
 use prost::Message;
 use std::error::Error;
 use tonic::client::Grpc;
@@ -16,14 +19,34 @@ use untorn_api::limits::GRPC_WINDOW_BYTES;
 use untorn_api::proto::transport::{describe, with_causes};
 use untorn_api::txn_log::LogError;
 
-pub(super) struct EtcdClient {
-    config: EtcdConfig,
-    /// Taken out for each call, so a failed or cancelled call drops the session.
-    session: Option<EtcdSession>,
-    connections: usize,
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+
+pub(super) const GRANT_REMEDY: &str = "grant the user read and write access to the prefix: etcdctl \
+    role grant-permission ROLE --prefix readwrite PREFIX/";
+
+pub(super) struct EtcdClient(Connection<EtcdConfig>);
+
+impl EtcdClient {
+    pub(super) fn new(etcd: &EtcdConfig, config: &SharedConfig) -> Self {
+        Self(Connection::new(etcd.clone(), config))
+    }
+
+    pub(super) async fn call<A: Message + Default + 'static>(
+        &mut self,
+        method: &'static str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<A, LogError> {
+        self.0
+            .request(&message, |session, message| session.call(method, message.clone()).boxed())
+            .await
+    }
+
+    pub(super) fn repeats(&self) -> u64 {
+        self.0.repeats
+    }
 }
 
-struct EtcdSession {
+pub(in crate::shared) struct EtcdSession {
     grpc: Grpc<Channel>,
     metadata: MetadataMap,
 }
@@ -33,56 +56,31 @@ impl EtcdSession {
         &mut self,
         method: &'static str,
         message: impl Message + 'static,
-    ) -> Result<A, LogError> {
+    ) -> Result<A, Fault> {
         let request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
-        self.grpc.ready().await.map_err(|error| connection_error(&error))?;
+        self.grpc.ready().await.map_err(|error| Fault::Transient(connection_error(&error)))?;
         let response =
             self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
-        Ok(with_timeout(response).await?.map_err(|status| to_log_error(&status))?.into_inner())
+        Ok(response.await.map_err(|status| to_fault(&status))?.into_inner())
     }
 }
 
-impl EtcdClient {
-    pub(super) fn new(config: &EtcdConfig) -> Self {
-        Self { config: config.clone(), session: None, connections: 0 }
+#[async_trait]
+impl Connector for EtcdConfig {
+    type Session = EtcdSession;
+
+    fn addresses(&self) -> Vec<String> {
+        self.members.clone()
     }
 
-    pub(super) async fn call<A: Message + Default + 'static>(
-        &mut self,
-        method: &'static str,
-        message: impl Message + 'static,
-    ) -> Result<A, LogError> {
-        let mut session = match self.session.take() {
-            Some(session) => session,
-            None => Box::pin(self.connect()).await?,
-        };
-        let response = session.call(method, message).await?;
-        self.session = Some(session);
-        Ok(response)
-    }
-
-    async fn connect(&mut self) -> Result<EtcdSession, LogError> {
-        for _ in 1..self.config.members.len() {
-            if let Ok(session) = self.connect_to_next().await {
-                return Ok(session);
-            }
-        }
-        self.connect_to_next().await
-    }
-
-    async fn connect_to_next(&mut self) -> Result<EtcdSession, LogError> {
-        let EtcdConfig { members, tls, credentials, .. } = &self.config;
-        let member = members
-            .get(self.connections % members.len().max(1))
-            .ok_or_else(|| unavailable(CHECK_ADDRESS))?;
-        self.connections += 1;
-        let url = format!("{}://{member}", if tls.is_some() { "https" } else { "http" });
+    async fn connect(&self, index: usize) -> Result<EtcdSession, Fault> {
+        let Self { members, tls, credentials, prefix, .. } = self;
+        let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, members[index]);
         let endpoint = Endpoint::from_shared(url)
             .map_err(unavailable)?
             .initial_stream_window_size(GRPC_WINDOW_BYTES);
-        let channel =
-            with_timeout(endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?)).await?;
-        let grpc = Grpc::new(channel.map_err(|error| connection_error(&error))?)
+        let channel = endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?).await;
+        let grpc = Grpc::new(channel.map_err(|error| unavailable(connection_error(&error)))?)
             .max_decoding_message_size(usize::MAX);
         let mut session = EtcdSession { grpc, metadata: MetadataMap::new() };
         // With this header, a member that is partitioned from its cluster rejects requests
@@ -97,31 +95,42 @@ impl EtcdClient {
                 session.call("/etcdserverpb.Auth/Authenticate", login).await?;
             session.metadata.insert("token", token.parse().map_err(unavailable)?);
         }
+        if members.len() > 1 {
+            // A linearizable read succeeds only on a member that is part of a quorum.
+            session.call::<()>(RANGE, KeySpan::from(format!("{prefix}/"))).await?;
+        }
         Ok(session)
     }
 }
 
-fn connection_error(error: &dyn Error) -> LogError {
+fn connection_error(error: &dyn Error) -> String {
     let message = with_causes(error.to_string(), error.source());
-    unavailable(format!("{message}; {}", connection_remedy(&message)))
+    format!("{message}; {}", connection_remedy(&message))
 }
 
-fn to_log_error(status: &Status) -> LogError {
-    let mentions = |text| status.message().contains(text);
-    let remedy = match status.code() {
-        _ if mentions("space exceeded") => {
+fn to_fault(status: &Status) -> Fault {
+    let (mentions, message) = (|text| status.message().contains(text), describe(status));
+    let (remedy, is_transient) = match status.code() {
+        _ if mentions("space exceeded") => (
             "etcd has raised NOSPACE: run etcdctl compact, defrag and alarm disarm, or raise \
-             --quota-backend-bytes"
-        }
+             --quota-backend-bytes",
+            false,
+        ),
         _ if mentions("too large") || mentions("larger than max") => {
-            "raise etcd's --max-request-bytes to 1 MiB or more"
+            ("raise etcd's --max-request-bytes to 1 MiB or more", false)
         }
-        _ if mentions("auth") || mentions("user name") => "check log.user and log.password_file",
-        Code::PermissionDenied => {
-            "grant the user read and write access to the prefix: etcdctl role grant-permission \
-             ROLE --prefix readwrite PREFIX/"
+        // A new session logs in again, which replaces an expired token.
+        code if mentions("auth") || mentions("user name") => (
+            "check log.user and log.password_file",
+            code == Code::Unauthenticated || mentions("is old"),
+        ),
+        Code::PermissionDenied => (GRANT_REMEDY, false),
+        _ if mentions("no leader") => ("bring a majority of etcd's members online", true),
+        Code::OutOfRange | Code::InvalidArgument | Code::NotFound => {
+            return unavailable(message).into();
         }
-        _ => connection_remedy(&describe(status)),
+        _ => (connection_remedy(&message), true),
     };
-    unavailable(format!("{}; {remedy}", describe(status)))
+    let message = format!("{message}; {remedy}");
+    if is_transient { Fault::Transient(message) } else { unavailable(message).into() }
 }

@@ -9,20 +9,20 @@ mod client;
 mod wire;
 
 use super::format::{Manifest, decode, encode};
-use super::store::LogStore;
-use crate::EtcdConfig;
-use crate::limits::{HEARTBEAT_EXPIRES_AFTER, LOG_HEARTBEATS_KEPT};
+use super::store::{LogStore, unavailable};
+use crate::limits::{HEARTBEAT_EXPIRES_AFTER, LOG_ETCD_REVISIONS_MAX, LOG_HEARTBEATS_KEPT};
+use crate::{EtcdConfig, Hazard, Observed, SharedConfig};
 use async_trait::async_trait;
 use bytes::Bytes;
-use client::EtcdClient;
+use client::{EtcdClient, GRANT_REMEDY, RANGE};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tokio::time::Instant;
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::LogPosition;
 use wire::{
-    CompactionRequest, Compare, LeaseGrantRequest, LeaseGrantResponse, RequestOp, TxnRequest,
-    TxnResponse,
+    CompactionRequest, Compare, KeySpan, LeaseGrantRequest, LeaseGrantResponse, RequestOp,
+    TxnRequest, TxnResponse,
 };
 
 const MANIFEST: &str = "manifest";
@@ -30,7 +30,11 @@ const MANIFEST: &str = "manifest";
 /// all of them.
 const LAST: &str = "last";
 
+const COMPACT_REMEDY: &str = "grant the user the role root, or run etcd with \
+    --auto-compaction-retention=1h and set log.compact = false";
+
 pub(super) struct EtcdStore {
+    observed: Observed,
     client: EtcdClient,
     prefix: String,
     compacts: bool,
@@ -42,12 +46,12 @@ pub(super) struct EtcdStore {
 }
 
 impl EtcdStore {
-    pub(super) fn new(config: &EtcdConfig) -> Self {
-        let (client, prefix) = (EtcdClient::new(config), config.prefix.clone());
+    pub(super) fn new(etcd: &EtcdConfig, config: &SharedConfig) -> Self {
         Self {
-            client,
-            prefix,
-            compacts: config.compact,
+            observed: config.observed.clone(),
+            client: EtcdClient::new(etcd, config),
+            prefix: etcd.prefix.clone(),
+            compacts: etcd.compact,
             revision: 0,
             lease: None,
             heartbeats_sent: 0,
@@ -104,19 +108,57 @@ impl EtcdStore {
         Ok(ranges.flat_map(|range| range.kvs).map(|pair| (pair.key, pair.value)).collect())
     }
 
-    async fn compact(&mut self) -> Result<(), LogError> {
-        if !self.compacts {
-            return Ok(());
+    /// Frees the space of old values, if that is untorn's job.
+    async fn free_history(&mut self) {
+        if self.compacts {
+            let compacted =
+                self.compact(self.revision).await.map_err(|error| match is_denied(&error) {
+                    true => unavailable(format!("permission denied; {COMPACT_REMEDY}")),
+                    false => error,
+                });
+            self.observed.record("compact etcd's history", compacted);
         }
-        match self
-            .client
-            .call("/etcdserverpb.KV/Compact", CompactionRequest { revision: self.revision })
-            .await
-        {
-            Err(error) if error.to_string().contains("has been compacted") => Ok(()),
+    }
+
+    async fn compact(&mut self, revision: i64) -> Result<(), LogError> {
+        match self.client.call("/etcdserverpb.KV/Compact", CompactionRequest { revision }).await {
+            Err(error) if is_compacted(&error) => Ok(()),
             response => response,
         }
     }
+
+    /// Checks that untorn or something else compacts the history.
+    async fn history_hazard(&mut self) -> Result<Option<Hazard>, LogError> {
+        if self.compacts {
+            // Every cluster counts as compacted up to revision -1, so this only tests the right.
+            return match self.compact(-1).await {
+                Err(error) if is_denied(&error) => Ok(Some(Hazard::warning(
+                    "the user may not compact etcd's history, which heartbeats will fill",
+                    COMPACT_REMEDY,
+                ))),
+                result => result.map(|()| None),
+            };
+        }
+        let oldest = KeySpan { revision: 1, ..self.key(MANIFEST).into() };
+        match self.client.call::<()>(RANGE, oldest).await {
+            Err(error) if is_compacted(&error) => Ok(None),
+            Err(error) => Err(error),
+            Ok(()) => Ok((self.revision > LOG_ETCD_REVISIONS_MAX).then(|| {
+                Hazard::warning(
+                    "etcd's history has never been compacted, and heartbeats will fill it",
+                    "run etcd with --auto-compaction-retention=1h, or set log.compact = true",
+                )
+            })),
+        }
+    }
+}
+
+fn is_compacted(error: &LogError) -> bool {
+    error.to_string().contains("has been compacted")
+}
+
+fn is_denied(error: &LogError) -> bool {
+    error.to_string().contains(GRANT_REMEDY)
 }
 
 #[async_trait]
@@ -174,7 +216,23 @@ impl LogStore for EtcdStore {
             .map(|names| self.part_key(&names.start)..self.part_key(&names.end));
         let entries = self.entry_key(0)..self.entry_key(manifest.trimmed.next().0);
         self.run(parts.into_iter().chain([entries]).map(RequestOp::delete).collect()).await?;
-        self.compact().await
+        self.free_history().await;
+        Ok(())
+    }
+
+    async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
+        // Writing and deleting are one right. The log has no key of this name.
+        match self.run(vec![RequestOp::delete(self.key("probe"))]).await {
+            Err(error) if is_denied(&error) => {
+                Ok(vec![Hazard::error("the user cannot write to the prefix", GRANT_REMEDY)])
+            }
+            Err(error) => Err(error),
+            Ok(_) => Ok(Vec::from_iter(self.history_hazard().await?)),
+        }
+    }
+
+    fn repeats(&self) -> u64 {
+        self.client.repeats()
     }
 }
 
@@ -212,10 +270,9 @@ impl LogWatch for EtcdStore {
         };
         self.run(vec![RequestOp::put(self.heartbeat_key(daemon), heartbeat, lease.0)]).await?;
         (self.lease, self.heartbeats_sent) = (Some(lease), self.heartbeats_sent + 1);
-        // An idle log is never trimmed, so compact here too. A failure is reported by the next
-        // trim.
+        // An idle log is never trimmed, so compact here too.
         if self.heartbeats_sent % LOG_HEARTBEATS_KEPT == 0 {
-            self.compact().await.ok();
+            self.free_history().await;
         }
         Ok(())
     }

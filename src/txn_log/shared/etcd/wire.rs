@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
     pub(super) compare: Vec<Compare>,
@@ -12,7 +12,7 @@ pub(super) struct TxnRequest {
     pub(super) success: Vec<RequestOp>,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct Compare {
     #[prost(int32, tag = "1")]
     pub(super) result: i32,
@@ -46,7 +46,7 @@ impl Compare {
 }
 
 /// Exactly one of the three fields is set.
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct RequestOp {
     #[prost(message, optional, tag = "1")]
     pub(super) get: Option<KeySpan>,
@@ -73,27 +73,30 @@ impl RequestOp {
 
 /// Serves as both `RangeRequest` and `DeleteRangeRequest`. With an empty `range_end`, it selects a
 /// single key.
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct KeySpan {
     #[prost(string, tag = "1")]
     pub(super) key: String,
     #[prost(string, tag = "2")]
     pub(super) range_end: String,
+    /// The revision to read, or 0 for the newest.
+    #[prost(int64, tag = "4")]
+    pub(super) revision: i64,
 }
 
 impl From<String> for KeySpan {
     fn from(key: String) -> Self {
-        Self { key, range_end: String::new() }
+        Self { key, ..Self::default() }
     }
 }
 
 impl From<std::ops::Range<String>> for KeySpan {
     fn from(keys: std::ops::Range<String>) -> Self {
-        Self { key: keys.start, range_end: keys.end }
+        Self { key: keys.start, range_end: keys.end, revision: 0 }
     }
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct PutRequest {
     #[prost(string, tag = "1")]
     pub(super) key: String,
@@ -103,7 +106,7 @@ pub(super) struct PutRequest {
     pub(super) lease: i64,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct TxnResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<ResponseHeader>,
@@ -113,25 +116,25 @@ pub(super) struct TxnResponse {
     pub(super) responses: Vec<ResponseOp>,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct ResponseHeader {
     #[prost(int64, tag = "3")]
     pub(super) revision: i64,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
     pub(super) range: Option<RangeResponse>,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct RangeResponse {
     #[prost(message, repeated, tag = "2")]
     pub(super) kvs: Vec<EtcdPair>,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct EtcdPair {
     #[prost(string, tag = "1")]
     pub(super) key: String,
@@ -139,25 +142,25 @@ pub(super) struct EtcdPair {
     pub(super) value: Bytes,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct CompactionRequest {
     #[prost(int64, tag = "1")]
     pub(super) revision: i64,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct LeaseGrantRequest {
     #[prost(int64, tag = "1")]
     pub(super) seconds: i64,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct LeaseGrantResponse {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct AuthenticateRequest {
     #[prost(string, tag = "1")]
     pub(super) name: String,
@@ -165,7 +168,7 @@ pub(super) struct AuthenticateRequest {
     pub(super) password: String,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct AuthenticateResponse {
     #[prost(string, tag = "2")]
     pub(super) token: String,

@@ -4,13 +4,16 @@
 //! own record (`replay`). A duplicate record is accepted only once, so Kafka's transactions and
 //! idempotent producers are not needed. Heartbeats use a separate topic.
 
+mod broker;
+mod hazards;
 mod replay;
 mod topic;
+mod wire;
 
 use super::format::{Manifest, decode, encode};
 use super::store::{LogStore, contended};
-use crate::KafkaConfig;
-use crate::limits::LOG_HEARTBEATS_KEPT;
+use crate::limits::{LOG_HEARTBEATS_KEPT, LOG_KAFKA_RETENTION_EVERY};
+use crate::{Hazard, KafkaConfig, Observed, SharedConfig};
 use async_trait::async_trait;
 use bytes::Bytes;
 use replay::{Proposal, TopicState};
@@ -27,13 +30,45 @@ pub(super) struct KafkaStore {
     state: TopicState,
     heartbeat_topic: Topic,
     heartbeats: BTreeMap<String, Bytes>,
+    observed: Observed,
+    /// The log topic's first offset, and when the owner last asked for it.
+    first_offset: Option<(i64, Instant)>,
 }
 
 impl KafkaStore {
-    pub(super) fn new(config: &KafkaConfig) -> Self {
+    pub(super) fn new(kafka: &KafkaConfig, config: &SharedConfig) -> Self {
         let [log, heartbeat_topic] = ["", "_heartbeats"]
-            .map(|suffix| Topic::new(config, format!("{}{suffix}", config.topic)));
-        Self { log, state: TopicState::default(), heartbeat_topic, heartbeats: BTreeMap::new() }
+            .map(|suffix| Topic::new(kafka, format!("{}{suffix}", kafka.topic), config));
+        Self {
+            log,
+            state: TopicState::default(),
+            heartbeat_topic,
+            heartbeats: BTreeMap::new(),
+            observed: config.observed.clone(),
+            first_offset: None,
+        }
+    }
+
+    /// Notices if retention has deleted records that a replay needs. The owner still has the state
+    /// in memory, so its next snapshot repairs the log.
+    async fn watch_retention(&mut self) -> Result<(), LogError> {
+        if self.first_offset.is_some_and(|(_, at)| at.elapsed() < LOG_KAFKA_RETENTION_EVERY) {
+            return Ok(());
+        }
+        self.first_offset = Some((self.log.first_offset().await?, Instant::now()));
+        if self.needs_snapshot() {
+            // A successor may have trimmed them instead.
+            self.catch_up(|| true).await?;
+        }
+        if self.needs_snapshot() {
+            let message = format!(
+                "retention has deleted records of topic {}, which a snapshot now replaces; set \
+                 retention.ms=-1 and retention.bytes=-1, or a restart may find the log lost",
+                self.log.name
+            );
+            self.observed.record_failure("retention", message);
+        }
+        Ok(())
     }
 
     fn apply(&mut self, offset: i64, proposal: Proposal) -> Result<bool, LogError> {
@@ -46,13 +81,13 @@ impl KafkaStore {
     /// it was accepted. Returns the topic's end offset.
     async fn replay_next(&mut self, mut on_record: impl FnMut(i64, bool)) -> Result<i64, LogError> {
         let fetched = self.log.fetch().await?;
-        if fetched.from_start {
-            self.state = TopicState::default();
+        if let Some(anchor) = fetched.start {
+            self.state = TopicState { anchor, ..TopicState::default() };
         }
         for found in fetched.records {
             on_record(
                 found.offset,
-                self.apply(found.offset, decode(&found.record.value.unwrap_or_default())?)?,
+                self.apply(found.offset, decode(&found.value.unwrap_or_default())?)?,
             );
         }
         Ok(fetched.end)
@@ -108,6 +143,7 @@ impl LogStore for KafkaStore {
         position: LogPosition,
         value: Bytes,
     ) -> Result<bool, LogError> {
+        self.watch_retention().await?;
         self.propose(Proposal::Entry { manifest: manifest.clone(), position, value }).await
     }
 
@@ -126,6 +162,24 @@ impl LogStore for KafkaStore {
     async fn sweep(&mut self, _: &Manifest) -> Result<(), LogError> {
         self.log.delete_before(self.state.anchor).await
     }
+
+    async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
+        let mut found = hazards::find(&mut self.log, true).await?;
+        found.extend(hazards::find(&mut self.heartbeat_topic, false).await?);
+        Ok(found)
+    }
+
+    fn repeats(&self) -> u64 {
+        self.log.connection.repeats
+    }
+
+    fn loss_cause(&self) -> &'static str {
+        ", probably because of the topic's retention (set retention.ms=-1 and retention.bytes=-1)"
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        self.first_offset.is_some_and(|(first, _)| first > self.state.anchor)
+    }
 }
 
 #[async_trait]
@@ -138,10 +192,9 @@ impl LogWatch for KafkaStore {
         loop {
             let fetched = self.heartbeat_topic.fetch().await?;
             for found in fetched.records {
-                let daemon =
-                    String::from_utf8_lossy(&found.record.key.unwrap_or_default()).into_owned();
-                match found.record.value {
-                    Some(heartbeat) => self.heartbeats.insert(daemon, heartbeat.into()),
+                let daemon = String::from_utf8_lossy(&found.key.unwrap_or_default()).into_owned();
+                match found.value {
+                    Some(heartbeat) => self.heartbeats.insert(daemon, heartbeat),
                     None => self.heartbeats.remove(&daemon),
                 };
                 self.heartbeat_topic.next = Some(found.offset + 1);
@@ -158,8 +211,8 @@ impl LogWatch for KafkaStore {
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
         let offset = self.heartbeat_topic.produce(Some(daemon), Some(&heartbeat)).await?;
         if offset > LOG_HEARTBEATS_KEPT && offset % LOG_HEARTBEATS_KEPT == 0 {
-            // A failure is reported by the next trim.
-            self.heartbeat_topic.delete_before(offset - LOG_HEARTBEATS_KEPT).await.ok();
+            let deleted = self.heartbeat_topic.delete_before(offset - LOG_HEARTBEATS_KEPT).await;
+            self.observed.record("delete old heartbeats", deleted);
         }
         Ok(())
     }

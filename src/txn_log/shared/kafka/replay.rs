@@ -79,8 +79,8 @@ impl TopicState {
 /// The error for a record whose writer had read records that no longer exist.
 fn records_lost(offset: i64) -> LogError {
     LogError::Damaged(format!(
-        "the topic has lost records before offset {offset}; set retention.ms=-1 and \
-         unclean.leader.election.enable=false, then reinitialize"
+        "the topic has lost records before offset {offset}; set retention.ms=-1, \
+         retention.bytes=-1 and unclean.leader.election.enable=false, then reinitialize"
     ))
 }
 

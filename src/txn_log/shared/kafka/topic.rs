@@ -1,49 +1,59 @@
 //! A single-partition topic, and the read position in it.
 
-use crate::limits::{LOG_PART_BYTES, LOG_REQUEST_MS};
-use crate::shared::store::{connection_remedy, unavailable, with_timeout};
-use crate::{KafkaConfig, SaslMechanism};
-use rskafka::BackoffConfig;
-use rskafka::client::error::{Error, ProtocolError};
-use rskafka::client::partition::{Compression, OffsetAt, PartitionClient, UnknownTopicHandling};
-use rskafka::client::{ClientBuilder, Credentials, SaslConfig};
-use rskafka::record::{Record, RecordAndOffset};
+use super::broker::{Api, Brokers, OFFSET_OUT_OF_RANGE, check};
+use super::wire::{Reader, Record, Writer, decode_batches, encode_batch, malformed};
+use crate::limits::{LOG_KAFKA_THROTTLE_MAX, LOG_PART_BYTES, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
+use crate::shared::connection::{Connection, Fault};
+use crate::shared::store::{contended, unavailable};
+use crate::{KafkaConfig, Observed, SharedConfig};
+use bytes::{Buf, Bytes};
+use futures::FutureExt;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
 use untorn_api::txn_log::LogError;
 
-const FETCH_BYTES: i32 = 4 * LOG_PART_BYTES as i32;
+const PRODUCE: Api = (0, 3);
+const FETCH: Api = (1, 4);
+const LIST_OFFSETS: Api = (2, 2);
+const DELETE_RECORDS: Api = (21, 1);
+const DESCRIBE_CONFIGS: Api = (32, 1);
 
-/// Retries are brief, because the log's callers retry themselves and report the reason.
-const BACKOFF: BackoffConfig = BackoffConfig {
-    init_backoff: Duration::from_millis(20),
-    max_backoff: Duration::from_millis(100),
-    base: 2.0,
-    deadline: Some(Duration::from_millis(200)),
-};
+const FETCH_BYTES: i32 = 4 * LOG_PART_BYTES as i32;
+const BROKER_TIMEOUT_MS: i32 = LOG_REQUEST_MAX.as_millis() as i32;
 
 pub(super) struct Topic {
-    config: KafkaConfig,
-    name: String,
-    /// Taken out for each request, so a failed or cancelled request drops the client.
-    client: Option<Arc<PartitionClient>>,
+    pub(super) name: String,
+    pub(super) connection: Connection<Brokers>,
+    observed: Observed,
+    /// After a response with a throttle time, the broker reads no request for that long.
+    throttled_until: Option<Instant>,
     /// The next offset to read, or `None` for the start of the topic. The caller advances it.
     pub(super) next: Option<i64>,
 }
 
 pub(super) struct Fetched {
-    pub(super) records: Vec<RecordAndOffset>,
-    /// Whether the records begin at the start of the topic, instead of continuing the previous
+    pub(super) records: Vec<Record>,
+    /// The topic's first offset, if the records begin there instead of continuing the previous
     /// read.
-    pub(super) from_start: bool,
+    pub(super) start: Option<i64>,
     /// The offset that the topic's next record will get.
     pub(super) end: i64,
 }
 
+enum FetchResponse {
+    /// With the topic's end offset.
+    Records(Vec<Record>, i64),
+    OutOfRange,
+    /// The broker returns nothing to a consumer that exceeds its quota.
+    Throttled,
+}
+
 impl Topic {
-    pub(super) fn new(config: &KafkaConfig, name: String) -> Self {
-        Self { config: config.clone(), name, client: None, next: None }
+    pub(super) fn new(kafka: &KafkaConfig, name: String, config: &SharedConfig) -> Self {
+        let brokers = Brokers { config: kafka.clone(), topic: name.clone() };
+        let (connection, observed) = (Connection::new(brokers, config), config.observed.clone());
+        Self { name, connection, observed, throttled_until: None, next: None }
     }
 
     /// Whether unread records remain before this offset.
@@ -57,121 +67,144 @@ impl Topic {
         key: Option<&str>,
         value: Option<&[u8]>,
     ) -> Result<i64, LogError> {
-        let record = Record {
-            key: key.map(Vec::from),
-            value: value.map(Vec::from),
-            headers: BTreeMap::new(),
-            timestamp: SystemTime::now().into(),
-        };
-        let offsets = self.request(|client| async move {
-            client.produce(vec![record], Compression::NoCompression).await
-        });
-        offsets.await?.pop().ok_or_else(|| unavailable("the broker returned no offset"))
-    }
-
-    pub(super) async fn fetch(&mut self) -> Result<Fetched, LogError> {
-        let next = self.next;
-        let (from, (records, end)) = self.request(|client| fetch(client, next)).await?;
-        if records.is_empty() && from < end {
-            return Err(unavailable(format!(
-                "topic {} has no record at offset {from}; only untorn may write to it",
-                self.name
-            )));
-        }
-        self.next = Some(from);
-        Ok(Fetched { from_start: next != Some(from), end, records })
-    }
-
-    pub(super) async fn delete_before(&mut self, offset: i64) -> Result<(), LogError> {
-        self.request(
-            |client| async move { client.delete_records(offset, LOG_REQUEST_MS as i32).await },
-        )
+        // No transactional ID, and acks=all.
+        let request = Writer::default().i16(-1).i16(-1).i32(BROKER_TIMEOUT_MS);
+        let request =
+            request.partition(&self.name).bytes(&encode_batch(key.map(str::as_bytes), value));
+        self.request(PRODUCE, request, |response| {
+            partition_result(response)?;
+            let (offset, _append_time) = (response.try_get_i64()?, response.try_get_i64()?);
+            Ok((response.try_get_i32()?, offset))
+        })
         .await
     }
 
-    async fn request<T, F: Future<Output = Result<T, Error>>>(
+    pub(super) async fn fetch(&mut self) -> Result<Fetched, LogError> {
+        let mut next = self.next;
+        for _ in 0..LOG_RACE_ATTEMPTS {
+            let from = match next {
+                Some(next) => next,
+                None => self.first_offset().await?,
+            };
+            // A consumer that does not wait, and reads uncommitted records.
+            let request = Writer::default().i32(-1).i32(0).i32(1).i32(FETCH_BYTES).i8(0);
+            let request = request.partition(&self.name).i64(from).i32(FETCH_BYTES);
+            match self.request(FETCH, request, parse_fetch).await? {
+                FetchResponse::Throttled => {}
+                FetchResponse::OutOfRange => next = None,
+                FetchResponse::Records(mut records, end) => {
+                    records.retain(|record| record.offset >= from);
+                    if records.is_empty() && from < end {
+                        return Err(unavailable(format!(
+                            "topic {} has no record at offset {from}; only untorn may write to it",
+                            self.name
+                        )));
+                    }
+                    let start = (self.next.replace(from) != Some(from)).then_some(from);
+                    return Ok(Fetched { records, start, end });
+                }
+            }
+        }
+        Err(contended())
+    }
+
+    /// Returns the offset of the oldest record that the topic retains.
+    pub(super) async fn first_offset(&mut self) -> Result<i64, LogError> {
+        const EARLIEST: i64 = -2;
+        let request = Writer::default().i32(-1).i8(0).partition(&self.name).i64(EARLIEST);
+        self.request(LIST_OFFSETS, request, |response| {
+            let throttle_ms = response.try_get_i32()?;
+            partition_result(response)?;
+            let _time = response.try_get_i64()?;
+            Ok((throttle_ms, response.try_get_i64()?))
+        })
+        .await
+    }
+
+    pub(super) async fn delete_before(&mut self, offset: i64) -> Result<(), LogError> {
+        let request = Writer::default().partition(&self.name).i64(offset).i32(BROKER_TIMEOUT_MS);
+        self.request(DELETE_RECORDS, request, |response| {
+            let (throttle_ms, _) = (response.try_get_i32()?, response.partition()?);
+            let _first_offset = response.try_get_i64()?;
+            check(response.try_get_i16()?).map(|()| (throttle_ms, ()))
+        })
+        .await
+    }
+
+    /// Returns the topic's settings, including those that it inherits from the broker.
+    pub(super) async fn settings(&mut self) -> Result<BTreeMap<String, String>, LogError> {
+        const TOPIC: i8 = 2;
+        // All settings, without synonyms.
+        let request = Writer::default().i32(1).i8(TOPIC).string(&self.name).i32(-1).i8(0);
+        self.request(DESCRIBE_CONFIGS, request, |response| {
+            let (throttle_ms, _count) = (response.try_get_i32()?, response.try_get_i32()?);
+            check(response.try_get_i16()?)?;
+            let _message_and_resource =
+                (response.string()?, response.try_get_i8()?, response.string()?);
+            let mut settings = BTreeMap::new();
+            for _ in 0..response.try_get_i32()? {
+                settings.insert(response.string()?, response.string()?);
+                let _flags_and_source = response.bytes_of(3)?;
+                for _ in 0..response.try_get_i32()? {
+                    let _synonym = (response.string()?, response.string()?, response.try_get_i8()?);
+                }
+            }
+            Ok((throttle_ms, settings))
+        })
+        .await
+    }
+
+    /// Whether the broker says that the user's ACLs do not allow writing.
+    pub(super) async fn is_read_only(&mut self) -> Result<bool, LogError> {
+        const WRITE: i32 = 1 << 4;
+        let operations = self
+            .connection
+            .request(&(), |broker, ()| std::future::ready(Ok(broker.operations)).boxed());
+        Ok(operations.await?.is_some_and(|bits| bits & WRITE == 0))
+    }
+
+    /// Sends a request. `parse` returns the throttle time in milliseconds, and the result. A
+    /// throttled request has been carried out, so it only delays the next one.
+    async fn request<T: Send + 'static>(
         &mut self,
-        request: impl FnOnce(Arc<PartitionClient>) -> F,
+        api: Api,
+        request: Writer,
+        parse: fn(&mut Bytes) -> Result<(i32, T), Fault>,
     ) -> Result<T, LogError> {
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => Arc::new(with_timeout(Box::pin(self.connect())).await??),
-        };
-        let result =
-            with_timeout(Box::pin(request(Arc::clone(&client)))).await?.map_err(to_log_error)?;
-        self.client = Some(client);
+        if let Some(until) = self.throttled_until {
+            sleep_until(until).await;
+        }
+        let response = self.connection.request(&request.0, |broker, body| {
+            async move { parse(&mut broker.call(api, body).await?) }.boxed()
+        });
+        let (throttle_ms, result) = response.await?;
+        let throttle = Duration::from_millis(throttle_ms.try_into().unwrap_or(0));
+        self.throttled_until =
+            (throttle_ms > 0).then(|| Instant::now() + throttle.min(LOG_KAFKA_THROTTLE_MAX));
+        if throttle_ms > 0 {
+            let message = "the broker throttles untorn, which delays commits; raise its quota";
+            self.observed.record_failure("quota", message.into());
+        }
         Ok(result)
     }
-
-    async fn connect(&self) -> Result<PartitionClient, LogError> {
-        let (KafkaConfig { brokers, tls, credentials, sasl, .. }, name) =
-            (&self.config, &self.name);
-        let mut builder =
-            ClientBuilder::new(brokers.clone()).client_id("untorn").backoff_config(BACKOFF);
-        if let Some(tls) = tls {
-            builder = builder.tls_config(Arc::new(tls.load().map_err(unavailable)?));
-        }
-        if let Some(login) = credentials {
-            let login =
-                Credentials::new(login.user.clone(), login.password().map_err(unavailable)?);
-            builder = builder.sasl_config(match sasl {
-                SaslMechanism::Plain => SaslConfig::Plain(login),
-                SaslMechanism::ScramSha256 => SaslConfig::ScramSha256(login),
-                SaslMechanism::ScramSha512 => SaslConfig::ScramSha512(login),
-            });
-        }
-        let client = builder.build().await.map_err(to_log_error)?;
-        let create = format!(
-            "kafka-topics.sh --create --topic {name} --partitions 1 --config retention.ms=-1"
-        );
-        let topics = client.list_topics().await.map_err(to_log_error)?;
-        match topics
-            .iter()
-            .find(|topic| topic.name == *name)
-            .map_or(0, |topic| topic.partitions.len())
-        {
-            0 => Err(unavailable(format!(
-                "topic {name} does not exist, or the user cannot access it; create it: {create}"
-            ))),
-            1 => client
-                .partition_client(name, 0, UnknownTopicHandling::Error)
-                .await
-                .map_err(to_log_error),
-            count => Err(LogError::Unusable(format!(
-                "topic {name} has {count} partitions, but a total order requires exactly one; \
-                 recreate it: {create}"
-            ))),
-        }
-    }
 }
 
-/// Returns the offset at which the records start, the records, and the topic's end offset.
-async fn fetch(
-    client: Arc<PartitionClient>,
-    next: Option<i64>,
-) -> Result<(i64, (Vec<RecordAndOffset>, i64)), Error> {
-    if let Some(next) = next {
-        match client.fetch_records(next, 1..FETCH_BYTES, 0).await {
-            Err(Error::ServerError { protocol_error: ProtocolError::OffsetOutOfRange, .. }) => {}
-            result => return Ok((next, result?)),
-        }
-    }
-    let first = client.get_offset(OffsetAt::Earliest).await?;
-    Ok((first, client.fetch_records(first, 1..FETCH_BYTES, 0).await?))
+/// Reads up to and including the partition's error code.
+fn partition_result(response: &mut Bytes) -> Result<(), Fault> {
+    if response.partition()? { check(response.try_get_i16()?) } else { Err(malformed()) }
 }
 
-fn to_log_error(error: Error) -> LogError {
-    let message = error.to_string();
-    let remedy = match message.to_lowercase() {
-        lower if lower.contains("sasl") => "check log.user, log.password_file and log.sasl",
-        lower if lower.contains("authorization") => {
-            "grant the user describe, read, write and delete on both topics"
-        }
-        lower if lower.contains("toolarge") => {
-            "raise the topic's max.message.bytes to 1 MB or more"
-        }
-        lower if lower.contains("notenoughreplicas") => "bring the topic's brokers back online",
-        _ => connection_remedy(&message),
-    };
-    unavailable(format!("{message}; {remedy}"))
+fn parse_fetch(response: &mut Bytes) -> Result<(i32, FetchResponse), Fault> {
+    let throttle_ms = response.try_get_i32()?;
+    if !response.partition()? {
+        return Ok((throttle_ms, FetchResponse::Throttled));
+    }
+    match response.try_get_i16()? {
+        OFFSET_OUT_OF_RANGE => return Ok((throttle_ms, FetchResponse::OutOfRange)),
+        code => check(code)?,
+    }
+    let (end, _last_stable) = (response.try_get_i64()?, response.try_get_i64()?);
+    // Aborted transactions.
+    response.skip_array(16)?;
+    Ok((throttle_ms, FetchResponse::Records(decode_batches(response.sized()?)?, end)))
 }

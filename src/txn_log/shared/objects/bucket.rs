@@ -1,11 +1,13 @@
 //! The requests that the log sends to an object store.
 
 use super::connect::connect;
-use crate::ObjectStoreConfig;
 use crate::limits::LOG_OBJECTS_AT_ONCE;
-use crate::shared::store::{connection_remedy, unavailable, with_timeout};
+use crate::shared::connection::{Connection, Connector, Fault};
+use crate::shared::store::{connection_remedy, unavailable};
+use crate::{Hazard, ObjectStoreConfig, SharedConfig};
+use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use std::sync::Arc;
@@ -15,28 +17,79 @@ use untorn_api::txn_log::LogError;
 const NO_CONDITIONAL_PUT: &str = "the store does not support conditional put (If-None-Match), so \
     two daemons could both commit; use one that does, or another log.kind";
 
+const ALLOW_REMEDY: &str = "allow untorn to list, read, write and delete in that directory";
+
+#[async_trait]
+impl Connector for ObjectStoreConfig {
+    type Session = Arc<dyn ObjectStore>;
+
+    fn addresses(&self) -> Vec<String> {
+        if self.endpoints.is_empty() { vec![self.url.clone()] } else { self.endpoints.clone() }
+    }
+
+    async fn connect(&self, index: usize) -> Result<Self::Session, Fault> {
+        let client = connect(self, self.endpoints.get(index))?;
+        if self.endpoints.len() > 1 {
+            get(Arc::clone(&client), "probe".into()).await.map_err(|error| to_fault(&error))?;
+        }
+        Ok(client)
+    }
+}
+
 pub(super) struct Bucket {
-    config: ObjectStoreConfig,
-    /// Taken out for each request, so the key file is read again after a failure.
-    client: Option<Arc<dyn ObjectStore>>,
+    pub(super) connection: Connection<ObjectStoreConfig>,
+    store: ObjectStoreConfig,
     has_conditional_put: bool,
 }
 
 impl Bucket {
-    pub(super) fn new(config: &ObjectStoreConfig) -> Self {
-        Self { config: config.clone(), client: None, has_conditional_put: false }
+    pub(super) fn new(store: &ObjectStoreConfig, config: &SharedConfig) -> Self {
+        let connection = Connection::new(store.clone(), config);
+        Self { connection, store: store.clone(), has_conditional_put: false }
     }
 
-    async fn request<T, F: Future<Output = Result<T, Error>>>(
+    async fn request<T: 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &mut self,
-        request: impl FnOnce(Arc<dyn ObjectStore>) -> F,
+        request: impl Fn(Arc<dyn ObjectStore>) -> F + Sync,
     ) -> Result<T, LogError> {
-        let client = self.client.take().map_or_else(|| connect(&self.config), Ok)?;
-        let result = with_timeout(request(Arc::clone(&client)))
-            .await?
-            .map_err(|error| to_log_error(&error))?;
-        self.client = Some(client);
-        Ok(result)
+        let response = self.connection.request(&(), |client, ()| {
+            request(Arc::clone(client))
+                .map(|result| result.map_err(|error| to_fault(&error)))
+                .boxed()
+        });
+        response.await
+    }
+
+    /// Writes and deletes an object, because a store cannot be asked what it would allow.
+    pub(super) async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
+        const NAME: &str = "check";
+        if self.store.is_directory() {
+            return Ok(Vec::new());
+        }
+        let is_denied = |error: &LogError| error.to_string().contains(ALLOW_REMEDY);
+        let put = self.request(|client| async move { client.put(&NAME.into(), NAME.into()).await });
+        let version = match put.await {
+            Err(error) if is_denied(&error) => {
+                return Ok(vec![Hazard::error("the key cannot write objects", ALLOW_REMEDY)]);
+            }
+            result => result?.version,
+        };
+        let mut found = Vec::new();
+        // Google numbers every write, even if it keeps only the last.
+        if version.is_some_and(|id| id != "null") && !self.store.url.starts_with("gs:") {
+            found.push(Hazard::warning(
+                "the bucket is versioned, so it keeps every heartbeat and trimmed entry",
+                "suspend versioning, or expire noncurrent versions with a lifecycle rule",
+            ));
+        }
+        match self.delete(vec![NAME.into()]).await {
+            Err(error) if is_denied(&error) => found.push(Hazard::warning(
+                "the key cannot delete objects, so the log will grow without limit",
+                ALLOW_REMEDY,
+            )),
+            result => result?,
+        }
+        Ok(found)
     }
 
     /// Lists the object names in a directory, sorted.
@@ -51,7 +104,7 @@ impl Bucket {
     }
 
     pub(super) async fn get(&mut self, name: String) -> Result<Option<Bytes>, LogError> {
-        self.request(|client| get(client, name)).await
+        self.request(|client| get(client, name.clone())).await
     }
 
     pub(super) async fn get_all(
@@ -60,7 +113,7 @@ impl Bucket {
     ) -> Result<Vec<Option<Bytes>>, LogError> {
         self.request(|client| {
             let requests =
-                Vec::from_iter(names.into_iter().map(|name| get(Arc::clone(&client), name)));
+                Vec::from_iter(names.iter().map(|name| get(Arc::clone(&client), name.clone())));
             stream::iter(requests).buffered(LOG_OBJECTS_AT_ONCE).boxed().try_collect()
         })
         .await
@@ -95,28 +148,31 @@ impl Bucket {
         name: String,
         bytes: Bytes,
     ) -> Result<bool, LogError> {
-        let put = self.request(|client| async move {
-            match client.put_opts(&name.into(), bytes.into(), mode.into()).await {
-                Err(Error::AlreadyExists { .. }) => Ok(false),
-                result => result.map(|_| true),
+        let put = self.request(|client| {
+            let (path, bytes, mode) = (Path::from(name.as_str()), bytes.clone(), mode.clone());
+            async move {
+                match client.put_opts(&path, bytes.into(), mode.into()).await {
+                    Err(Error::AlreadyExists { .. }) => Ok(false),
+                    result => result.map(|_| true),
+                }
             }
         });
         let is_stored = put.await?;
         // A server that rejects a put without reading the body resets the connection, which would
         // fail the next request.
-        self.client.take_if(|_| !is_stored);
+        if !is_stored {
+            self.connection.close();
+        }
         Ok(is_stored)
     }
 
     pub(super) async fn delete(&mut self, names: Vec<String>) -> Result<(), LogError> {
-        let paths = stream::iter(Vec::from_iter(names.into_iter().map(Path::from).map(Ok))).boxed();
-        self.request(|client| async move {
-            let results: Vec<_> = client.delete_stream(paths).collect().await;
-            results
-                .into_iter()
-                .filter_map(Result::err)
-                .find(|error| !matches!(error, Error::NotFound { .. }))
-                .map_or(Ok(()), Err)
+        self.request(|client| {
+            let paths = Vec::from_iter(names.iter().map(|name| Ok(Path::from(name.as_str()))));
+            client.delete_stream(stream::iter(paths).boxed()).collect::<Vec<_>>().map(|results| {
+                let mut errors = results.into_iter().filter_map(Result::err);
+                errors.find(|error| !matches!(error, Error::NotFound { .. })).map_or(Ok(()), Err)
+            })
         })
         .await
     }
@@ -129,7 +185,7 @@ async fn get(client: Arc<dyn ObjectStore>, name: String) -> Result<Option<Bytes>
     }
 }
 
-fn to_log_error(error: &Error) -> LogError {
+fn to_fault(error: &Error) -> Fault {
     let full_text = with_causes(error.to_string(), std::error::Error::source(error));
     // S3's full response is a page of XML, which may include the request's signature.
     let between = |from: &str| Some(full_text.split_once(from)?.1.split_once("</")?.0);
@@ -138,17 +194,19 @@ fn to_log_error(error: &Error) -> LogError {
         .map_or_else(|| full_text.clone(), |(code, message)| format!("{code}: {message}"));
     let mentions = |words: &[&str]| words.iter().any(|word| full_text.contains(word));
     let remedy = match error {
-        Error::NotImplemented { .. } => return LogError::Unusable(NO_CONDITIONAL_PUT.into()),
-        _ if mentions(&["NotImplemented"]) => return LogError::Unusable(NO_CONDITIONAL_PUT.into()),
+        _ if matches!(error, Error::NotImplemented { .. }) || mentions(&["NotImplemented"]) => {
+            return LogError::Unusable(NO_CONDITIONAL_PUT.into()).into();
+        }
         _ if mentions(&["NoSuchBucket"]) => "create the bucket, or correct log.url",
         _ if mentions(&["SignatureDoesNotMatch", "InvalidAccessKeyId"]) => {
             "check log.user and log.password_file"
         }
-        _ if mentions(&["Forbidden", "Permission denied"]) => {
-            "allow untorn to list, read, write and delete in that directory"
+        _ if mentions(&["Forbidden", "AccessDenied", "Permission denied"]) => ALLOW_REMEDY,
+        _ if mentions(&["Too Many Requests", "SlowDown", "ServerBusy"]) => {
+            return Fault::Transient(format!("{summary}; raise log.heartbeat_interval"));
         }
         _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
-        _ => connection_remedy(&full_text),
+        _ => return Fault::Transient(format!("{summary}; {}", connection_remedy(&full_text))),
     };
-    unavailable(format!("{summary}; {remedy}"))
+    unavailable(format!("{summary}; {remedy}")).into()
 }

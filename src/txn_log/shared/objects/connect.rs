@@ -52,8 +52,11 @@ impl HttpService for Hyper {
     }
 }
 
-/// Returns a store rooted at the log's directory.
-pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>, LogError> {
+/// Returns a store rooted at the log's directory. Sends no request.
+pub(super) fn connect(
+    config: &ObjectStoreConfig,
+    endpoint: Option<&String>,
+) -> Result<Arc<dyn ObjectStore>, LogError> {
     let (scheme, location) = config.url.split_once("://").unwrap_or_default();
     let (bucket, dir) = location.split_once('/').unwrap_or_default();
     let dir = Path::parse(dir)
@@ -61,11 +64,11 @@ pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>
     let http = Hyper(
         Client::builder(TokioExecutor::new()).build(connector(config.tls.as_ref(), "http/1.1")?),
     );
-    // Retry only once: the log's callers retry themselves and report the reason.
-    let retry = RetryConfig { max_retries: 1, ..RetryConfig::default() };
+    // The log repeats requests itself, because it must know that it has.
+    let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     let store: Box<dyn ObjectStore> = match scheme {
         "s3" => Box::new(
-            s3(config)?
+            s3(config, endpoint)?
                 .with_bucket_name(bucket)
                 .with_http_connector(http)
                 .with_retry(retry)
@@ -89,7 +92,7 @@ pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>
     Ok(Arc::new(PrefixStore::new(store, dir)))
 }
 
-fn s3(config: &ObjectStoreConfig) -> Result<AmazonS3Builder, LogError> {
+fn s3(config: &ObjectStoreConfig, endpoint: Option<&String>) -> Result<AmazonS3Builder, LogError> {
     let mut builder = match &config.credentials {
         // Ignore the environment: a session token or endpoint there belongs to another key.
         Some(key) => AmazonS3Builder::new()
@@ -97,7 +100,7 @@ fn s3(config: &ObjectStoreConfig) -> Result<AmazonS3Builder, LogError> {
             .with_secret_access_key(key.password().map_err(unavailable)?),
         None => AmazonS3Builder::from_env(),
     };
-    if let Some(endpoint) = &config.endpoint {
+    if let Some(endpoint) = endpoint {
         builder = builder.with_endpoint(endpoint).with_allow_http(config.tls.is_none());
     }
     if let Some(region) = config.region.clone().or_else(|| std::env::var("AWS_REGION").ok()) {

@@ -15,8 +15,8 @@ mod connect;
 
 use super::format::{Manifest, decode, encode, not_a_log};
 use super::store::{LogStore, contended};
-use crate::ObjectStoreConfig;
 use crate::limits::{LOG_OBJECT_BYTES, LOG_OBJECT_OVERHEAD_BYTES, LOG_RACE_ATTEMPTS};
+use crate::{Hazard, ObjectStoreConfig, SharedConfig};
 use async_trait::async_trait;
 use bucket::Bucket;
 use bytes::Bytes;
@@ -72,8 +72,8 @@ pub(super) struct BucketStore {
 }
 
 impl BucketStore {
-    pub(super) fn new(config: &ObjectStoreConfig) -> Self {
-        Self { bucket: Bucket::new(config), root: Root::default() }
+    pub(super) fn new(store: &ObjectStoreConfig, config: &SharedConfig) -> Self {
+        Self { bucket: Bucket::new(store, config), root: Root::default() }
     }
 
     async fn roots(&mut self) -> Result<Vec<u64>, LogError> {
@@ -217,6 +217,14 @@ impl LogStore for BucketStore {
                 .map(|name| format!("part/{name}")),
         );
         self.bucket.delete(names).await
+    }
+
+    async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
+        self.bucket.hazards().await
+    }
+
+    fn repeats(&self) -> u64 {
+        self.bucket.connection.repeats
     }
 
     fn part_bytes(&self) -> usize {

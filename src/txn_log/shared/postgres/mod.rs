@@ -5,20 +5,23 @@
 //! manifest. Without the lock, it could compare against the old row and store an entry after the
 //! next owner has read the log's end. Every statement runs in its own transaction.
 
+mod hazards;
+mod session;
+
+use super::connection::Connection;
 use super::format::{Manifest, decode, encode, not_a_log};
-use super::store::{CHECK_ADDRESS, LogStore, unavailable, with_timeout};
-use crate::PostgresLogConfig;
-use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MS};
+use super::store::{LogStore, unavailable};
+use crate::{Hazard, PostgresLogConfig, SharedConfig};
 use async_trait::async_trait;
 use bytes::Bytes;
-use std::collections::btree_map::{BTreeMap, Entry};
+use futures::FutureExt;
+use session::{Arguments, Hosts, PRIVILEGES_REMEDY};
 use std::ops::RangeInclusive;
-use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{FromSql, ToSql};
-use tokio_postgres::{Row, Statement};
+use tokio_postgres::Row;
+use tokio_postgres::types::FromSql;
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::LogPosition;
-use untorn_pg_client::{Failure, Sql, Target, quote};
+use untorn_pg_client::{Target, quote};
 
 /// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for
 /// minutes, so compression is not worthwhile.
@@ -42,101 +45,22 @@ const APPEND: &str = "
     WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
     ON CONFLICT DO NOTHING RETURNING true";
 
-/// Terminates stalled sessions. A statement keeps its locks until the last bytes of its request
-/// arrive, which never happens if the owner is disconnected.
-const TERMINATE_STALLED: &str = "
-    SELECT pg_terminate_backend(pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
-    WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[]) AND l.mode <> 'AccessShareLock'
-      AND a.datname = current_database() AND a.application_name = 'untorn' AND a.wait_event_type = 'Client'";
-
-const FORCE_DURABLE_COMMIT: &str = "
-    SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
-
-const PRIVILEGES_REMEDY: &str =
-    "make the user the owner of the schema: CREATE SCHEMA … AUTHORIZATION …";
-
-type Arguments<'a> = &'a [&'a (dyn ToSql + Sync)];
-
 pub(super) struct PostgresStore {
-    target: Target,
+    connection: Connection<Hosts>,
     schema: String,
-    /// Taken out for each request, so a failed or cancelled request drops the session.
-    session: Option<LogSession>,
+    has_several_hosts: bool,
     has_tables: bool,
 }
 
-struct LogSession {
-    sql: Sql,
-    prepared: BTreeMap<&'static str, Statement>,
-}
-
-impl LogSession {
-    /// Runs a statement. On a lock timeout, terminates other sessions of this log that are stalled
-    /// with locks, and retries.
-    async fn query_evicting_stalled(
-        &mut self,
-        text: &'static str,
-        parameters: Arguments<'_>,
-    ) -> Result<Vec<Row>, Failure> {
-        for _ in 1..LOG_RACE_ATTEMPTS {
-            match self.query(text, parameters).await {
-                Err(failure) if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() => {
-                    self.query(TERMINATE_STALLED, &[]).await?
-                }
-                result => return result,
-            };
-        }
-        self.query(text, parameters).await
-    }
-
-    async fn query(
-        &mut self,
-        text: &'static str,
-        parameters: Arguments<'_>,
-    ) -> Result<Vec<Row>, Failure> {
-        let statement = match self.prepared.entry(text) {
-            Entry::Occupied(cached) => cached.into_mut(),
-            Entry::Vacant(new) => new.insert(self.sql.prepare(text).await?),
-        };
-        self.sql.query(statement, parameters).await
-    }
-}
-
 impl PostgresStore {
-    pub(super) fn new(config: &PostgresLogConfig) -> Result<Self, LogError> {
-        let target = Target::parse("log", config.url.expose(), config.password_file.clone());
+    pub(super) fn new(log: &PostgresLogConfig, config: &SharedConfig) -> Result<Self, LogError> {
+        let target = Target::parse("log", log.url.expose(), log.password_file.clone());
         let target = target.map_err(|message| LogError::Unusable(format!("log.url: {message}")))?;
-        Ok(Self { target, schema: config.schema.clone(), session: None, has_tables: false })
-    }
-
-    async fn session(&mut self) -> Result<LogSession, LogError> {
-        if let Some(session) = self.session.take() {
-            return Ok(session);
-        }
-        let (path, lock, statement) =
-            (quote(&self.schema), LOG_LOCK_MS.to_string(), LOG_REQUEST_MS.to_string());
-        let settings = [
-            ("search_path", path.as_str()),
-            ("lock_timeout", &lock),
-            ("statement_timeout", &statement),
-            // A plan created for a freshly trimmed table must also suit a full one.
-            ("enable_seqscan", "off"),
-            ("jit", "off"),
-        ];
-        let mut sql =
-            with_timeout(Box::pin(self.target.sql_with(&settings))).await?.map_err(to_log_error)?;
-        with_timeout(sql.text(FORCE_DURABLE_COMMIT)).await?.map_err(to_log_error)?;
-        // A standby lags, so the log would appear to have gone backward.
-        if with_timeout(sql.text("SELECT 1 WHERE pg_is_in_recovery()"))
-            .await?
-            .map_err(to_log_error)?
-            .is_some()
-        {
-            return Err(unavailable(
-                "the server is a standby; specify the primary, or all servers, in log.url",
-            ));
-        }
-        Ok(LogSession { sql, prepared: BTreeMap::new() })
+        let (targets, schema) = (Vec::from_iter(target.each_host()), log.schema.clone());
+        let has_several_hosts = targets.len() > 1;
+        let hosts = Hosts { targets, schema: schema.clone(), observed: config.observed.clone() };
+        let connection = Connection::new(hosts, config);
+        Ok(Self { connection, schema, has_several_hosts, has_tables: false })
     }
 
     async fn query(
@@ -144,11 +68,20 @@ impl PostgresStore {
         text: &'static str,
         parameters: Arguments<'_>,
     ) -> Result<Vec<Row>, LogError> {
-        let mut session = self.session().await?;
-        let result = with_timeout(session.query_evicting_stalled(text, parameters)).await?;
-        self.session = result.is_ok().then_some(session);
+        let result = self
+            .connection
+            .request(parameters, |session, parameters| session.query(text, parameters).boxed())
+            .await;
         self.has_tables &= result.is_ok();
-        result.map_err(to_log_error)
+        result
+    }
+
+    async fn query_row(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Row, LogError> {
+        self.query(text, parameters).await?.pop().ok_or_else(not_a_log)
     }
 
     async fn has_tables(&mut self) -> Result<bool, LogError> {
@@ -180,10 +113,12 @@ impl PostgresStore {
         let create =
             if exists { String::new() } else { format!("CREATE SCHEMA {};", quote(&schema)) };
         let script = format!("SET LOCAL lock_timeout = 0; {create} {TABLES}");
-        let mut session = self.session().await?;
-        let created = with_timeout(session.sql.text(&script)).await?;
+        let created = self
+            .connection
+            .request(&script, |session, script| session.run_script(script).boxed())
+            .await;
         // Another daemon may have created the tables first.
-        if self.has_tables().await? { Ok(()) } else { created.map(drop).map_err(to_log_error) }
+        if self.has_tables().await? { Ok(()) } else { created }
     }
 }
 
@@ -195,7 +130,7 @@ impl LogStore for PostgresStore {
         }
         let load = "SELECT (SELECT manifest FROM head WHERE id = 1), \
                     coalesce((SELECT max(position) FROM entry), 0)";
-        let row = self.query(load, &[]).await?.pop().ok_or_else(not_a_log)?;
+        let row = self.query_row(load, &[]).await?;
         let manifest = column::<Option<&[u8]>>(&row, 0)?.map(decode).transpose()?;
         Ok((manifest, LogPosition(column::<i64>(&row, 1)?.cast_unsigned())))
     }
@@ -263,6 +198,14 @@ impl LogStore for PostgresStore {
         // minute's worth of appends.
         self.query("VACUUM (SKIP_LOCKED, TRUNCATE false) entry, part", &[]).await.map(drop)
     }
+
+    async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
+        self.find_hazards().await
+    }
+
+    fn repeats(&self) -> u64 {
+        self.connection.repeats
+    }
 }
 
 #[async_trait]
@@ -303,23 +246,4 @@ fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, LogError>
 
 fn value(row: &Row) -> Result<Bytes, LogError> {
     column(row, 0).map(Bytes::copy_from_slice)
-}
-
-fn to_log_error(Failure { code, message, .. }: Failure) -> LogError {
-    let remedy = match SqlState::from_code(&code) {
-        _ if code.is_empty() => CHECK_ADDRESS,
-        SqlState::INVALID_AUTHORIZATION_SPECIFICATION | SqlState::INVALID_PASSWORD => {
-            "check the user in log.url, log.password_file and the server's pg_hba.conf"
-        }
-        SqlState::INVALID_CATALOG_NAME => "create the database, or specify another in log.url",
-        SqlState::INSUFFICIENT_PRIVILEGE => PRIVILEGES_REMEDY,
-        SqlState::DISK_FULL => "free some space on the server",
-        SqlState::READ_ONLY_SQL_TRANSACTION => "make the database writable",
-        SqlState::LOCK_NOT_AVAILABLE => {
-            "end the transaction that locks the log's tables (see pg_locks)"
-        }
-        SqlState::UNDEFINED_COLUMN => return not_a_log(),
-        _ => return unavailable(message),
-    };
-    unavailable(format!("{message}; {remedy}"))
 }

@@ -1,0 +1,72 @@
+//! What one process has learned about a shared log's servers, for all its connections to use.
+
+use crate::limits::LOG_FAILURE_SHOWN_FOR;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use tokio::time::Instant;
+use untorn_api::txn_log::LogError;
+
+/// Clones share their state. It is not part of a configuration's value, so all are equal.
+#[derive(Clone, Debug, Default)]
+pub struct Observed(Arc<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    address: AtomicUsize,
+    timeline: AtomicU32,
+    /// The last failure of each background task.
+    failures: Mutex<BTreeMap<String, (Instant, String)>>,
+}
+
+impl PartialEq for Observed {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Observed {}
+
+impl Observed {
+    /// The index of the address that last accepted a connection.
+    #[must_use]
+    pub fn address(&self) -> usize {
+        self.0.address.load(Ordering::Relaxed)
+    }
+
+    pub fn set_address(&self, index: usize) {
+        self.0.address.store(index, Ordering::Relaxed);
+    }
+
+    /// Records a PostgreSQL primary's timeline, and returns the highest one seen.
+    #[must_use]
+    pub fn highest_timeline(&self, timeline: u32) -> u32 {
+        self.0.timeline.fetch_max(timeline, Ordering::Relaxed).max(timeline)
+    }
+
+    /// Records the result of a request that no caller depends on. `task` completes "could not".
+    pub fn record(&self, task: &str, result: Result<(), LogError>) {
+        match result {
+            Ok(()) => drop(self.0.failures.lock().remove(task)),
+            Err(error) => self.record_failure(task, format!("could not {task}: {error}")),
+        }
+    }
+
+    /// Records a failure, and logs it unless the same task has failed recently.
+    pub fn record_failure(&self, task: &str, message: String) {
+        let previous =
+            self.0.failures.lock().insert(task.into(), (Instant::now(), message.clone()));
+        if previous.is_none_or(|(at, _)| at.elapsed() >= LOG_FAILURE_SHOWN_FOR) {
+            tracing::warn!("transaction log: {message}");
+        }
+    }
+
+    /// Returns the recent failures that no success has followed.
+    #[must_use]
+    pub fn failures(&self) -> Vec<String> {
+        let failures = self.0.failures.lock();
+        let recent = failures.values().filter(|(at, _)| at.elapsed() < LOG_FAILURE_SHOWN_FOR);
+        recent.map(|(_, message)| message.clone()).collect()
+    }
+}

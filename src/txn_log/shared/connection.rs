@@ -1,0 +1,169 @@
+//! A connection to one of a log's addresses, which repeats requests that get no response.
+//!
+//! A request first gets a short timeout. After that, or after a transient error, it is sent again
+//! on a new connection, beginning with the next address, and gets a long timeout.
+//!
+//! The abandoned request may still take effect, at any later time. Every request of an engine must
+//! therefore be safe to repeat and to delay: a write is conditional on a manifest or position that
+//! never recurs, or stores the only bytes that its name can have, or deletes what no later manifest
+//! needs. Heartbeats are exempt, because they affect only timing.
+
+use super::store::{CHECK_ADDRESS, unavailable};
+use crate::limits::{LOG_REQUEST_ATTEMPTS, LOG_REQUEST_MAX, LOG_RETRY_PAUSE};
+use crate::{Observed, SharedConfig};
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use untorn_api::txn_log::LogError;
+use untorn_pg_client::hosts::Search;
+
+/// The failure of one attempt.
+#[derive(Debug)]
+pub(super) enum Fault {
+    /// Another connection, or a later attempt, may well succeed.
+    Transient(String),
+    Final(LogError),
+}
+
+impl From<LogError> for Fault {
+    fn from(error: LogError) -> Self {
+        Self::Final(error)
+    }
+}
+
+/// How an engine connects.
+#[async_trait]
+pub(super) trait Connector: Send + Sync {
+    type Session: Send;
+
+    /// The configured addresses, for messages.
+    fn addresses(&self) -> Vec<String>;
+
+    /// Connects to one address. If there are several, it must prove that this one can serve.
+    async fn connect(&self, index: usize) -> Result<Self::Session, Fault>;
+}
+
+pub(super) struct Connection<C: Connector> {
+    connector: C,
+    observed: Observed,
+    /// With its address's index. Taken out for each request, so a failed or cancelled request drops
+    /// it.
+    session: Option<(usize, C::Session)>,
+    /// The address that has not responded to the last request.
+    suspect: Option<usize>,
+    request_timeout: Duration,
+    /// How long the last request took. On a slow link, the next one should not be sent twice.
+    last_duration: Duration,
+    /// How many requests have been repeated.
+    pub(super) repeats: u64,
+}
+
+impl<C: Connector> Connection<C> {
+    pub(super) fn new(connector: C, config: &SharedConfig) -> Self {
+        Self {
+            connector,
+            observed: config.observed.clone(),
+            session: None,
+            suspect: None,
+            request_timeout: config.timing.request_timeout,
+            last_duration: Duration::ZERO,
+            repeats: 0,
+        }
+    }
+
+    /// Calls `send` with a session and `request`, repeatedly if necessary.
+    pub(super) async fn request<R: Sync + ?Sized, T>(
+        &mut self,
+        request: &R,
+        send: impl for<'a> Fn(&'a mut C::Session, &'a R) -> BoxFuture<'a, Result<T, Fault>> + Sync,
+    ) -> Result<T, LogError> {
+        let (started_at, mut attempts) = (Instant::now(), 0);
+        let longest = LOG_REQUEST_MAX.max(2 * self.request_timeout);
+        let mut limit = (2 * self.last_duration).clamp(self.request_timeout, longest);
+        loop {
+            let result = match self.session().await {
+                Ok((index, mut session)) => {
+                    self.suspect = Some(index);
+                    let sent_at = Instant::now();
+                    let result = within(limit, send(&mut session, request)).await;
+                    if result.is_ok() {
+                        (self.session, self.suspect) = (Some((index, session)), None);
+                        self.last_duration = sent_at.elapsed();
+                    }
+                    result
+                }
+                Err(fault) => Err(fault),
+            };
+            attempts += 1;
+            match result {
+                Ok(response) => return Ok(response),
+                Err(Fault::Final(error)) => return Err(error),
+                Err(Fault::Transient(cause))
+                    if attempts == LOG_REQUEST_ATTEMPTS || started_at.elapsed() >= longest =>
+                {
+                    return Err(unavailable(cause));
+                }
+                Err(Fault::Transient(cause)) => tracing::debug!(cause, "repeating a request"),
+            }
+            (self.repeats, limit) = (self.repeats + 1, longest);
+            if attempts > 1 {
+                sleep(LOG_RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Makes the next request connect again.
+    #[cfg(feature = "object-store")]
+    pub(super) fn close(&mut self) {
+        self.session = None;
+    }
+
+    async fn session(&mut self) -> Result<(usize, C::Session), Fault> {
+        // If another connection has had to move, this one follows without waiting for a timeout.
+        let current = self.observed.address();
+        if let Some(session) = self.session.take().filter(|(index, _)| *index == current) {
+            return Ok(session);
+        }
+        let (addresses, connector) = (self.connector.addresses(), &self.connector);
+        let search = Search {
+            count: addresses.len(),
+            first: current + usize::from(self.suspect == Some(current)),
+            next_after: LOG_RETRY_PAUSE,
+            repeat_for: LOG_REQUEST_MAX,
+        };
+        let found = search.run(
+            |index| within(LOG_REQUEST_MAX, connector.connect(index)),
+            |fault| matches!(fault, Fault::Transient(_)),
+        );
+        let (index, session) = found.await.map_err(|faults| combine(&addresses, faults))?;
+        self.observed.set_address(index);
+        Ok((index, session))
+    }
+}
+
+async fn within<T>(limit: Duration, request: BoxFuture<'_, Result<T, Fault>>) -> Result<T, Fault> {
+    let silence = |_| Fault::Transient(format!("no response within {limit:?}; {CHECK_ADDRESS}"));
+    timeout(limit, request).await.map_err(silence)?
+}
+
+/// Merges the faults of all addresses. The result is transient if any of them is.
+fn combine(addresses: &[String], faults: BTreeMap<usize, Fault>) -> Fault {
+    let is_transient = faults.values().any(|fault| matches!(fault, Fault::Transient(_)));
+    let mut causes = Vec::new();
+    for (index, fault) in faults {
+        match fault {
+            Fault::Transient(cause) | Fault::Final(LogError::Unavailable(cause)) => {
+                causes.push((&addresses[index], cause));
+            }
+            Fault::Final(_) => return fault,
+        }
+    }
+    let message = match &causes[..] {
+        [(_, first), rest @ ..] if rest.iter().all(|(_, cause)| cause == first) => first.clone(),
+        _ => Vec::from_iter(causes.iter().map(|(address, cause)| format!("{address}: {cause}")))
+            .join(". "),
+    };
+    if is_transient { Fault::Transient(message) } else { unavailable(message).into() }
+}

@@ -1,0 +1,270 @@
+//! A session with the broker that leads a topic's partition.
+//!
+//! untorn has its own client because it must see throttle times and read a topic's settings, which
+//! rskafka does not allow, and librdkafka would add a C build and a second TLS library. It uses
+//! request versions that Kafka 2.0 and 4 both support.
+
+use super::wire::{Reader, Writer, malformed};
+use crate::limits::LOG_KAFKA_RESPONSE_BYTES;
+use crate::shared::connection::{Connector, Fault};
+use crate::shared::store::{connection_remedy, unavailable};
+use crate::{Credentials, KafkaConfig, SaslMechanism};
+use async_trait::async_trait;
+use bytes::{Buf, Bytes};
+use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use untorn_api::txn_log::LogError;
+use untorn_pg_client::socket::Socket;
+
+/// A request's API key and version.
+pub(super) type Api = (i16, i16);
+
+const METADATA: i16 = 3;
+const API_VERSIONS: i16 = 18;
+const SASL_HANDSHAKE: Api = (17, 1);
+const SASL_AUTHENTICATE: Api = (36, 0);
+
+pub(super) const OFFSET_OUT_OF_RANGE: i16 = 1;
+const UNKNOWN_TOPIC: i16 = 3;
+const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+const UNSUPPORTED_VERSION: i16 = 35;
+
+pub(super) const GRANT_REMEDY: &str =
+    "grant the user Describe, DescribeConfigs, Read, Write and Delete on both topics";
+
+pub(super) struct Brokers {
+    pub(super) config: KafkaConfig,
+    pub(super) topic: String,
+}
+
+#[async_trait]
+impl Connector for Brokers {
+    type Session = Broker;
+
+    fn addresses(&self) -> Vec<String> {
+        self.config.brokers.clone()
+    }
+
+    async fn connect(&self, index: usize) -> Result<Broker, Fault> {
+        let address = &self.config.brokers[index];
+        let mut broker = Broker::open(&self.config, address).await?;
+        let (leader, operations) = broker.find_leader(&self.topic).await?;
+        if leader != *address {
+            // The cluster needs some seconds to notice that a leader has died.
+            broker = Broker::open(&self.config, &leader).await.map_err(|fault| match fault {
+                Fault::Final(LogError::Unavailable(cause)) => {
+                    Fault::Transient(format!("the partition's leader {leader}: {cause}"))
+                }
+                other => other,
+            })?;
+        }
+        Ok(Broker { operations, ..broker })
+    }
+}
+
+pub(in crate::shared) struct Broker {
+    socket: Box<dyn Socket>,
+    versions: BTreeMap<i16, RangeInclusive<i16>>,
+    /// A bit for each ACL operation that the user may perform on the topic, if the broker tells.
+    pub(super) operations: Option<i32>,
+}
+
+impl Broker {
+    async fn open(config: &KafkaConfig, address: &str) -> Result<Self, Fault> {
+        let refused = |error| unavailable(connection_error(&error));
+        let tcp = TcpStream::connect(address).await.map_err(refused)?;
+        tcp.set_nodelay(true).map_err(refused)?;
+        let socket: Box<dyn Socket> = match &config.tls {
+            None => Box::new(tcp),
+            Some(tls) => {
+                let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+                let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+                let connector = TlsConnector::from(Arc::new(tls.load().map_err(unavailable)?));
+                Box::new(connector.connect(name.map_err(unavailable)?, tcp).await.map_err(refused)?)
+            }
+        };
+        let mut broker = Self { socket, versions: BTreeMap::new(), operations: None };
+        broker.read_versions().await?;
+        if let Some(credentials) = &config.credentials {
+            broker.log_in(credentials, config.sasl).await?;
+        }
+        Ok(broker)
+    }
+
+    fn supports(&self, (key, version): Api) -> bool {
+        key == API_VERSIONS || self.versions.get(&key).is_some_and(|range| range.contains(&version))
+    }
+
+    /// Sends a request, and returns the body of its response.
+    pub(super) async fn call(
+        &mut self,
+        api @ (key, version): Api,
+        body: &[u8],
+    ) -> Result<Bytes, Fault> {
+        if !self.supports(api) {
+            let message = format!("the broker does not support version {version} of request {key}");
+            return Err(unavailable(message).into());
+        }
+        // A session has one request in flight and ends if that fails, so the correlation ID is 0.
+        let header = Writer::default().i16(key).i16(version).i32(0).string("untorn").0;
+        let frame =
+            Writer::default().i32((header.len() + body.len()) as i32).raw(&header).raw(body);
+        let lost = |error| Fault::Transient(connection_error(&error));
+        self.socket.write_all(&frame.0).await.map_err(lost)?;
+        self.socket.flush().await.map_err(lost)?;
+        let length = self.socket.read_u32().await.map_err(lost)? as usize;
+        if !(4..=LOG_KAFKA_RESPONSE_BYTES).contains(&length) {
+            return Err(malformed());
+        }
+        let mut response = vec![0; length];
+        self.socket.read_exact(&mut response).await.map_err(lost)?;
+        Ok(Bytes::from(response).slice(4..))
+    }
+
+    async fn read_versions(&mut self) -> Result<(), Fault> {
+        // Version 3 has compact strings and empty lists of tagged fields.
+        let mut response = self.call((API_VERSIONS, 3), b"\0\x07untorn\x021\0").await?;
+        let (count, tag_bytes) = if response.try_get_i16()? == UNSUPPORTED_VERSION {
+            response = self.call((API_VERSIONS, 0), &[]).await?;
+            check(response.try_get_i16()?)?;
+            (response.try_get_u32()?.into(), 0)
+        } else {
+            let count = prost::encoding::decode_varint(&mut response).map_err(|_| malformed())?;
+            (count.saturating_sub(1), 1)
+        };
+        for _ in 0..count {
+            let key = response.try_get_i16()?;
+            self.versions.insert(key, response.try_get_i16()?..=response.try_get_i16()?);
+            response.bytes_of(tag_bytes)?;
+        }
+        Ok(())
+    }
+
+    async fn log_in(&mut self, login: &Credentials, mechanism: SaslMechanism) -> Result<(), Fault> {
+        fn failed(cause: impl std::fmt::Display) -> LogError {
+            unavailable(format!("SASL: {cause}; check log.user, log.password_file and log.sasl"))
+        }
+        let name = match mechanism {
+            SaslMechanism::Plain => "PLAIN",
+            SaslMechanism::ScramSha256 => "SCRAM-SHA-256",
+            SaslMechanism::ScramSha512 => "SCRAM-SHA-512",
+        };
+        let mut response = self.call(SASL_HANDSHAKE, &Writer::default().string(name).0).await?;
+        if response.try_get_i16()? != 0 {
+            return Err(failed(format!("the broker does not offer {name}")).into());
+        }
+        let password = login.password().map_err(unavailable)?;
+        let config = SASLConfig::with_credentials(None, login.user.clone(), password);
+        let mut session = SASLClient::new(config.map_err(failed)?)
+            .start_suggested(&[Mechname::parse(name.as_bytes()).map_err(failed)?])
+            .map_err(failed)?;
+        let mut challenge: Option<Bytes> = None;
+        loop {
+            let mut message = Vec::new();
+            let state = session.step(challenge.as_deref(), &mut message).map_err(failed)?;
+            if state.has_sent_message() {
+                let request = Writer::default().bytes(&message);
+                let mut response = self.call(SASL_AUTHENTICATE, &request.0).await?;
+                let (code, reason) = (response.try_get_i16()?, response.string()?);
+                if code != 0 {
+                    return Err(failed(reason).into());
+                }
+                challenge = Some(response.sized()?);
+            }
+            if state.is_finished() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the address of the leader of the topic's only partition, and [`Self::operations`].
+    async fn find_leader(&mut self, topic: &str) -> Result<(String, Option<i32>), Fault> {
+        let version = [8, 4].into_iter().find(|version| self.supports((METADATA, *version)));
+        let request = match version {
+            // Do not create the topic, which would get the default retention.
+            Some(8) => Writer::default().i32(1).string(topic).i8(0).i8(0).i8(1),
+            Some(_) => Writer::default().i32(1).string(topic).i8(0),
+            // Version 1 would create a topic that it names, so ask for all.
+            None => Writer::default().i32(-1),
+        };
+        let version = version.unwrap_or(1);
+        let mut response = self.call((METADATA, version), &request.0).await?;
+        let since = |first: i16, bytes: i64| if version >= first { bytes } else { 0 };
+        let _throttle_time = response.bytes_of(since(3, 4))?;
+        let mut addresses = BTreeMap::new();
+        for _ in 0..response.try_get_i32()? {
+            let (id, host) = (response.try_get_i32()?, response.string()?);
+            let (port, _rack) = (response.try_get_i32()?, response.string()?);
+            let host = if host.contains(':') { format!("[{host}]") } else { host };
+            addresses.insert(id, format!("{host}:{port}"));
+        }
+        let _cluster = (version >= 2).then(|| response.string()).transpose()?;
+        let _controller = response.try_get_i32()?;
+        let create = format!(
+            "kafka-topics.sh --create --topic {topic} --partitions 1 --config retention.ms=-1, \
+             with the settings in docs/transaction-log.md"
+        );
+        for _ in 0..response.try_get_i32()? {
+            let (code, name) = (response.try_get_i16()?, response.string()?);
+            let (_is_internal, mut leaders) = (response.try_get_i8()?, Vec::new());
+            for _ in 0..response.try_get_i32()? {
+                let _code_and_index = response.bytes_of(6)?;
+                leaders.push(response.try_get_i32()?);
+                let _leader_epoch = response.bytes_of(since(7, 4))?;
+                // All replicas, those in sync, and those offline.
+                (0..2 + since(5, 1)).try_for_each(|_| response.skip_array(4))?;
+            }
+            let operations = (version >= 8).then(|| response.try_get_i32()).transpose()?;
+            if name != topic || matches!(code, UNKNOWN_TOPIC | TOPIC_AUTHORIZATION_FAILED) {
+                continue;
+            }
+            check(code)?;
+            let [leader] = leaders[..] else {
+                return Err(LogError::Unusable(format!(
+                    "topic {topic} has {} partitions, but a total order requires exactly one; \
+                     recreate it: {create}",
+                    leaders.len()
+                ))
+                .into());
+            };
+            let leader = addresses.remove(&leader).ok_or_else(|| {
+                Fault::Transient(format!("topic {topic} has no leader; {BROKERS_REMEDY}"))
+            })?;
+            return Ok((leader, operations.filter(|bits| *bits > 0)));
+        }
+        Err(unavailable(format!(
+            "topic {topic} does not exist, or the user cannot access it; create it: {create}"
+        ))
+        .into())
+    }
+}
+
+const BROKERS_REMEDY: &str = "bring the topic's brokers back online";
+
+fn connection_error(error: &std::io::Error) -> String {
+    format!("{error}; {}", connection_remedy(&error.to_string()))
+}
+
+/// Turns one of Kafka's error codes into a fault.
+pub(super) fn check(code: i16) -> Result<(), Fault> {
+    let transient = |what| Err(Fault::Transient(format!("{what}; {BROKERS_REMEDY}")));
+    let message = match code {
+        0 => return Ok(()),
+        UNKNOWN_TOPIC | 5 | 6 | 9 | 74 | 75 | 78 => {
+            return transient("the topic's leader is changing");
+        }
+        7 | 8 | 13 | 56 => return transient("the broker could not complete the request"),
+        19 | 20 => return transient("fewer replicas than min.insync.replicas are in sync"),
+        10 | 18 => "the record is too large; raise the topic's max.message.bytes to 1 MB".into(),
+        TOPIC_AUTHORIZATION_FAILED | 31 => format!("authorization failed; {GRANT_REMEDY}"),
+        44 | 87 => "the topic's policy forbids the request; set cleanup.policy=delete".into(),
+        _ => format!("the broker returned error code {code}"),
+    };
+    Err(unavailable(message).into())
+}

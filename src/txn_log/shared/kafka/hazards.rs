@@ -1,0 +1,57 @@
+//! Checks a topic's settings and the user's ACLs.
+
+use super::broker::GRANT_REMEDY;
+use super::topic::Topic;
+use crate::Hazard;
+use crate::limits::LOG_PART_BYTES;
+use untorn_api::txn_log::LogError;
+
+/// Checks one topic. Heartbeats may be lost, so most settings matter only if it `holds_log`.
+pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazard>, LogError> {
+    let (name, mut found) = (topic.name.clone(), Vec::new());
+    if topic.is_read_only().await? {
+        found.push(Hazard::error(format!("the user cannot write to topic {name}"), GRANT_REMEDY));
+    }
+    // No record precedes offset 0, so this deletes nothing.
+    if let Err(error) = topic.delete_before(0).await {
+        found.push(Hazard::warning(
+            format!("topic {name} will grow without limit ({error})"),
+            "allow untorn to delete its records",
+        ));
+    }
+    match topic.settings().await {
+        Ok(settings) => found
+            .extend(settings.iter().filter_map(|(key, value)| judge(&name, key, value, holds_log))),
+        Err(error) => found.push(Hazard::warning(
+            format!("could not read the settings of topic {name} ({error})"),
+            "compare them with docs/transaction-log.md yourself",
+        )),
+    }
+    Ok(found)
+}
+
+fn judge(topic: &str, key: &str, value: &str, holds_log: bool) -> Option<Hazard> {
+    let number = value.parse::<i64>().unwrap_or(0);
+    let (effect, wanted) = match key {
+        "cleanup.policy" if value.contains("compact") => ("compaction removes records", "delete"),
+        "compression.type" if !matches!(value, "producer" | "uncompressed") => {
+            ("untorn cannot read its records", "producer")
+        }
+        _ if !holds_log => return None,
+        "retention.ms" | "retention.bytes" if number >= 0 => ("retention deletes the log", "-1"),
+        "unclean.leader.election.enable" if value == "true" => {
+            ("a change of leader can lose the log", "false")
+        }
+        "max.message.bytes" if number <= LOG_PART_BYTES as i64 => {
+            ("snapshots do not fit", "1048588")
+        }
+        "min.insync.replicas" if number < 2 => ("one broker's failure can lose the log", "2"),
+        _ => return None,
+    };
+    Some(Hazard {
+        // A cluster of one broker cannot do better.
+        is_error: key != "min.insync.replicas",
+        what: format!("topic {topic} has {key}={value}, so {effect}"),
+        remedy: format!("run kafka-configs.sh --alter --topic {topic} --add-config {key}={wanted}"),
+    })
+}

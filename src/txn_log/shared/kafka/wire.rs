@@ -1,0 +1,195 @@
+//! The encodings of Kafka's protocol that the log uses: primitive types and record batches.
+
+use crate::shared::connection::Fault;
+use crate::shared::store::unavailable;
+use bytes::{Buf, BufMut, Bytes, TryGetError};
+use prost::encoding::{decode_varint, encode_varint};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Builds a request.
+#[derive(Default)]
+pub(super) struct Writer(pub(super) Vec<u8>);
+
+impl Writer {
+    pub(super) fn raw(mut self, bytes: &[u8]) -> Self {
+        self.0.put_slice(bytes);
+        self
+    }
+
+    pub(super) fn i8(self, value: i8) -> Self {
+        self.raw(&value.to_be_bytes())
+    }
+
+    pub(super) fn i16(self, value: i16) -> Self {
+        self.raw(&value.to_be_bytes())
+    }
+
+    pub(super) fn i32(self, value: i32) -> Self {
+        self.raw(&value.to_be_bytes())
+    }
+
+    pub(super) fn i64(self, value: i64) -> Self {
+        self.raw(&value.to_be_bytes())
+    }
+
+    pub(super) fn string(self, text: &str) -> Self {
+        self.i16(text.len() as i16).raw(text.as_bytes())
+    }
+
+    pub(super) fn bytes(self, bytes: &[u8]) -> Self {
+        self.i32(bytes.len() as i32).raw(bytes)
+    }
+
+    /// Starts a list of one topic with one partition, the first.
+    pub(super) fn partition(self, topic: &str) -> Self {
+        self.i32(1).string(topic).i32(1).i32(0)
+    }
+
+    fn varint(mut self, value: i64) -> Self {
+        encode_varint(((value << 1) ^ (value >> 63)).cast_unsigned(), &mut self.0);
+        self
+    }
+
+    fn varbytes(self, bytes: Option<&[u8]>) -> Self {
+        self.varint(bytes.map_or(-1, |bytes| bytes.len() as i64)).raw(bytes.unwrap_or_default())
+    }
+}
+
+/// Reads the types that [`Buf`] does not.
+pub(super) trait Reader {
+    fn bytes_of(&mut self, length: i64) -> Result<Bytes, Fault>;
+
+    /// A null string is empty.
+    fn string(&mut self) -> Result<String, Fault>;
+
+    /// Null bytes are empty.
+    fn sized(&mut self) -> Result<Bytes, Fault>;
+
+    /// Skips an array of items of this size.
+    fn skip_array(&mut self, item_bytes: i64) -> Result<(), Fault>;
+
+    /// Skips to the first partition's fields. Returns `false` if the response has no topic.
+    fn partition(&mut self) -> Result<bool, Fault>;
+}
+
+impl Reader for Bytes {
+    fn bytes_of(&mut self, length: i64) -> Result<Bytes, Fault> {
+        let length = usize::try_from(length).unwrap_or(0);
+        if length > self.len() { Err(malformed()) } else { Ok(self.split_to(length)) }
+    }
+
+    fn string(&mut self) -> Result<String, Fault> {
+        let length = self.try_get_i16()?;
+        Ok(String::from_utf8_lossy(&self.bytes_of(length.into())?).into_owned())
+    }
+
+    fn sized(&mut self) -> Result<Bytes, Fault> {
+        let length = self.try_get_i32()?;
+        self.bytes_of(length.into())
+    }
+
+    fn skip_array(&mut self, item_bytes: i64) -> Result<(), Fault> {
+        let count = self.try_get_i32()?;
+        self.bytes_of(i64::from(count) * item_bytes).map(drop)
+    }
+
+    fn partition(&mut self) -> Result<bool, Fault> {
+        if self.try_get_i32()? < 1 {
+            return Ok(false);
+        }
+        self.string()?;
+        self.bytes_of(8).map(|_| true)
+    }
+}
+
+pub(super) fn malformed() -> Fault {
+    let message = "the response is not in Kafka's protocol; check the port and the scheme \
+                   (kafka:// or kafka+tls://) in log.url";
+    unavailable(message).into()
+}
+
+impl From<TryGetError> for Fault {
+    fn from(_: TryGetError) -> Self {
+        malformed()
+    }
+}
+
+#[derive(PartialEq, Debug)]
+pub(super) struct Record {
+    pub(super) offset: i64,
+    pub(super) key: Option<Bytes>,
+    pub(super) value: Option<Bytes>,
+}
+
+const MAGIC: i8 = 2;
+const COMPRESSION_BITS: i16 = 0b111;
+const CONTROL_BIT: i16 = 1 << 5;
+
+/// Encodes a batch of one record.
+pub(super) fn encode_batch(key: Option<&[u8]>, value: Option<&[u8]>) -> Vec<u8> {
+    let new = Writer::default;
+    // Attributes, time and offset within the batch, key, value, and the number of headers.
+    let record = new().i8(0).varint(0).varint(0).varbytes(key).varbytes(value).varint(0);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64;
+    // Attributes, the last offset, the first and last time, and no producer ID, epoch or sequence.
+    let header = new().i16(0).i32(0).i64(now).i64(now).i64(-1).i16(-1).i32(-1);
+    let checked = header.i32(1).varbytes(Some(&record.0)).0;
+    let batch = new().i32(-1).i8(MAGIC).i32(crc32c::crc32c(&checked).cast_signed()).raw(&checked);
+    new().i64(0).bytes(&batch.0).0
+}
+
+/// Decodes the records of a fetch. The broker may cut its last batch short.
+pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, Fault> {
+    let mut records = Vec::new();
+    while let (Ok(first), Ok(mut batch)) = (bytes.try_get_i64(), bytes.sized()) {
+        let (_leader_epoch, magic) = (batch.try_get_i32()?, batch.try_get_i8()?);
+        if magic != MAGIC || batch.try_get_u32()? != crc32c::crc32c(&batch) {
+            return Err(Fault::Transient(format!("the record at offset {first} is corrupt")));
+        }
+        let attributes = batch.try_get_i16()?;
+        if attributes & COMPRESSION_BITS != 0 {
+            let message = "the broker has compressed a record; set compression.type=producer";
+            return Err(unavailable(message).into());
+        }
+        // The rest of the header that `encode_batch` describes, and the number of records.
+        batch.bytes_of(38)?;
+        while attributes & CONTROL_BIT == 0 && batch.has_remaining() {
+            let mut record = varbytes(&mut batch)?.ok_or_else(malformed)?;
+            let (_attributes, _time) = (record.try_get_i8()?, varint(&mut record)?);
+            let offset = first.wrapping_add(varint(&mut record)?);
+            let (key, value) = (varbytes(&mut record)?, varbytes(&mut record)?);
+            records.push(Record { offset, key, value });
+        }
+    }
+    Ok(records)
+}
+
+fn varint(bytes: &mut Bytes) -> Result<i64, Fault> {
+    let zigzag = decode_varint(bytes).map_err(|_| malformed())?;
+    Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+}
+
+fn varbytes(bytes: &mut Bytes) -> Result<Option<Bytes>, Fault> {
+    let length = varint(bytes)?;
+    (length >= 0).then(|| bytes.bytes_of(length)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_that_is_cut_short_is_ignored_and_a_corrupt_one_is_refused() {
+        let batch = encode_batch(Some(b"key"), None);
+        let expected = [Record { offset: 0, key: Some("key".into()), value: None }];
+        for length in 0..batch.len() {
+            let bytes = [&batch[..], &batch[..length]].concat();
+            assert_eq!(decode_batches(bytes.into()).unwrap(), expected);
+        }
+        for index in 16..batch.len() {
+            let mut corrupt = batch.clone();
+            corrupt[index] ^= 1;
+            assert!(decode_batches(corrupt.into()).is_err(), "{index}");
+        }
+    }
+}

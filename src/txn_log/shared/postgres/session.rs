@@ -1,0 +1,147 @@
+//! A session on the log's primary server.
+
+use crate::Observed;
+use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
+use crate::shared::connection::{Connector, Fault};
+use crate::shared::format::not_a_log;
+use crate::shared::store::{CHECK_ADDRESS, unavailable};
+use async_trait::async_trait;
+use std::collections::btree_map::{BTreeMap, Entry};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, Statement};
+use untorn_pg_client::login::is_not_ready;
+use untorn_pg_client::{Failure, Sql, Target, quote};
+
+/// Terminates stalled sessions. A statement keeps its locks until the last bytes of its request
+/// arrive, which never happens if the owner is disconnected.
+const TERMINATE_STALLED: &str = "
+    SELECT pg_terminate_backend(pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+    WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[]) AND l.mode <> 'AccessShareLock'
+      AND a.datname = current_database() AND a.application_name = 'untorn' AND a.wait_event_type = 'Client'";
+
+/// The timeline in hexadecimal. Every promotion increases it.
+const TIMELINE: &str = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+
+pub(super) const PRIVILEGES_REMEDY: &str =
+    "make the user the owner of the schema: CREATE SCHEMA … AUTHORIZATION …";
+
+pub(super) type Arguments<'a> = &'a [&'a (dyn ToSql + Sync)];
+
+pub(super) struct Hosts {
+    pub(super) targets: Vec<(String, Target)>,
+    pub(super) schema: String,
+    pub(super) observed: Observed,
+}
+
+#[async_trait]
+impl Connector for Hosts {
+    type Session = LogSession;
+
+    fn addresses(&self) -> Vec<String> {
+        self.targets.iter().map(|(address, _)| address.clone()).collect()
+    }
+
+    async fn connect(&self, index: usize) -> Result<LogSession, Fault> {
+        let (path, lock) = (quote(&self.schema), LOG_LOCK_MS.to_string());
+        let statement = LOG_REQUEST_MAX.as_millis().to_string();
+        let settings = [
+            ("search_path", path.as_str()),
+            ("synchronous_commit", "on"),
+            ("lock_timeout", &lock),
+            ("statement_timeout", &statement),
+            // A plan created for a freshly trimmed table must also suit a full one.
+            ("enable_seqscan", "off"),
+            ("jit", "off"),
+        ];
+        let opened = self.targets[index].1.sql_with(&settings).await;
+        let mut sql =
+            opened.map_err(|failure| match (is_not_ready(&failure), to_fault(failure)) {
+                (false, Fault::Transient(cause)) => unavailable(cause).into(),
+                (_, fault) => fault,
+            })?;
+        // On a standby or a former primary, the log would appear to have gone backward.
+        if self.targets.len() > 1 {
+            let timeline = sql.text(TIMELINE).await.map_err(to_fault)?.unwrap_or_default();
+            let timeline = u32::from_str_radix(&timeline, 16).map_err(unavailable)?;
+            let highest = self.observed.highest_timeline(timeline);
+            if timeline < highest {
+                return Err(unavailable(format!(
+                    "the server is a former primary, on timeline {timeline} instead of {highest}; \
+                     make it a standby, or restart untorn if the cluster was replaced"
+                ))
+                .into());
+            }
+        } else if sql.text("SELECT 1 WHERE pg_is_in_recovery()").await.map_err(to_fault)?.is_some()
+        {
+            let message =
+                "the server is a standby; specify the primary, or all servers, in log.url";
+            return Err(unavailable(message).into());
+        }
+        Ok(LogSession { sql, prepared: BTreeMap::new() })
+    }
+}
+
+pub(super) struct LogSession {
+    sql: Sql,
+    prepared: BTreeMap<&'static str, Statement>,
+}
+
+impl LogSession {
+    /// Runs a statement. On a lock timeout, terminates other sessions of this log that are stalled
+    /// with locks, and retries.
+    pub(super) async fn query(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Vec<Row>, Fault> {
+        for _ in 1..LOG_RACE_ATTEMPTS {
+            match self.query_once(text, parameters).await {
+                Err(failure) if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() => {
+                    self.query_once(TERMINATE_STALLED, &[]).await.map_err(to_fault)?
+                }
+                result => return result.map_err(to_fault),
+            };
+        }
+        self.query_once(text, parameters).await.map_err(to_fault)
+    }
+
+    pub(super) async fn run_script(&mut self, script: &str) -> Result<(), Fault> {
+        self.sql.text(script).await.map(drop).map_err(to_fault)
+    }
+
+    async fn query_once(
+        &mut self,
+        text: &'static str,
+        parameters: Arguments<'_>,
+    ) -> Result<Vec<Row>, Failure> {
+        let statement = match self.prepared.entry(text) {
+            Entry::Occupied(cached) => cached.into_mut(),
+            Entry::Vacant(new) => new.insert(self.sql.prepare(text).await?),
+        };
+        self.sql.query(statement, parameters).await
+    }
+}
+
+fn to_fault(Failure { code, message, .. }: Failure) -> Fault {
+    let remedy = match SqlState::from_code(&code) {
+        _ if code.is_empty() => return Fault::Transient(format!("{message}; {CHECK_ADDRESS}")),
+        SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW => {
+            return Fault::Transient(message);
+        }
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION | SqlState::INVALID_PASSWORD => {
+            "check the user in log.url, log.password_file and the server's pg_hba.conf"
+        }
+        SqlState::INVALID_CATALOG_NAME => "create the database, or specify another in log.url",
+        SqlState::INSUFFICIENT_PRIVILEGE => PRIVILEGES_REMEDY,
+        SqlState::DISK_FULL => "free some space on the server",
+        SqlState::READ_ONLY_SQL_TRANSACTION => "make the database writable",
+        SqlState::LOCK_NOT_AVAILABLE => {
+            "end the transaction that locks the log's tables (see pg_locks), or bring back the \
+             synchronous standby that it waits for"
+        }
+        SqlState::UNDEFINED_COLUMN => return not_a_log().into(),
+        _ => return unavailable(message).into(),
+    };
+    unavailable(format!("{message}; {remedy}")).into()
+}
