@@ -14,7 +14,8 @@ use untorn_support::postgres::{Postgres, execute};
 async fn the_standby_takes_over(kind: LogKind) {
     let mut server = LogServer::start(kind).await;
     let file = server.dir.path().join("log.toml");
-    std::fs::write(&file, server.fresh().await).unwrap();
+    let quick = "heartbeat_interval = '200ms'\ntakeover_after = '1500ms'\nresign_after = '2s'";
+    std::fs::write(&file, server.fresh().await + quick).unwrap();
     let cuts = usize::from(kind != LogKind::Kafka);
     let arguments = format!(
         "bench takeover --kills 1 --freezes 1 --cuts {cuts} --rest-ms 300 --steady-seconds 0 \
@@ -46,6 +47,32 @@ async fn on_s3_the_standby_takes_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn on_kafka_the_standby_takes_over() {
     the_standby_takes_over(LogKind::Kafka).await;
+}
+
+/// Runs the benchmark with members of the log's cluster that are killed, frozen and cut off.
+fn commits_resume_after_member_faults(cluster: &str, faults: usize) {
+    let arguments = format!(
+        "bench takeover --cluster {cluster} --member-faults {faults} --kills 0 --freezes 0 --cuts 0 \
+         --rest-ms 300 --steady-seconds 0 --format json"
+    );
+    let output = binary().args(arguments.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{}", output_text(&output));
+    let lines = json_lines(&output);
+    for (line, fault) in lines[1..].iter().zip(["member-killed", "member-frozen", "member-cut-off"])
+    {
+        assert_eq!((&line["fault"], &line["times"]), (&fault.into(), &(faults / 3).into()));
+    }
+    assert!(lines[4]["whole_reads"].as_u64() > Some(0));
+}
+
+#[test]
+fn commits_resume_while_each_etcd_member_fails_in_each_way() {
+    commits_resume_after_member_faults("etcd", 9);
+}
+
+#[test]
+fn commits_resume_after_each_kind_of_postgresql_failover() {
+    commits_resume_after_member_faults("postgres", 3);
 }
 
 /// Two servers with continuous transfers between them, and a tablet server.

@@ -41,16 +41,30 @@ pub(super) fn as_server_user(mut command: Command) -> io::Result<Command> {
     Ok(command)
 }
 
+/// Creates a server's directory, and returns the path for its data.
+fn prepare(dir: &Path) -> io::Result<PathBuf> {
+    std::fs::create_dir_all(dir)?;
+    Command::new("chown").arg("postgres").arg(dir).stderr(Stdio::null()).status().ok();
+    Ok(dir.join("data"))
+}
+
 impl BenchServer {
     /// Creates a cluster in `dir` and starts it.
     ///
     /// # Errors
     /// Fails if a PostgreSQL program is missing or fails.
     pub async fn start(pg_bin: &Path, dir: &Path, settings: &[&str]) -> io::Result<Self> {
-        std::fs::create_dir_all(dir)?;
-        let chown = Command::new("chown").arg("postgres").arg(dir).stderr(Stdio::null()).status();
-        chown.ok();
-        let data = dir.join("data");
+        Self::start_on(0, pg_bin, dir, settings).await
+    }
+
+    /// Like [`Self::start`], on this port, or on any if it is 0.
+    pub(super) async fn start_on(
+        port: u16,
+        pg_bin: &Path,
+        dir: &Path,
+        settings: &[&str],
+    ) -> io::Result<Self> {
+        let data = prepare(dir)?;
         let mut initdb = as_server_user(Command::new(pg_bin.join("initdb")))?;
         initdb.arg("-D").arg(&data).args([
             "-U",
@@ -71,7 +85,31 @@ impl BenchServer {
         if !status.success() {
             return Err(io::Error::other(format!("initdb in {}: {status}", data.display())));
         }
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        Self::launch(port, pg_bin, dir, settings).await
+    }
+
+    /// Replaces the cluster in `dir` with a standby of this server, and starts it.
+    pub(super) async fn start_standby(
+        &self,
+        port: u16,
+        pg_bin: &Path,
+        dir: &Path,
+    ) -> io::Result<Self> {
+        std::fs::remove_dir_all(dir).ok();
+        let mut backup = as_server_user(Command::new(pg_bin.join("pg_basebackup")))?;
+        backup
+            .args(["-R", "-N", "-c", "fast", "-d", &self.conninfo("postgres"), "-D"])
+            .arg(prepare(dir)?);
+        let status = tokio::process::Command::from(backup).status().await?;
+        if !status.success() {
+            return Err(io::Error::other(format!("pg_basebackup to {}: {status}", dir.display())));
+        }
+        Self::launch(port, pg_bin, dir, &[]).await
+    }
+
+    async fn launch(port: u16, pg_bin: &Path, dir: &Path, settings: &[&str]) -> io::Result<Self> {
+        let port = TcpListener::bind(("127.0.0.1", port))?.local_addr()?.port();
+        let data = dir.join("data");
         let mut command = as_server_user(Command::new(pg_bin.join("postgres")))?;
         command
             .arg("-D")

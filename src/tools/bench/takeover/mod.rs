@@ -1,10 +1,13 @@
 //! Measures takeover time. The leader is killed, frozen, or disconnected from the transaction log
 //! while transfers run. Each source server then commits a row, and the time is measured until both
 //! are visible on the standby. The baseline is the same without a fault. The balances are read and
-//! summed on both daemons throughout.
+//! summed on both daemons throughout. With `--cluster`, members of the log's server fail too.
 
+mod cluster;
+mod etcd;
 mod link;
 mod pair;
+mod postgres;
 
 use super::CommonArgs;
 use super::daemon::Daemon;
@@ -12,7 +15,9 @@ use super::server::{BenchServer, BenchSession};
 use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
 use super::wait::{POLL_INTERVAL, percentile};
 use clap::Args;
+use cluster::{Cluster, ClusterKind};
 use futures::future::try_join_all;
+use link::Link;
 use pair::{NAMES, Pair};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -25,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use untorn_daemon::admin::Format;
+use untorn_daemon::admin::status::DaemonRole;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const READ_EVERY: Duration = Duration::from_millis(200);
@@ -53,6 +59,12 @@ pub struct TakeoverArgs {
     /// PostgreSQL server]
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
+    /// Start a cluster for the transaction log, and make its members fail as well
+    #[arg(long, value_enum, value_name = "KIND", conflicts_with = "log")]
+    pub cluster: Option<ClusterKind>,
+    /// Number of times to kill, freeze or cut off a member of that cluster
+    #[arg(long, value_name = "N", default_value_t = 45, requires = "cluster")]
+    pub member_faults: usize,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
     pub pg_bin: PathBuf,
@@ -63,20 +75,24 @@ pub struct TakeoverArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum LeaderFault {
+enum Fault {
     None,
     Killed,
     Frozen,
     CutOff,
+    MemberKilled,
+    MemberFrozen,
+    MemberCutOff,
 }
 
 struct TakeoverBench<'a> {
     pair: &'a Pair,
     dir: &'a Path,
+    cluster: Option<Cluster>,
     daemons: [Daemon; 2],
     sources: Vec<BenchSession>,
     probes: i64,
-    seconds: BTreeMap<LeaderFault, Vec<f64>>,
+    seconds: BTreeMap<Fault, Vec<f64>>,
 }
 
 /// # Errors
@@ -84,20 +100,25 @@ struct TakeoverBench<'a> {
 pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let dir = args.output.scratch_dir("takeover");
     let sources = start_sources(&args.pg_bin, 2, &dir.path).await?;
-    let (log, _server) = match &args.log {
-        Some(file) => (std::fs::read_to_string(file)?, None),
-        None => {
+    let cluster = match args.cluster {
+        Some(kind) => Some(Cluster::start(kind, &args.pg_bin, &dir.path.join("log")).await?),
+        None => None,
+    };
+    let (log, _server) = match (&args.log, &cluster) {
+        (Some(file), _) => (std::fs::read_to_string(file)?, None),
+        (None, Some(cluster)) => (cluster.section(), None),
+        (None, None) => {
             let server = BenchServer::start(&args.pg_bin, &dir.path.join("log"), &[]).await?;
             (format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")), Some(server))
         }
     };
     let pair = Pair::prepare(&sources, &log, &dir.path).await?;
-    if pair.links.is_empty() && args.cuts > 0 {
+    if pair.links[0].is_empty() && args.cuts > 0 {
         return Err(io::Error::other(
             "cannot disconnect a leader from this transaction log; add --cuts 0",
         ));
     }
-    let mut bench = TakeoverBench::start(&pair, &sources, &dir.path).await?;
+    let mut bench = TakeoverBench::start(&pair, &sources, cluster, &dir.path).await?;
     let (pause, transferred, reads) =
         (Cell::new(Duration::from_millis(args.rest_ms)), Cell::new(0), Cell::new(0));
     let after_pause = async || {
@@ -128,7 +149,7 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
             Format::Json => writeln!(out, "{line}")?,
             Format::Text => writeln!(
                 out,
-                "{fault:<8} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
+                "{fault:<14} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
                  {max:.2} s (max)"
             )?,
         }
@@ -168,7 +189,12 @@ async fn audit(pair: &Pair, daemon: usize, reads: &Cell<u64>) -> io::Result<()> 
 }
 
 impl<'a> TakeoverBench<'a> {
-    async fn start(pair: &'a Pair, servers: &[BenchServer], dir: &'a Path) -> io::Result<Self> {
+    async fn start(
+        pair: &'a Pair,
+        servers: &[BenchServer],
+        cluster: Option<Cluster>,
+        dir: &'a Path,
+    ) -> io::Result<Self> {
         let sources = try_join_all(servers.iter().map(|server| server.connect("postgres"))).await?;
         for (index, source) in sources.iter().enumerate() {
             source
@@ -179,21 +205,25 @@ impl<'a> TakeoverBench<'a> {
                 .await?;
         }
         let daemons = [Daemon::start(NAMES[0], dir)?, Daemon::start(NAMES[1], dir)?];
-        Ok(Self { pair, dir, daemons, sources, probes: 0, seconds: BTreeMap::new() })
+        Ok(Self { pair, dir, cluster, daemons, sources, probes: 0, seconds: BTreeMap::new() })
     }
 
     /// Injects the faults in random order, then runs the steady load. Returns the number of
     /// takeovers under that load.
     async fn run(&mut self, args: &TakeoverArgs, pause: &Cell<Duration>) -> io::Result<u64> {
-        use LeaderFault::{CutOff, Frozen, Killed};
+        use Fault::{CutOff, Frozen, Killed, MemberCutOff, MemberFrozen, MemberKilled};
         let (mut faults, mut random) = (
             [vec![Killed; args.kills], vec![Frozen; args.freezes], vec![CutOff; args.cuts]]
                 .concat(),
             SmallRng::seed_from_u64(1),
         );
         faults.shuffle(&mut random);
+        // Members fail in turn. In this order, every one meets every fault within nine turns.
+        let member_fault =
+            |turn: usize| [MemberKilled, MemberFrozen, MemberCutOff][(turn + turn / 3) % 3];
+        faults.extend((0..args.cluster.map_or(0, |_| args.member_faults)).map(member_fault));
         for fault in faults {
-            self.inject(LeaderFault::None).await?;
+            self.inject(Fault::None).await?;
             // Avoid running in phase with the heartbeats.
             sleep(Duration::from_millis(random.random_range(0..200))).await;
             self.inject(fault).await?;
@@ -205,15 +235,19 @@ impl<'a> TakeoverBench<'a> {
         Ok(self.until("a leader and a standby", &epoch).await? - before)
     }
 
-    async fn inject(&mut self, fault: LeaderFault) -> io::Result<()> {
+    async fn inject(&mut self, fault: Fault) -> io::Result<()> {
         let leader =
             self.until("a leader and a standby", async || self.pair.leader().await).await?;
+        let mut cluster = self.cluster.take_if(|_| fault >= Fault::MemberKilled);
+        if let Some(cluster) = &mut cluster {
+            cluster.fail(fault).await?;
+        }
         let started_at = Instant::now();
         match fault {
-            LeaderFault::None => {}
-            LeaderFault::Killed => self.daemons[leader].signal("KILL")?,
-            LeaderFault::Frozen => self.daemons[leader].signal("STOP")?,
-            LeaderFault::CutOff => _ = self.pair.links[leader].is_cut.send_replace(true),
+            Fault::Killed => self.daemons[leader].signal("KILL")?,
+            Fault::Frozen => self.daemons[leader].signal("STOP")?,
+            Fault::CutOff => self.pair.links[leader].iter().for_each(Link::cut),
+            _ => {}
         }
         self.probes += try_join_all(
             self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1")),
@@ -221,17 +255,24 @@ impl<'a> TakeoverBench<'a> {
         .await?
         .len() as i64;
         let visible = async || {
-            let reader =
-                if fault == LeaderFault::None { self.pair.leader().await? } else { 1 - leader };
+            let reader = match fault {
+                Fault::None => self.pair.leader().await?,
+                Fault::Killed | Fault::Frozen | Fault::CutOff => 1 - leader,
+                _ if self.pair.status(1).await?.role == DaemonRole::Leader => 1,
+                _ => 0,
+            };
             self.pair.sum(reader, "public.probe").await.filter(|sum| *sum == self.probes)
         };
         self.until("a new commit", visible).await?;
         self.seconds.entry(fault).or_default().push(started_at.elapsed().as_secs_f64());
         match fault {
-            LeaderFault::None => {}
-            LeaderFault::Killed => self.daemons[leader] = Daemon::start(NAMES[leader], self.dir)?,
-            LeaderFault::Frozen => self.daemons[leader].signal("CONT")?,
-            LeaderFault::CutOff => _ = self.pair.links[leader].is_cut.send_replace(false),
+            Fault::Killed => self.daemons[leader] = Daemon::start(NAMES[leader], self.dir)?,
+            Fault::Frozen => self.daemons[leader].signal("CONT")?,
+            Fault::CutOff => self.pair.links[leader].iter().for_each(Link::restore),
+            _ => {}
+        }
+        if let Some(cluster) = cluster {
+            self.cluster.insert(cluster).repair().await?;
         }
         Ok(())
     }

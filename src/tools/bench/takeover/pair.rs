@@ -1,11 +1,10 @@
 //! Two daemons that share a transaction log and a tablet server. Each reaches the log through a
 //! separate proxy.
 
-use super::link::Link;
+use super::link::{Link, free_ports};
 use crate::bench::daemon::{Daemon, config_file};
 use crate::bench::server::BenchServer;
 use std::io;
-use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -19,8 +18,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Pair {
     admins: Vec<String>,
-    /// Empty if the log's server is not on this machine, or is Kafka.
-    pub(super) links: Vec<Link>,
+    /// Each daemon's proxies. Empty if the log's server is not on this machine, or is Kafka.
+    pub(super) links: [Vec<Link>; 2],
     _tablets: Daemon,
 }
 
@@ -31,10 +30,7 @@ impl Pair {
         log: &str,
         dir: &Path,
     ) -> io::Result<Self> {
-        // Stay below the ephemeral port range: an outgoing connection could take a daemon's port
-        // while it is down.
-        let mut ports = (2_000 + (std::process::id() % 1_000) as u16 * 8..)
-            .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+        let mut ports = free_ports();
         let mut address = || format!("127.0.0.1:{}", ports.next().unwrap_or_default());
         let write = |name: &str, text: String| {
             let text =
@@ -54,21 +50,21 @@ impl Pair {
         let replica = ["r0", "r1"]
             .map(|name| format!("[[replica.tablets]]\nname = '{name}'\nurl = 'http://{tablets}'\n"))
             .concat();
-        let server = regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+")
-            .map_err(io::Error::other)?
-            .find(log);
+        let server =
+            regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+").map_err(io::Error::other)?;
+        // A Kafka broker advertises its own address, so clients would bypass the proxy.
+        let servers = Vec::from_iter(server.find_iter(log).filter(|_| !log.contains("kafka://")));
         let mut pair = Self {
             admins: Vec::new(),
-            links: Vec::new(),
+            links: Default::default(),
             _tablets: Daemon::start_as("tablet", "tablets", dir)?,
         };
-        for name in NAMES {
+        for (index, name) in NAMES.into_iter().enumerate() {
             let (admin, mut log) = (address(), log.to_owned());
-            // A Kafka broker advertises its own address, so clients would bypass the proxy.
-            if let Some(server) = server.filter(|_| !log.contains("kafka://")) {
+            for server in servers.iter().rev() {
                 let link = Link::to(server.as_str().to_owned()).await?;
                 log.replace_range(server.range(), &link.address.to_string());
-                pair.links.push(link);
+                pair.links[index].push(link);
             }
             write(
                 name,

@@ -1,0 +1,75 @@
+//! A replicated server for the transaction log, whose members can be made to fail.
+
+use super::Fault;
+use super::etcd::EtcdCluster;
+use super::postgres::PostgresPair;
+use crate::bench::wait::POLL_INTERVAL;
+use clap::ValueEnum;
+use std::io;
+use std::path::Path;
+use std::process::Command;
+use tokio::time::{sleep, timeout};
+
+/// The kind of cluster that `untorn bench takeover` starts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum ClusterKind {
+    /// Three members, which fail in turn; needs etcd on the PATH
+    Etcd,
+    /// A primary that fails, and a synchronous standby that is then promoted
+    Postgres,
+}
+
+pub(super) enum Cluster {
+    Etcd(EtcdCluster),
+    Postgres(Box<PostgresPair>),
+}
+
+impl Cluster {
+    pub(super) async fn start(kind: ClusterKind, pg_bin: &Path, dir: &Path) -> io::Result<Self> {
+        Ok(match kind {
+            ClusterKind::Etcd => Self::Etcd(EtcdCluster::start(dir).await?),
+            ClusterKind::Postgres => {
+                Self::Postgres(Box::new(PostgresPair::start(pg_bin, dir).await?))
+            }
+        })
+    }
+
+    /// The `[log]` section.
+    pub(super) fn section(&self) -> String {
+        match self {
+            Self::Etcd(cluster) => cluster.section(),
+            Self::Postgres(pair) => pair.section(),
+        }
+    }
+
+    /// Makes the next member fail. For PostgreSQL, returns once the standby is promoted.
+    pub(super) async fn fail(&mut self, fault: Fault) -> io::Result<()> {
+        match self {
+            Self::Etcd(cluster) => cluster.fail(fault),
+            Self::Postgres(pair) => pair.fail(fault).await,
+        }
+    }
+
+    /// Returns once the failed member is part of the cluster again.
+    pub(super) async fn repair(&mut self) -> io::Result<()> {
+        match self {
+            Self::Etcd(cluster) => cluster.repair().await,
+            Self::Postgres(pair) => pair.repair().await,
+        }
+    }
+}
+
+pub(super) fn signal(name: &str, pids: &[u32]) -> io::Result<()> {
+    let mut kill = Command::new("kill");
+    kill.arg(format!("-{name}")).args(pids.iter().map(u32::to_string)).output().map(drop)
+}
+
+pub(super) async fn until(awaited: &str, is_done: impl AsyncFn() -> bool) -> io::Result<()> {
+    let waiting = async {
+        while !is_done().await {
+            sleep(10 * POLL_INTERVAL).await;
+        }
+    };
+    let timed_out = |_| io::Error::other(format!("timed out waiting for {awaited}"));
+    timeout(super::TIMEOUT, waiting).await.map_err(timed_out)
+}
