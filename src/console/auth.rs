@@ -2,6 +2,7 @@
 //! neither is configured.
 
 use super::error::{Result, SqlError, SqlState};
+use crate::limits::CONSOLE_FAILED_LOGIN_DELAY;
 use pgwire::api::auth::sasl::scram::{SCRAM_ITERATIONS, ScramSecret, gen_salted_password};
 use sha2::{Digest, Sha256};
 use std::net::SocketAddr;
@@ -113,7 +114,7 @@ impl Authenticator {
 
     /// Completes a password login: returns the authenticated peer, or an error if the password was
     /// wrong or the user has no role.
-    pub(super) fn finish_password_login(
+    pub(super) async fn finish_password_login(
         &self,
         peer: &Peer,
         user: &str,
@@ -124,7 +125,9 @@ impl Authenticator {
                 SqlState::INVALID_PASSWORD,
                 format!("password authentication failed for user \"{user}\""),
             );
-            return Err(record_refusal(peer, user, error));
+            let error = record_refusal(peer, user, error);
+            tokio::time::sleep(CONSOLE_FAILED_LOGIN_DELAY).await;
+            return Err(error);
         }
         let peer = Peer::authenticated(peer.address, vec![user.into()], &self.grants);
         if peer.role.is_some() {
@@ -152,7 +155,7 @@ impl Authenticator {
             Ok(ScramSecret::Verifier { stored_key, .. }) => is_same(&stored_key),
             _ => false,
         };
-        self.finish_password_login(peer, user, is_valid)
+        self.finish_password_login(peer, user, is_valid).await
     }
 }
 

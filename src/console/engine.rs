@@ -89,6 +89,10 @@ pub trait Context: Send + Sync {
     /// table of the database.
     fn check_read_privilege(&self) -> Result;
 
+    /// Fails with 42501 if the user may not write. The session checks statements; a function that
+    /// writes calls this itself.
+    fn check_write_privilege(&self) -> Result;
+
     /// Returns the session's transaction, which the first call begins. The session ends it.
     fn transaction(&self) -> Result<Arc<dyn Transaction>>;
 }

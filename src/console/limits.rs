@@ -43,6 +43,13 @@ pub const CONSOLE_COMMANDS_KEPT: usize = 100;
 /// How long a client may take to send its first message, and again to log in: a few round trips
 /// over a bad network.
 pub const CONSOLE_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum connections per listener that have not logged in yet. Each may make the daemon hash a
+/// password, or buffer a message.
+pub const CONSOLE_LOGINS_MAX: usize = 64;
+/// How long a connection may take to log in while others wait for their turn.
+pub const CONSOLE_CROWDED_LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a failed login takes. With [`CONSOLE_LOGINS_MAX`], this limits password guessing.
+pub const CONSOLE_FAILED_LOGIN_DELAY: Duration = Duration::from_secs(1);
 /// How long a client may stall in the middle of a message, or not read a response. Its transaction
 /// stays open meanwhile.
 pub const CONSOLE_STALL_TIMEOUT: Duration = Duration::from_secs(60);

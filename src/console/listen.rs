@@ -1,14 +1,18 @@
 //! The console's two listeners, and a task for each connection.
 
 use super::{Console, http, wire};
-use crate::limits::{CONSOLE_DRAIN_TIMEOUT, CONSOLE_STALL_TIMEOUT};
+use crate::limits::{
+    CONSOLE_CROWDED_LOGIN_TIMEOUT, CONSOLE_DRAIN_TIMEOUT, CONSOLE_FAILED_LOGIN_DELAY,
+    CONSOLE_LOGIN_TIMEOUT, CONSOLE_LOGINS_MAX, CONSOLE_STALL_TIMEOUT,
+};
 use socket2::{SockRef, TcpKeepalive};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use untorn_api::limits::{CONNECTIONS_MAX, RETRY_FIRST_MS};
 
 #[derive(Default)]
@@ -17,6 +21,9 @@ pub struct Listeners {
     pub postgres: Option<TcpListener>,
     pub http: Option<TcpListener>,
 }
+
+/// The signal by which a connection reports that its client has logged in.
+pub(super) type LoggedIn = Arc<Notify>;
 
 impl Console {
     /// Serves clients until `stop` completes, then interrupts running statements and tells the
@@ -36,26 +43,31 @@ impl Console {
     async fn accept<F>(
         self: &Arc<Self>,
         listener: Option<TcpListener>,
-        serve: fn(Arc<Self>, TcpStream, SocketAddr) -> F,
+        serve: fn(Arc<Self>, TcpStream, SocketAddr, LoggedIn) -> F,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let Some(listener) = listener else { return };
         let mut connections = JoinSet::new();
+        let logins = Arc::new(Semaphore::new(CONSOLE_LOGINS_MAX));
+        let accept = async || (Arc::clone(&logins).acquire_owned().await, listener.accept().await);
         loop {
             let has_room = connections.len() < CONNECTIONS_MAX;
             tokio::select! {
                 () = self.stopping.cancelled() => break,
                 Some(_) = connections.join_next() => {}
-                // Connections beyond the limit wait in the kernel's backlog.
-                accepted = listener.accept(), if has_room => match accepted {
+                // Connections beyond the limits wait in the kernel's backlog.
+                (slot, accepted) = accept(), if has_room => match accepted {
                     Ok((tcp, address)) => {
                         tcp.set_nodelay(true).ok();
                         // Without keepalives, a subscriber whose machine has failed would occupy
                         // its connection slot forever.
                         let keepalive = TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT);
                         SockRef::from(&tcp).set_tcp_keepalive(&keepalive).ok();
-                        connections.spawn(serve(Arc::clone(self), tcp, address));
+                        let logged_in = LoggedIn::default();
+                        let serving = serve(Arc::clone(self), tcp, address, logged_in.clone());
+                        let slot = slot.ok().filter(|_| !self.authenticator.is_open());
+                        connections.spawn(admit(Box::pin(serving), logged_in, slot));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "could not accept a console connection");
@@ -70,4 +82,30 @@ impl Console {
         })
         .await;
     }
+}
+
+/// Serves a connection, which occupies `slot` until its client has logged in. It is closed if that
+/// takes too long, however many requests the client makes.
+async fn admit(
+    mut serving: impl Future<Output = ()> + Unpin,
+    logged_in: LoggedIn,
+    slot: Option<OwnedSemaphorePermit>,
+) {
+    if let Some(slot) = slot {
+        let deadline = Instant::now() + 2 * CONSOLE_LOGIN_TIMEOUT;
+        let expired = async {
+            sleep(CONSOLE_CROWDED_LOGIN_TIMEOUT).await;
+            while slot.semaphore().available_permits() > 0 && Instant::now() < deadline {
+                sleep(CONSOLE_CROWDED_LOGIN_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = logged_in.notified() => {}
+            // A client that disconnects instead of waiting for its refusal must gain nothing.
+            () = &mut serving => return sleep(CONSOLE_FAILED_LOGIN_DELAY).await,
+            () = expired => return,
+        }
+    }
+    serving.await;
 }

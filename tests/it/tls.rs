@@ -59,6 +59,7 @@ impl World {
         write_atomically(&dir.join("ca.crt"), &authority.pem);
         authority.issue(dir, "untorn", &["untorn.example", "127.0.0.1"], EXPIRY_YEAR);
         authority.issue(dir, "viewer", &["viewer.example"], EXPIRY_YEAR);
+        authority.issue(dir, "reader", &["reader.example"], EXPIRY_YEAR);
         authority.issue(dir, "operator", &["operator.example"], EXPIRY_YEAR);
         authority.issue(dir, "stranger", &["stranger.example"], EXPIRY_YEAR);
         authority.issue(dir, "expired", &["untorn.example", "127.0.0.1"], 2001);
@@ -78,9 +79,12 @@ impl World {
                 "[{section}]\nlisten = \"127.0.0.1:{port}\"\ntls = {{ cert = {cert:?}, key = \
                  {key:?}, client_ca = {ca:?} }}\n"
             );
-            for (name, role) in
-                [("untorn", "admin"), ("operator", "operator"), ("viewer", "viewer")]
-            {
+            for (name, role) in [
+                ("untorn", "admin"),
+                ("operator", "operator"),
+                ("reader", "reader"),
+                ("viewer", "viewer"),
+            ] {
                 writeln!(
                     text,
                     "[[{section}.access]]\nidentity = \"{name}.example\"\nrole = \"{role}\""
@@ -279,7 +283,7 @@ async fn every_endpoint_authenticates_and_authorizes_its_caller() {
         .lines()
         .find(|line| line.contains("untorn::audit") && line.contains("viewer.example"))
         .expect("a line");
-    assert!(line.contains("AdminService/Scan") && line.contains("requires operator"), "{line}");
+    assert!(line.contains("AdminService/Scan") && line.contains("requires reader"), "{line}");
 }
 
 /// Checks what each role may do in every service.
@@ -296,7 +300,7 @@ async fn check_roles(world: &World) {
         output.status.code() == Some(1) && stderr.contains("viewer.example has viewer here"),
         "{stderr}"
     );
-    let output = world.run_as("operator", &["scan", "--table", TABLE]);
+    let output = world.run_as("reader", &["scan", "--table", TABLE]);
     let rows = String::from_utf8(output.stdout).unwrap();
     let balance = |line: &str| {
         serde_json::from_str::<serde_json::Value>(line).unwrap()["balance"].as_i64().unwrap()
@@ -307,6 +311,8 @@ async fn check_roles(world: &World) {
         ("viewer", &["retry"], Some("operator")),
         ("viewer", &["log-level"], Some("operator")),
         ("viewer", &["recopy", "--tablet", "nobody"], Some("operator")),
+        ("reader", &["retry"], Some("operator")),
+        ("operator", &["scan", "--table", TABLE], None),
         ("operator", &["skip", "nobody"], Some("admin")),
         ("operator", &["retry"], None),
         ("operator", &["log-level"], None),

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 pub enum Role {
     /// May read status information, but cannot read rows or change anything.
     Viewer,
-    /// May read rows and perform reversible operations.
+    /// May read rows, but cannot change anything.
+    Reader,
+    /// May write to local tables and perform reversible operations.
     Operator,
     /// May write and perform irreversible operations.
     Admin,
@@ -20,6 +22,7 @@ impl Role {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
+            Self::Reader => "reader",
             Self::Operator => "operator",
             Self::Admin => "admin",
         }
@@ -40,10 +43,11 @@ pub struct Grant {
 /// [`Role::Admin`].
 const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
     (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting"]),
+    (Role::Reader, "untorn.admin.v1.AdminService", &["Scan", "WaitFor"]),
     (
         Role::Operator,
         "untorn.admin.v1.AdminService",
-        &["Scan", "LogFilter", "VerifyTables", "Verify", "Retry", "Recopy", "Cut", "WaitFor"],
+        &["LogFilter", "VerifyTables", "Verify", "Retry", "Recopy", "Cut"],
     ),
     (Role::Admin, "untorn.admin.v1.AdminService", &["Skip"]),
     (Role::Viewer, "untorn.cdc.v1.CdcService", &["ListTablets"]),
@@ -53,14 +57,16 @@ const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
         &["GetCdcRecords", "CheckTransactions", "Subscribe", "GetRows"],
     ),
     (Role::Viewer, "untorn.local.v1.LocalService", &["ListTables", "GetOutcome"]),
+    // A reader has no transactions, because their IDs would let it end those of other clients.
+    (Role::Reader, "untorn.local.v1.LocalService", &["Get", "Scan"]),
     (
         Role::Operator,
         "untorn.local.v1.LocalService",
-        &["Begin", "Get", "Scan", "Put", "Delete", "Commit", "Rollback", "Batch", "Trim"],
+        &["Begin", "Put", "Delete", "Commit", "Rollback", "Batch", "Trim"],
     ),
     (Role::Admin, "untorn.local.v1.LocalService", &["CreateTable", "DropTable"]),
     (Role::Viewer, "untorn.tablet.v1.TabletService", &["Stats", "Binding"]),
-    (Role::Operator, "untorn.tablet.v1.TabletService", &["Read", "ReadLocal"]),
+    (Role::Reader, "untorn.tablet.v1.TabletService", &["Read", "ReadLocal"]),
     (
         Role::Admin,
         "untorn.tablet.v1.TabletService",
@@ -128,7 +134,8 @@ mod tests {
         assert_eq!(required_role("/status"), Role::Viewer);
         assert_eq!(required_role("/"), Role::Viewer);
         assert_eq!(required_role("/explain/order-7"), Role::Viewer);
-        assert_eq!(required_role("/untorn.admin.v1.AdminService/Scan"), Role::Operator);
+        assert_eq!(required_role("/untorn.admin.v1.AdminService/Scan"), Role::Reader);
+        assert_eq!(required_role("/untorn.local.v1.LocalService/Put"), Role::Operator);
         assert_eq!(required_role("/untorn.tablet.v1.TabletService/Apply"), Role::Admin);
         for unknown in [
             "/untorn.admin.v1.AdminService/Erase",

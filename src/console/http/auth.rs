@@ -3,6 +3,7 @@
 use super::json;
 use crate::Console;
 use crate::error::{Result, SqlError, SqlState};
+use crate::listen::LoggedIn;
 use crate::session::Login;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
@@ -22,6 +23,7 @@ pub struct Caller {
     pub peer: Peer,
     /// Whether the connection was accepted on a loopback address.
     pub is_loopback: bool,
+    pub logged_in: LoggedIn,
     pub _alive: mpsc::Sender<Infallible>,
 }
 
@@ -90,6 +92,7 @@ impl Caller {
                 )
             }
         };
+        self.logged_in.notify_one();
         Ok(Login { peer, user, database: "untorn".into() })
     }
 }

@@ -7,6 +7,7 @@ pub mod request;
 mod socket;
 
 use super::Console;
+use super::listen::LoggedIn;
 use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX};
 use auth::Caller;
 use axum::Router;
@@ -21,7 +22,12 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use untorn_api::limits::GRPC_HEADER_BYTES_MAX;
 
-pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
+pub(super) async fn serve(
+    console: Arc<Console>,
+    tcp: TcpStream,
+    address: SocketAddr,
+    logged_in: LoggedIn,
+) {
     let is_loopback = tcp.local_addr().is_ok_and(|local| local.ip().to_canonical().is_loopback());
     let authenticator = &console.authenticator;
     let accepted = if authenticator.has_tls() {
@@ -36,7 +42,7 @@ pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: Socket
         .route("/sql", post(post::sql))
         .route("/ws", get(socket::upgrade))
         .layer(DefaultBodyLimit::max(CONSOLE_MESSAGE_BYTES_MAX))
-        .with_state(Caller { console, peer, is_loopback, _alive: alive });
+        .with_state(Caller { console, peer, is_loopback, logged_in, _alive: alive });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(CONSOLE_LOGIN_TIMEOUT)

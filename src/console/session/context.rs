@@ -165,7 +165,11 @@ impl Context for Shared {
     }
 
     fn check_read_privilege(&self) -> Result {
-        self.require_role(Role::Operator, "reading rows")
+        self.require_role(Role::Reader, "reading rows")
+    }
+
+    fn check_write_privilege(&self) -> Result {
+        self.require_role(Role::Operator, "writing")
     }
 
     fn transaction(&self) -> Result<Arc<dyn Transaction>> {

@@ -40,7 +40,7 @@ impl Session {
             (Statement::Command(command), _) => (command.required_role(), command.tag()),
             (_, Kind::Single) => (Role::Admin, analysis.fixed_tag()),
             (_, Kind::Write) => (Role::Operator, "writing"),
-            (_, Kind::Read | Kind::Subscribe) => (Role::Operator, "reading rows"),
+            (_, Kind::Read | Kind::Subscribe) => (Role::Reader, "reading rows"),
             _ => return Ok(()),
         };
         let permitted = self.shared.require_role(needed, action);

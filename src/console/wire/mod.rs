@@ -8,6 +8,7 @@ mod startup;
 
 use super::Console;
 use super::error::{Result, SqlError, SqlState};
+use super::listen::LoggedIn;
 use super::session::{Cancel, Client, Demand, Session};
 use super::values::Formats;
 use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN_TIMEOUT};
@@ -25,7 +26,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use untorn_api::access::Peer;
 
-pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
+pub(super) async fn serve(
+    console: Arc<Console>,
+    tcp: TcpStream,
+    address: SocketAddr,
+    logged_in: LoggedIn,
+) {
     // Boxed, so that a session's future does not retain the space that the handshake needed.
     if let Ok(Some(accepted)) = timeout(
         CONSOLE_LOGIN_TIMEOUT,
@@ -33,7 +39,7 @@ pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: Socket
     )
     .await
     {
-        serve_connection(&console, accepted).await;
+        serve_connection(&console, accepted, logged_in).await;
     }
 }
 
@@ -44,12 +50,14 @@ pub async fn serve_stream(
     peer: Peer,
 ) {
     let packet = startup::packet(&mut connection).await;
-    serve_connection(console, Accepted { connection, peer, packet, is_encrypted: false }).await;
+    let accepted = Accepted { connection, peer, packet, is_encrypted: false };
+    serve_connection(console, accepted, LoggedIn::default()).await;
 }
 
 async fn serve_connection(
     console: &Arc<Console>,
     accepted: Accepted<impl AsyncRead + AsyncWrite + Send>,
+    logged_in: LoggedIn,
 ) {
     let Accepted { connection, peer, packet, is_encrypted } = accepted;
     // libpq before version 17 sends cancel requests without TLS.
@@ -77,6 +85,7 @@ async fn serve_connection(
         let session = session.map_err(|_| {
             SqlError::new(SqlState::QUERY_CANCELED, "canceling authentication due to timeout")
         })??;
+        logged_in.notify_one();
         MessageLoop { session, is_skipping: false, is_ready: true }
             .run(&mut input, &mut output)
             .await

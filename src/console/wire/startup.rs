@@ -117,7 +117,7 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     settings.extend(startup.parameters);
     if console.authenticator.requires_password(&peer)? {
         let is_valid = scram(console.authenticator.verifier(&user).await, input, output).await?;
-        peer = console.authenticator.finish_password_login(&peer, &user, is_valid)?;
+        peer = console.authenticator.finish_password_login(&peer, &user, is_valid).await?;
     }
     output.put(&Authentication::Ok);
     let (mut session, warnings) =

@@ -80,7 +80,7 @@ const CONNECT_CERT: &str = "Client certificate file";
 const SERVER_NAME: &str = "Name expected in the server's certificate";
 const IDENTITY: &str =
     "DNS name, URI or email address in the client's certificate, or else its common name";
-const ROLE: &str = "Its role: `viewer`, `operator` or `admin`";
+const ROLE: &str = "Its role: `viewer`, `reader`, `operator` or `admin`";
 
 pub const KEYS: &[ConfigKey] = &[
     key("data_dir", Path, "required", "Directory for the transaction log and embedded tablets"),

@@ -4,13 +4,15 @@ use super::http::post;
 use super::{Console, code};
 use postgres_protocol::password::scram_sha_256;
 use serde_json::json;
+use std::io::Read;
 use std::path::Path;
+use untorn_console::limits::CONSOLE_LOGINS_MAX;
 use untorn_support::authority::{TestCa, write_atomically};
 use untorn_support::daemon::Daemon;
 
 const ACCESS: &str =
     "access = [{ identity = 'vera', role = 'viewer' }, { identity = 'otto', role = 'operator' },
-                                { identity = 'ada', role = 'admin' }]\n";
+                                { identity = 'ada', role = 'admin' }, { identity = 'rita', role = 'reader' }]\n";
 
 /// Writes a users file in which each password is the user's name repeated twice, and returns its
 /// configuration line.
@@ -57,6 +59,62 @@ async fn a_password_gives_its_users_role() {
             .map(status_of);
     assert_eq!(statuses, [200, 401, 401]);
     assert!(console.daemon.metrics().contains("untorn_console_refused_logins_total 4"));
+}
+
+#[cfg(feature = "sql")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_reads_rows_and_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let console =
+        Console::start_with(&(users(dir.path(), &["ada", "rita", "vera"]) + ACCESS)).await;
+    let setup = ["CREATE TABLE t (id serial PRIMARY KEY)", "INSERT INTO t DEFAULT VALUES"];
+    assert_eq!(console.psql("password=adaada", &setup), "CREATE TABLE\nINSERT 0 1\n");
+    let reader = console.connect("user=rita password=ritarita").await.unwrap();
+    for statement in [
+        "INSERT INTO t VALUES (7)",
+        "UPDATE t SET id = 7",
+        "DELETE FROM untorn_sequences",
+        "TRUNCATE t",
+        "COPY t FROM STDIN",
+        "SELECT nextval('t_id_seq')",
+        "SELECT setval('t_id_seq', 1)",
+        "CREATE TABLE u (a int)",
+        "DROP TABLE t",
+        "TRIM",
+        "RETRY",
+        "RECOPY TABLE t",
+        "SKIP 'x1'",
+    ] {
+        assert_eq!(code(reader.batch_execute(statement).await), "42501", "{statement}");
+    }
+    let query = "SELECT id, has_table_privilege('t', 'insert') FROM t";
+    let row = reader.query_one(query, &[]).await.unwrap();
+    assert_eq!((row.get(0), row.get(1)), (1, false));
+    reader.batch_execute("BEGIN; DECLARE c CURSOR FOR SUBSCRIBE t; FETCH 1 c").await.unwrap();
+    let viewer = console.connect("user=vera password=veravera").await.unwrap();
+    assert_eq!(code(viewer.batch_execute("TABLE t").await), "42501");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_that_do_not_log_in_make_room_for_one_that_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let console = Console::start_with(&(users(dir.path(), &["ada"]) + ACCESS)).await;
+    let silent = |_| std::net::TcpStream::connect(("127.0.0.1", console.port)).unwrap();
+    let silent: Vec<_> = (0..CONSOLE_LOGINS_MAX).map(silent).collect();
+    let first = console.connect("user=ada password=adaada").await.unwrap();
+    // The login had to wait until one of them was closed.
+    assert!(silent.iter().any(|mut tcp| {
+        tcp.set_nonblocking(true).unwrap();
+        tcp.read(&mut [0]).is_ok_and(|bytes| bytes == 0)
+    }));
+    // Sessions do not count against the limit.
+    let mut sessions = vec![first];
+    for _ in 0..CONSOLE_LOGINS_MAX {
+        sessions.push(console.connect("user=ada password=adaada").await.unwrap());
+    }
+    for session in sessions {
+        session.batch_execute("SHOW TABLETS").await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

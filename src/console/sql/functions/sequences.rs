@@ -30,7 +30,7 @@ impl Caller {
 /// Returns the sequence that the first argument names. Fails if the session may not change it.
 fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
     let context = &call.caller.context;
-    context.check_read_privilege()?;
+    context.check_write_privilege()?;
     if context.setting("transaction_read_only").as_deref() == Some("on") {
         return fail(
             SqlState::READ_ONLY_SQL_TRANSACTION,

@@ -205,8 +205,9 @@ fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
     };
     let reads = call[call.values.len() - 1].text().to_ascii_lowercase().contains("select");
     ok(catalog.relation(oid).map(|relation| match &relation.origin {
+        Origin::Table(_) if reads => call.caller.context.check_read_privilege().is_ok(),
         Origin::Table(table) => {
-            call.caller.context.check_read_privilege().is_ok() && (reads || table.is_local)
+            table.is_local && call.caller.context.check_write_privilege().is_ok()
         }
         _ => reads,
     }))

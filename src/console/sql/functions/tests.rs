@@ -52,6 +52,10 @@ impl Context for EmptyContext {
         Ok(())
     }
 
+    fn check_write_privilege(&self) -> Result {
+        Ok(())
+    }
+
     fn transaction(&self) -> Result<Arc<dyn Transaction>> {
         unsupported("transactions")
     }

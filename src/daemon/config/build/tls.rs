@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use untorn_api::access::{ClientFiles, Grant, KeyError, Role, ServerFiles};
 
-const ROLES: &str = "use \"viewer\", \"operator\" or \"admin\"";
+const ROLES: &str = "use \"viewer\", \"reader\", \"operator\" or \"admin\"";
 
 impl ConfigBuilder<'_> {
     /// Reads a listener section's `tls` and `access`.
@@ -62,7 +62,7 @@ impl ConfigBuilder<'_> {
                 "list each identity once, with its highest role",
             );
         }
-        let found = [Role::Viewer, Role::Operator, Role::Admin]
+        let found = [Role::Viewer, Role::Reader, Role::Operator, Role::Admin]
             .into_iter()
             .find(|known| known.as_str() == role);
         if found.is_none() && !role.is_empty() {
