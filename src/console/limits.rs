@@ -95,6 +95,16 @@ pub const SQL_CHUNK_BYTES: usize = 16 << 20;
 /// Bytes that an operator may allocate before it updates the shared memory account, which takes a
 /// lock.
 pub const SQL_UNCOUNTED_BYTES: usize = 32 << 10;
+/// Size up to which an expression's value is not counted. The plan's size limits their number.
+pub const SQL_SMALL_VALUE_BYTES: usize = 256;
+/// Memory that is counted for each token while a statement is planned, and for each node of a plan.
+pub const SQL_NODE_BYTES: usize = 128;
+/// Work between two checks for cancellation, in bytes processed.
+pub const SQL_TICK_WORK: usize = 64 << 10;
+/// The work that evaluating one expression counts as.
+pub const SQL_STEP_WORK: usize = 16;
+/// Maximum size of an error message, which may quote a value.
+pub const SQL_MESSAGE_BYTES_MAX: usize = 8 << 10;
 /// The largest limit for which `ORDER BY … LIMIT` retains only the top rows. Above it, a full sort
 /// is faster.
 pub const SQL_TOP_ROWS_MAX: usize = 100_000;
@@ -102,6 +112,9 @@ pub const SQL_TOP_ROWS_MAX: usize = 100_000;
 pub const SQL_VALUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a regular expression, because compiling one cannot be canceled.
 pub const SQL_PATTERN_BYTES_MAX: usize = 32 << 10;
+/// Maximum product of a text's length and a regular expression's size, with its repetitions written
+/// out. A search cannot be canceled, and at worst takes that many steps: about a second.
+pub const SQL_PATTERN_STEPS_MAX: usize = 1 << 26;
 /// Maximum compiled regular expressions that a statement caches. One may take 10 MiB.
 pub const SQL_PATTERNS_MAX: usize = 16;
 /// How long a statement runs unthrottled, so that interactive queries are not slowed down.

@@ -1,5 +1,7 @@
 //! Compares the console's SQL with PostgreSQL's by running the same statements on the same rows.
 
+mod limits;
+
 use std::process::Command;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -20,11 +22,12 @@ async fn connect(port: u16) -> Client {
     client
 }
 
+/// Starts a daemon that the kernel ends if it takes far more memory than its limits allow.
 async fn console(sections: &str, keys: &str) -> (Daemon, u16) {
     let port = free_port();
     let mut daemon =
         Daemon::new(&format!("{sections}[console]\nlisten = '127.0.0.1:{port}'\n{keys}"));
-    daemon.start();
+    daemon.start_under(&["prlimit".into(), format!("--data={}", 3_u64 << 30), "--core=0".into()]);
     daemon.until_ready().await;
     (daemon, port)
 }
@@ -229,8 +232,8 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
-    let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
+async fn statements_that_are_too_complex_fail_and_the_session_goes_on() {
+    let (_daemon, port) = console("", "").await;
     let ours = connect(port).await;
     let nested = |open: &str, close: &str, times| {
         format!("SELECT {}1{}", open.repeat(times), close.repeat(times))
@@ -254,6 +257,12 @@ async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     {
         assert_eq!(execute(&ours, &statement).await, ["1"], "{}", &statement[..40]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
+    let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
+    let ours = connect(port).await;
     let wide = "(SELECT n, repeat('x', 2000) || n AS t FROM generate_series(1, 30000) n)";
     for statement in [
         format!("SELECT * FROM {wide} w ORDER BY t"),

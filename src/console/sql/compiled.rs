@@ -6,6 +6,7 @@ use super::explain::Explanation;
 use super::expr::{Column, ColumnIds, Expr, Op};
 use super::optimize::optimize;
 use super::plan::{Node, Plan, Scan};
+use super::run::Budget;
 use super::syntax::{Definition, Name, Parsed, Statement, Term, parse_statement};
 use super::types::zone::Zone;
 use super::types::{TEXT, Type, UNKNOWN};
@@ -32,6 +33,8 @@ pub struct Compiled {
     pub point_lookup: Option<PointLookup>,
     pub zone: Zone,
     used: Vec<(Name, Origin)>,
+    /// Counts the plan for as long as a session keeps it.
+    _budget: Option<Budget>,
 }
 
 /// A lookup of one row by its key. It returns the row's stored bytes, and needs no worker thread.
@@ -110,8 +113,9 @@ fn compile(
         fields: (change.is_none() || !fields.is_empty()).then_some(fields),
     };
     let point_lookup = as_point_lookup(&plan, &outputs).filter(|_| access == Access::Read);
-    let Binder { zone, used, .. } = binder;
-    let compiled = Compiled { description, plan, outputs, change, as_of, point_lookup, zone, used };
+    let Binder { zone, used, budget: _budget, .. } = binder;
+    let compiled =
+        Compiled { description, plan, outputs, change, as_of, point_lookup, zone, used, _budget };
     Ok(if is_explained {
         Outcome::Explained(Explanation::new(&compiled))
     } else {
@@ -152,8 +156,12 @@ fn as_point_lookup(plan: &Plan, outputs: &[Expr]) -> Option<PointLookup> {
     let projection = outputs
         .iter()
         .map(|output| columns.iter().position(|column| output.column() == Some(*column)));
-    let projection =
+    let projection: Vec<_> =
         projection.collect::<Option<_>>().filter(|_| key.iter().all(Expr::is_plain))?;
+    // A lookup's result is not counted, so it must not be larger than the stored row.
+    if projection.iter().collect::<std::collections::HashSet<_>>().len() < projection.len() {
+        return None;
+    }
     Some(PointLookup {
         table: table.clone(),
         columns: columns.clone(),

@@ -1,6 +1,7 @@
 //! Errors that are raised throughout the engine.
 
 use crate::error::{Result, SqlError, SqlState};
+use crate::limits::SQL_VALUE_BYTES_MAX;
 use std::fmt::Display;
 
 pub fn fail<T>(code: SqlState, message: impl Into<String>) -> Result<T> {
@@ -24,6 +25,16 @@ pub fn too_complex<T>() -> Result<T> {
         "statement is too long or nested too deeply",
     )
     .with_hint("Split it into several statements."))
+}
+
+pub fn check_size(bytes: usize) -> Result {
+    if bytes > SQL_VALUE_BYTES_MAX {
+        return fail(
+            SqlState::PROGRAM_LIMIT_EXCEEDED,
+            format!("computed value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
+        );
+    }
+    Ok(())
 }
 
 pub fn out_of_range(what: impl Display) -> SqlError {

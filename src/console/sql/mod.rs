@@ -8,6 +8,7 @@
 //! A statement passes through `syntax`, `bind` (with `catalog`, `functions` and `types`),
 //! `optimize`, and then `run` on a `worker` thread.
 
+mod account;
 mod bind;
 mod catalog;
 mod compiled;
@@ -42,7 +43,8 @@ pub struct SqlEngine {
 /// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker
 /// thread; otherwise returns `None`. `work` receives the maximum nesting depth.
 fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
-    let outcome = (statement.len() <= SQL_SMALL_BYTES).then(|| work(SQL_SMALL_DEPTH));
+    let outcome =
+        (statement.len() <= SQL_SMALL_BYTES).then(|| account::scoped(|| work(SQL_SMALL_DEPTH)));
     outcome.filter(|outcome| {
         !outcome.as_ref().is_err_and(|error| error.code == SqlState::STATEMENT_TOO_COMPLEX)
     })
@@ -51,11 +53,9 @@ fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Opti
 impl SqlEngine {
     /// Creates the engine. `memory_bytes` limits the memory of all statements together.
     pub fn new(memory_bytes: usize) -> Result<Self> {
-        Ok(Self {
-            memory: Arc::new(run::Memory::new(memory_bytes)?),
-            workers: Arc::new(worker::Workers::new()),
-            sequences: Arc::default(),
-        })
+        let memory = Arc::new(run::Memory::new(memory_bytes)?);
+        let workers = Arc::new(worker::Workers::new(memory.clone()));
+        Ok(Self { memory, workers, sequences: Arc::default() })
     }
 }
 
@@ -64,7 +64,7 @@ impl Engine for SqlEngine {
     fn check_syntax(&self, statement: &str) -> Result {
         let parse = |depth| syntax::parse_statement(statement, depth).map(drop);
         match try_inline(statement, parse)
-            .unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX)))
+            .unwrap_or_else(|| self.workers.on_large_stack(|| parse(SQL_DEPTH_MAX)))
         {
             // Errors other than syntax errors are reported when the statement's turn comes.
             Err(error) if error.code != SqlState::SYNTAX_ERROR => Ok(()),

@@ -1,21 +1,22 @@
 //! Runs a query or a write, and returns its rows to the session.
 
-use super::SqlEngine;
+use super::account;
 use super::compiled::{Compiled, Outcome, PointLookup};
 use super::errors::{fail, internal};
 use super::expr::{Expr, Op};
 use super::functions::Caller;
-use super::run::{self, Env};
+use super::run::{self, Budget, Env};
 use super::types::text_form::utf8;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
+use super::{SqlEngine, try_inline};
 use crate::database::{Transaction, Values};
 use crate::engine::{Access, Context, Description, Prepared, QueryResult};
 use crate::error::{Result, SqlError, SqlState};
-use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
+use crate::limits::{SQL_CHUNK_ROWS, SQL_MESSAGE_BYTES_MAX, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -44,6 +45,28 @@ fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
     }
 }
 
+/// Rows for the client, with the budget that counts them.
+type Batch = (Vec<Values>, Budget);
+
+/// Keeps each batch counted until the session asks for the next.
+fn result_from_batches(
+    batches: impl Stream<Item = Result<Batch>> + Send + 'static,
+    tag: Option<String>,
+) -> QueryResult {
+    let rows =
+        futures::stream::try_unfold((batches.boxed(), None), |(mut batches, sent)| async move {
+            drop::<Option<Budget>>(sent);
+            let batch = batches.next().await.transpose()?;
+            Ok(batch.map(|(rows, budget)| (rows, (batches, Some(budget)))))
+        });
+    QueryResult { rows: rows.boxed(), tag, notices: Vec::new() }
+}
+
+fn shortened(error: SqlError) -> SqlError {
+    let end = error.message.floor_char_boundary(SQL_MESSAGE_BYTES_MAX);
+    SqlError { message: error.message[..end].to_owned(), ..error }
+}
+
 fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
     let types = &compiled.description.parameters;
     if texts.len() < types.len() {
@@ -63,7 +86,9 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
             "invalid byte sequence for encoding \"UTF8\": 0x00",
         ),
         Some(text) => {
-            compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes())
+            let value = account::scoped(|| compiled.zone.parse(Type(*ty), utf8(text)?))?;
+            bytes += value.bytes();
+            account::hold(value.bytes()).map(|()| value)
         }
         None => Ok(Value::Null),
     };
@@ -115,8 +140,10 @@ impl Prepared for PreparedQuery {
         let transaction = (self.description.access != Access::Constant)
             .then(|| context.transaction())
             .transpose()?;
-        if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction) {
-            return look_up(point, &parse_parameters(parameters, &compiled)?, &**transaction).await;
+        if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction)
+            && let Some(parameters) = try_inline("", |_| parse_parameters(parameters, &compiled))
+        {
+            return look_up(point, &parameters?, &**transaction).await;
         }
         let invocation = Invocation {
             engine: self.engine.clone(),
@@ -128,8 +155,10 @@ impl Prepared for PreparedQuery {
         if invocation.compiled.change.is_none() {
             return invocation.query().await;
         }
-        let (tag, rows) = self.engine.workers.run(move |worker| invocation.write(worker)).await?;
-        Ok(result_from_rows(rows, Some(tag)))
+        let written = self.engine.workers.run(|worker| invocation.write(worker)).await;
+        let (tag, rows, budget) = written.map_err(shortened)?;
+        let batches = futures::stream::iter((!rows.is_empty()).then_some(Ok((rows, budget))));
+        Ok(result_from_batches(batches, Some(tag)))
     }
 }
 
@@ -181,7 +210,7 @@ impl Invocation {
         Ok((env, self.compiled))
     }
 
-    fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>)> {
+    fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>, Budget)> {
         let (env, compiled) = self.begin(worker)?;
         let change = compiled
             .change
@@ -196,10 +225,11 @@ impl Invocation {
         let is_folded = self.compiled.plan.has_only_constants();
         // `None` marks the end of the rows, so that a thread that dies is not mistaken for one that
         // has finished.
-        let (sender, mut batches) = mpsc::channel::<Result<Option<Vec<Values>>>>(1);
+        let (sender, mut batches) = mpsc::channel::<Result<Option<Batch>>>(1);
         let guard = self.engine.workers.clone().start(move |worker| {
-            let end = self.send_rows(worker, &|rows| sender.blocking_send(Ok(Some(rows))).is_ok());
-            _ = sender.blocking_send(end.map(|()| None));
+            let send = |batch| sender.blocking_send(Ok(Some(batch))).is_ok();
+            let end = account::scoped(|| self.send_rows(worker, &send));
+            _ = sender.blocking_send(end.map(|()| None).map_err(shortened));
         })?;
         let first = match batches.recv().await.ok_or_else(ended_early)?.transpose() {
             None => return Ok(result_from_rows(Vec::new(), None)),
@@ -209,19 +239,18 @@ impl Invocation {
         let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, guard)| {
             Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, guard))))
         });
-        Ok(QueryResult {
-            rows: futures::stream::iter([first]).chain(rest).boxed(),
-            tag: None,
-            notices: Vec::new(),
-        })
+        Ok(result_from_batches(futures::stream::iter([first]).chain(rest), None))
     }
 
-    fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Vec<Values>) -> bool) -> Result {
+    fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Batch) -> bool) -> Result {
         let (env, compiled) = self.begin(worker)?;
         let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
         for chunk in env.run(&compiled.plan)? {
+            env.set_in_flight(&compiled.plan, None)?;
             for slice in chunk?.slices(SQL_CHUNK_ROWS) {
-                if !send(slice.print(&columns)?) {
+                let mut budget = env.budget();
+                budget.add(slice.project(&columns)?.bytes())?;
+                if !send((slice.print(&columns)?, budget)) {
                     return Ok(());
                 }
             }

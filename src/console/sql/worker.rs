@@ -5,7 +5,9 @@
 //! read tablets for it. So a long statement throttles itself: it pauses whenever the kernel reports
 //! that it had to wait for a CPU.
 
+use super::account;
 use super::errors::{fail, internal};
+use super::run::Memory;
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_REST_MS, SQL_SLICE_MS, SQL_STACK_BYTES, SQL_THREADS_MAX, SQL_UNPACED_MS};
 use parking_lot::Mutex;
@@ -17,7 +19,10 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-pub struct Workers(Arc<Semaphore>);
+pub struct Workers {
+    threads: Arc<Semaphore>,
+    memory: Arc<Memory>,
+}
 
 /// A statement's handle to its worker thread.
 pub struct Worker {
@@ -61,32 +66,34 @@ pub fn ended_early() -> SqlError {
     internal("the worker thread exited unexpectedly")
 }
 
-/// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that cannot
-/// wait asynchronously.
-pub fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    thread::scope(|scope| {
-        builder().spawn_scoped(scope, work).map_err(no_thread)?.join().map_err(|_| ended_early())?
-    })
-}
-
 impl Workers {
-    pub fn new() -> Self {
-        Self(Arc::new(Semaphore::new(SQL_THREADS_MAX)))
+    pub fn new(memory: Arc<Memory>) -> Self {
+        Self { threads: Arc::new(Semaphore::new(SQL_THREADS_MAX)), memory }
+    }
+
+    /// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that
+    /// cannot wait asynchronously.
+    pub fn on_large_stack<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let worker = Worker::new()?;
+        let work = || {
+            account::open(worker, self.memory.clone());
+            account::scoped(work)
+        };
+        thread::scope(|scope| {
+            let thread = builder().spawn_scoped(scope, work).map_err(no_thread)?;
+            thread.join().map_err(|_| ended_early())?
+        })
     }
 
     pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<CancelGuard> {
-        let permit = self.0.clone().try_acquire_owned();
+        let permit = self.threads.clone().try_acquire_owned();
         let permit = permit.map_err(|_| {
             no_thread(format_args!("{SQL_THREADS_MAX} statements are already running"))
         })?;
-        let throttle = Mutex::new(Throttle {
-            next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS),
-            times: None,
-        });
-        let runtime = Handle::try_current().map_err(internal)?;
-        let worker = Arc::new(Worker { is_canceled: AtomicBool::new(false), runtime, throttle });
-        let thread_worker = worker.clone();
+        let worker = Worker::new()?;
+        let (thread_worker, memory) = (worker.clone(), self.memory.clone());
         let thread = builder().spawn(move || {
+            account::open(thread_worker.clone(), memory);
             work(thread_worker);
             drop(permit);
         });
@@ -98,7 +105,7 @@ impl Workers {
         work: impl FnOnce(Arc<Worker>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (sender, outcome) = oneshot::channel();
-        let _guard = self.start(move |worker| _ = sender.send(work(worker)))?;
+        let _guard = self.start(move |worker| _ = sender.send(account::scoped(|| work(worker))))?;
         outcome.await.map_err(|_| ended_early())?
     }
 }
@@ -130,6 +137,15 @@ impl Wake for Unparker {
 }
 
 impl Worker {
+    fn new() -> Result<Arc<Self>> {
+        let throttle = Mutex::new(Throttle {
+            next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS),
+            times: None,
+        });
+        let runtime = Handle::try_current().map_err(internal)?;
+        Ok(Arc::new(Self { is_canceled: AtomicBool::new(false), runtime, throttle }))
+    }
+
     fn check(&self) -> Result {
         if self.is_canceled.load(Ordering::Acquire) {
             fail(SqlState::QUERY_CANCELED, "the statement was canceled")

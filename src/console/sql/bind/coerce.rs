@@ -3,6 +3,7 @@
 
 use super::Binder;
 use crate::error::{Result, SqlError, SqlState};
+use crate::sql::account;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Expr, Op};
 use crate::sql::syntax::Term;
@@ -38,7 +39,9 @@ impl Binder<'_> {
         let ty = if ty.is_reference() { TEXT } else { ty };
         Ok(match &expr.op {
             _ if expr.ty != UNKNOWN => expr,
-            Op::Constant(Value::Text(text)) => self.constant(ty, self.zone.parse(ty, text)?)?,
+            Op::Constant(Value::Text(text)) => {
+                self.constant(ty, account::scoped(|| self.zone.parse(ty, text))?)?
+            }
             Op::Parameter(index) => {
                 if self.parameters[*index] == UNKNOWN {
                     self.parameters[*index] = ty;

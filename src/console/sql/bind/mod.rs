@@ -11,16 +11,18 @@ mod select;
 mod terms;
 mod write;
 
+use super::account;
 use super::catalog::Origin;
 use super::errors::too_complex;
 use super::expr::{Column, Expr};
 use super::plan::{Aggregate, Plan, SetCall, Window};
+use super::run::Budget;
 use super::syntax;
 use super::types::zone::Zone;
 use super::types::{Type, Value};
 use crate::engine::Context;
 use crate::error::{Result, SqlError};
-use crate::limits::{SQL_DEPTH_MAX, SQL_NODES_MAX, SQL_SMALL_NODES};
+use crate::limits::{SQL_DEPTH_MAX, SQL_NODE_BYTES, SQL_NODES_MAX, SQL_SMALL_NODES};
 use scope::Scope;
 use std::sync::Arc;
 pub use write::{Change, OnConflict, Verb};
@@ -57,6 +59,8 @@ pub struct Binder<'a> {
     pub parameters: Vec<Type>,
     /// The relations that the statement references.
     pub used: Vec<(syntax::Name, Origin)>,
+    /// The plan's memory, unless the statement is small.
+    pub budget: Option<Budget>,
     /// The enclosing scopes, outermost first.
     scopes: Vec<Scope>,
     ctes: Vec<query::Cte>,
@@ -80,6 +84,7 @@ impl<'a> Binder<'a> {
             zone: Zone::of(context),
             parameters,
             used: Vec::new(),
+            budget: account::budget(),
             scopes: Vec::new(),
             ctes: Vec::new(),
             collected: Collected { forbidden_in: Some("this context"), ..Collected::default() },
@@ -104,7 +109,7 @@ impl<'a> Binder<'a> {
     fn spend(&mut self, nodes: usize) -> Result {
         self.nodes_left.checked_sub(nodes).map_or_else(too_complex, |remaining| {
             self.nodes_left = remaining;
-            Ok(())
+            self.budget.as_mut().map_or(Ok(()), |budget| budget.add(nodes * SQL_NODE_BYTES))
         })
     }
 
@@ -117,7 +122,7 @@ impl<'a> Binder<'a> {
         self.spend(1)?;
         let Some(remaining) = self.depth_left.checked_sub(1) else { return too_complex() };
         self.depth_left = remaining;
-        let bound = bind(self);
+        let bound = account::scoped(|| bind(self));
         self.depth_left += 1;
         bound
     }

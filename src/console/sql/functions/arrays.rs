@@ -4,6 +4,7 @@ use super::Body::{NonStrict, Set, Strict};
 use super::strings::joined;
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::error::Result;
+use crate::sql::account;
 use crate::sql::types::array::{Array, too_large};
 use crate::sql::types::{TEXT, Value, order};
 use std::collections::HashSet;
@@ -57,21 +58,21 @@ fn element(call: &Call<'_>) -> Result<Value> {
 fn concatenate(call: &Call<'_>) -> Result<Value> {
     let (mut first, second) = (array(call, 0)?, array(call, 1)?);
     if first.values.is_empty() && !call[1].is_null() {
-        return ok(second);
+        return second.print();
     }
     first.values.extend(second.values);
-    ok((!call[0].is_null()).then_some(first))
+    if call[0].is_null() { Ok(Value::Null) } else { first.print() }
 }
 
 fn insert(call: &Call<'_>, index: usize) -> Result<Value> {
     let mut array = array(call, index)?;
     array.values.insert(if index == 0 { array.values.len() } else { 0 }, call[1 - index].clone());
-    ok(array)
+    array.print()
 }
 
 fn keys(array: &Array) -> Result<Vec<Value>> {
     order::check_equality(array.element)?;
-    array.values.iter().map(|value| order::key(array.element, value)).collect()
+    array.values.iter().map(|value| account::scoped(|| order::key(array.element, value))).collect()
 }
 
 /// Returns, for each element of the argument at `each`, whether the argument at `within` contains
@@ -106,17 +107,16 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
 }
 
 fn from_string(call: &Call<'_>) -> Result<Value> {
-    let (text, limit) = (call[0].text(), ARRAY_ELEMENTS_MAX + 1);
-    let parts: Vec<Value> = match &call[1] {
-        _ if text.is_empty() => Vec::new(),
-        Value::Null => text.chars().take(limit).map(|c| c.to_string().into()).collect(),
-        separator if separator.text().is_empty() => vec![text.into()],
-        separator => text.split(separator.text()).take(limit).map(Value::from).collect(),
+    let text = call[0].text();
+    let mut parts: Box<dyn Iterator<Item = &str>> = match &call[1] {
+        _ if call[0].is_null() => return Ok(Value::Null),
+        _ if text.is_empty() => Box::new(std::iter::empty()),
+        Value::Null => Box::new(text.split_inclusive(|_| true)),
+        separator if separator.text().is_empty() => Box::new(std::iter::once(text)),
+        separator => Box::new(text.split(separator.text())),
     };
-    if parts.len() == limit {
-        return Err(too_large());
-    }
-    ok((!call[0].is_null()).then(|| Array::new(TEXT, parts)))
+    let array = Array::collect(TEXT, 1, &mut parts.by_ref().take(ARRAY_ELEMENTS_MAX).map(ok))?;
+    if parts.next().is_some() { Err(too_large()) } else { array.print() }
 }
 
 fn subscripts(call: &Call<'_>) -> Result<Rows> {

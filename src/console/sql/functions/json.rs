@@ -3,6 +3,7 @@
 use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::error::{Result, SqlState};
+use crate::sql::account;
 use crate::sql::errors::fail;
 use crate::sql::types::array::Array;
 use crate::sql::types::json::{self, Json};
@@ -70,7 +71,8 @@ fn path(call: &Call<'_>) -> Result<Value> {
     let mut part = Some(call[0].text().trim_ascii());
     for name in Array::read(call.type_of(1), call[1].text())?.values {
         let Some(document) = part.filter(|_| !name.is_null()) else { return Ok(Value::Null) };
-        part = child(document, Some(name.text()), name.text().parse::<i32>().ok().map(i64::from))?;
+        let index = name.text().parse::<i32>().ok().map(i64::from);
+        part = account::scoped(|| child(document, Some(name.text()), index))?;
     }
     result(call, part)
 }
@@ -79,7 +81,8 @@ fn has(call: &Call<'_>) -> Result<Value> {
     ok(match json::open(call[0].text())? {
         Json::Object(members) => members.contains_key(call[1].text()),
         Json::Array(elements) => {
-            elements.iter().any(|element| element.get() == json::string(call[1].text()))
+            let wanted = json::string(call[1].text());
+            elements.iter().any(|element| element.get() == wanted)
         }
         Json::String(text) => text == call[1].text(),
         Json::Plain(_) => false,
@@ -107,7 +110,7 @@ fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
 fn each(call: &Call<'_>) -> Result<Rows> {
     elements(call)?
         .into_iter()
-        .map(|element| result(call, Some(element)))
+        .map(|element| account::scoped(|| result(call, Some(element))))
         .collect::<Result<_>>()
         .map(rows_of)
 }

@@ -25,8 +25,11 @@ mod aggregates;
 mod arithmetic;
 mod arrays;
 mod formatting;
+#[cfg(test)]
+mod generated;
 mod json;
 mod patterns;
+mod regex;
 mod resolve;
 mod sequences;
 mod strings;
@@ -57,7 +60,7 @@ pub struct Caller {
     sequences: Arc<Sequences>,
     nextval_calls: AtomicI64,
     catalog: OnceLock<Catalog>,
-    patterns: patterns::RegexCache,
+    patterns: regex::RegexCache,
 }
 
 impl Caller {
@@ -71,7 +74,7 @@ impl Caller {
             sequences,
             nextval_calls: 0.into(),
             catalog: OnceLock::new(),
-            patterns: patterns::RegexCache::default(),
+            patterns: regex::RegexCache::default(),
         }
     }
 

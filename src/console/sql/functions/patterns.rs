@@ -1,16 +1,14 @@
-//! `LIKE`, and the regular expressions that have the same meaning in PostgreSQL and in the `regex`
-//! crate.
+//! `LIKE`, and the functions that take regular expressions.
 
 use super::Body::Strict;
-use super::strings::{check_size, lower};
+use super::regex::{Case, compiled};
+use super::strings::{lower, reserve};
 use super::{Call, Entry, ok};
-use crate::error::{Result, SqlError, SqlState};
-use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERNS_MAX};
-use crate::sql::errors::{fail, unsupported};
+use crate::error::{Result, SqlState};
+use crate::sql::account;
+use crate::sql::errors::{check_size, fail, unsupported};
 use crate::sql::types::Value;
-use parking_lot::Mutex;
-use regex::{Regex, RegexBuilder};
-use std::collections::HashMap;
+use regex::Regex;
 use std::sync::Arc;
 
 /// A `char(n)` value is matched including its padding.
@@ -34,15 +32,6 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("substring", "text,text>text", Strict(substring)),
     ("regexp_replace", "text,text,text>text text,text,text,text>text", Strict(replace)),
 ];
-
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Case {
-    Sensitive,
-    Insensitive,
-}
-
-#[derive(Default)]
-pub(super) struct RegexCache(Mutex<HashMap<(String, Case), Arc<Regex>>>);
 
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
     let (mut text, mut pattern) = (text.chars(), pattern.chars());
@@ -100,83 +89,6 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     ok(out)
 }
 
-fn compiled(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
-    let pattern = call[1].text();
-    let key = (pattern.to_owned(), case);
-    let mut cache = call.caller.patterns.0.lock();
-    if let Some(regex) = cache.get(&key) {
-        return Ok(regex.clone());
-    }
-    if pattern.len() > SQL_PATTERN_BYTES_MAX {
-        return fail(
-            SqlState::INVALID_REGULAR_EXPRESSION,
-            "invalid regular expression: pattern is too long",
-        );
-    }
-    let mut builder = RegexBuilder::new(&translate_regex(pattern)?);
-    let regex =
-        builder.case_insensitive(case == Case::Insensitive).dot_matches_new_line(true).build();
-    let regex = Arc::new(regex.map_err(|error| {
-        SqlError::new(
-            SqlState::INVALID_REGULAR_EXPRESSION,
-            format!("invalid regular expression: {error}"),
-        )
-    })?);
-    if cache.len() >= SQL_PATTERNS_MAX {
-        cache.clear();
-    }
-    cache.insert(key, regex.clone());
-    Ok(regex)
-}
-
-fn translate_regex(pattern: &str) -> Result<String> {
-    if pattern.replace("(?:", "").contains("(?") || pattern.starts_with("***") {
-        return unsupported("options and look-around in regular expressions");
-    }
-    let (mut out, mut chars, mut class_start) = (String::new(), pattern.chars().peekable(), None);
-    while let Some(c) = chars.next() {
-        match (c, class_start) {
-            ('\\', _) => out += &translate_escape(chars.next())?,
-            ('[', None) => {
-                out.extend(['['].into_iter().chain(chars.next_if_eq(&'^')));
-                class_start = Some(out.len());
-            }
-            ('[', Some(_)) if matches!(chars.peek(), Some(':' | '.' | '=')) => {
-                return unsupported("named character classes in regular expressions");
-            }
-            (']', Some(start)) if out.len() > start => {
-                out.push(c);
-                class_start = None;
-            }
-            ('[' | ']' | '&' | '~', Some(_)) => out.extend(['\\', c]),
-            ('-', Some(_)) if out.ends_with('-') => {
-                return unsupported("consecutive hyphens in a character class");
-            }
-            ('{', None) if !chars.peek().is_some_and(char::is_ascii_digit) => out.push_str("\\{"),
-            _ => out.push(c),
-        }
-    }
-    Ok(out)
-}
-
-fn translate_escape(c: Option<char>) -> Result<String> {
-    Ok(match c {
-        Some('d') => "[0-9]".into(),
-        Some('D') => "[^0-9]".into(),
-        Some(c @ ('s' | 'S' | 'w' | 'W' | 'n' | 'r' | 't')) => format!("\\{c}"),
-        Some(c) if c.is_alphanumeric() => {
-            return unsupported(format_args!("\\{c} in regular expressions"));
-        }
-        Some(c) => regex::escape(&c.to_string()),
-        None => {
-            return fail(
-                SqlState::INVALID_REGULAR_EXPRESSION,
-                "invalid regular expression: pattern ends with a backslash",
-            );
-        }
-    })
-}
-
 /// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the
 /// longest match and `regex` the first: they agree on whether there is a match, but not always on
 /// its extent.
@@ -212,11 +124,13 @@ fn replace(call: &Call<'_>) -> Result<Value> {
              string",
         );
     }
-    let (mut out, mut end) = (String::new(), 0);
+    let (mut out, mut end, mut reserved) = (String::new(), 0, text.len());
     for groups in regex.captures_iter(text).take(if flags.contains('g') { usize::MAX } else { 1 }) {
         let matched = groups.get(0).map_or(end..end, |whole| whole.range());
         out += &text[end..matched.start];
         end = matched.end;
+        // The search for the next match may read the whole text again.
+        account::work(text.len() + call[2].text().len())?;
         let mut chars = call[2].text().chars().peekable();
         while let Some(c) = chars.next() {
             match chars.next_if(|next| c == '\\' && matches!(next, '1'..='9' | '&' | '\\')) {
@@ -225,7 +139,11 @@ fn replace(call: &Call<'_>) -> Result<Value> {
                     groups.get(name.to_digit(10).unwrap_or(0) as usize).map(|it| it.as_str()),
                 ),
             }
-            check_size(out.len())?;
+            if out.len() > reserved {
+                check_size(out.len())?;
+                reserve(out.len() - reserved)?;
+                reserved = out.len();
+            }
         }
     }
     ok(out + &text[end..])

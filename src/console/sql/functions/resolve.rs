@@ -78,6 +78,11 @@ impl Overload {
     }
 }
 
+#[cfg(test)]
+pub(super) fn all() -> impl Iterator<Item = &'static Overload> {
+    OVERLOADS.values().flatten()
+}
+
 pub fn is_known(name: &str) -> bool {
     OVERLOADS.contains_key(name)
 }

@@ -3,8 +3,8 @@
 use super::Body::{NonStrict, Strict, Unsupported};
 use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
-use crate::limits::SQL_VALUE_BYTES_MAX;
-use crate::sql::errors::{fail, unsupported};
+use crate::sql::account;
+use crate::sql::errors::{check_size, fail, unsupported};
 use crate::sql::types::{Type, Value};
 use crate::statement::keywords::quoted;
 use md5::{Digest, Md5};
@@ -72,20 +72,13 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("chr", "int4>text", Strict(character)),
     ("md5", "text>text", Strict(|call| ok(hex(&Md5::digest(call[0].text()))))),
     ("quote_ident", "text>text", Strict(|call| ok(quoted(call[0].text())))),
-    ("quote_literal", "text>text anynonarray>text", Strict(|call| ok(literal(call[0].text())))),
+    ("quote_literal", "text>text anynonarray>text", Strict(|call| ok(literal(call[0].text())?))),
     ("format", "text>text text,any...>text", NonStrict(format)),
 ];
 
-/// Checks the size limit. Call this before building a string that may be much longer than the
-/// arguments.
-pub(super) fn check_size(bytes: usize) -> Result {
-    if bytes > SQL_VALUE_BYTES_MAX {
-        return fail(
-            SqlState::PROGRAM_LIMIT_EXCEEDED,
-            format!("computed value exceeds the limit of {SQL_VALUE_BYTES_MAX} bytes"),
-        );
-    }
-    Ok(())
+/// Call this before building a string that may be much longer than the arguments.
+pub(super) fn reserve(bytes: usize) -> Result {
+    check_size(bytes).and_then(|()| account::hold(bytes))
 }
 
 fn length(text: &str) -> i64 {
@@ -112,7 +105,7 @@ pub(super) fn joined<'a>(
         .filter(|(_, value)| !value.is_null())
         .map(|(ty, value)| call.caller.zone.print(ty, value));
     let parts = parts.collect::<Result<Vec<_>>>()?;
-    check_size(parts.iter().map(|part| part.len() + separator.len()).sum())?;
+    reserve(parts.iter().map(|part| part.len() + separator.len()).sum())?;
     ok(parts.join(separator))
 }
 
@@ -156,7 +149,7 @@ fn trimmed(call: &Call<'_>) -> impl Fn(char) -> bool {
 fn padded<'a>(call: &'a Call<'_>) -> Result<(&'a str, String)> {
     let text = split_after(call[0].text(), call[1].int()).0;
     let missing = (call[1].int() - length(text)).max(0) as usize;
-    check_size(missing)?;
+    reserve(missing * or_space(&call[2]).chars().map(char::len_utf8).max().unwrap_or(0))?;
     Ok((text, or_space(&call[2]).chars().cycle().take(missing).collect()))
 }
 
@@ -172,7 +165,7 @@ fn replace(call: &Call<'_>) -> Result<Value> {
     if old.is_empty() {
         return ok(text);
     }
-    check_size(text.matches(old).count().saturating_mul(new.len()))?;
+    reserve(text.matches(old).count().saturating_mul(new.len()))?;
     ok(text.replace(old, new))
 }
 
@@ -198,7 +191,7 @@ fn split_part(call: &Call<'_>) -> Result<Value> {
 
 fn repeat(call: &Call<'_>) -> Result<Value> {
     let times = call[1].int().max(0) as usize;
-    check_size(call[0].text().len().saturating_mul(times))?;
+    reserve(call[0].text().len().saturating_mul(times))?;
     ok(call[0].text().repeat(times))
 }
 
@@ -212,12 +205,10 @@ fn character(call: &Call<'_>) -> Result<Value> {
     }
 }
 
-fn literal(text: &str) -> String {
-    format!(
-        "{}'{}'",
-        if text.contains('\\') { "E" } else { "" },
-        text.replace('\\', "\\\\").replace('\'', "''")
-    )
+fn literal(text: &str) -> Result<String> {
+    reserve(text.len() + memchr::memchr2_iter(b'\\', b'\'', text.as_bytes()).count())?;
+    let prefix = if text.contains('\\') { "E" } else { "" };
+    Ok(format!("{prefix}'{}'", text.replace('\\', "\\\\").replace('\'', "''")))
 }
 
 fn format(call: &Call<'_>) -> Result<Value> {
@@ -242,7 +233,7 @@ fn format(call: &Call<'_>) -> Result<Value> {
             }
             (Some('I'), Some((ty, value))) => quoted(&call.caller.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
-            (Some('L'), Some((ty, value))) => literal(&call.caller.zone.print(ty, value)?),
+            (Some('L'), Some((ty, value))) => literal(&call.caller.zone.print(ty, value)?)?,
             _ => return unsupported("format() specifiers other than %s, %I and %L"),
         };
         check_size(out.len())?;

@@ -126,7 +126,7 @@ fn version(call: &Call<'_>) -> Result<Value> {
 
 fn schemas(call: &Call<'_>) -> Result<Value> {
     let path = call.caller.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
-    ok(Array::new(NAME, path.map(Value::from).collect()))
+    Array::new(NAME, path.map(Value::from).collect()).print()
 }
 
 fn is_standby(call: &Call<'_>) -> Result<Value> {
@@ -220,10 +220,8 @@ fn identifiers(call: &Call<'_>) -> Result<Value> {
             format!("string is not a valid identifier: \"{}\"", call[0].text()),
         )
     };
-    ok(Array::new(
-        TEXT,
-        parse_name(call[0].text()).map_err(invalid)?.parts.into_iter().map(Value::from).collect(),
-    ))
+    let parts = parse_name(call[0].text()).map_err(invalid)?.parts;
+    Array::new(TEXT, parts.into_iter().map(Value::from).collect()).print()
 }
 
 fn keywords(_: &Call<'_>) -> Result<Rows> {

@@ -9,7 +9,7 @@ use crate::sql::errors::unsupported;
 use futures::TryStreamExt;
 use std::sync::Arc;
 
-struct EmptyContext;
+pub(super) struct EmptyContext;
 
 impl Context for EmptyContext {
     fn user(&self) -> String {

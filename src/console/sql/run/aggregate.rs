@@ -5,6 +5,7 @@ use super::memory::Budget;
 use super::repeated::key_bytes;
 use crate::error::{Result, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::sql::account;
 use crate::sql::errors::fail;
 use crate::sql::functions::AggregateKind;
 use crate::sql::plan::{Aggregate, SortKey};
@@ -92,6 +93,16 @@ impl State {
 
     /// Adds a row. `ty` is the result type.
     pub fn add(
+        &mut self,
+        aggregate: &Aggregate,
+        ty: Type,
+        row: Row<'_>,
+        budget: &mut Budget,
+    ) -> Result {
+        account::scoped(|| self.add_row(aggregate, ty, row, budget))
+    }
+
+    fn add_row(
         &mut self,
         aggregate: &Aggregate,
         ty: Type,
@@ -215,9 +226,9 @@ impl State {
             buffered.retain(|(_, values)| !values.iter().any(Value::is_null));
             return percentile(&buffered, is_continuous);
         }
-        buffered
-            .iter()
-            .try_for_each(|(_, values)| self.step(aggregate, ty, values, zone).map(drop))?;
+        buffered.iter().try_for_each(|(_, values)| {
+            account::scoped(|| self.step(aggregate, ty, values, zone)).map(drop)
+        })?;
         self.current_value(aggregate.kind, ty)
     }
 

@@ -4,6 +4,7 @@ use super::memory::Budget;
 use crate::database::Values;
 use crate::error::Result;
 use crate::limits::{SQL_CHUNK_BYTES, SQL_CHUNK_ROWS};
+use crate::sql::account;
 use crate::sql::errors::internal;
 use crate::sql::expr::Column;
 use crate::sql::types::text_form::{print, read};
@@ -50,8 +51,8 @@ pub fn build(
     budget: &mut Budget,
     value: &mut dyn FnMut(usize) -> Result<Value>,
 ) -> Result<ArrayRef> {
-    let mut values =
-        (0..rows).map(|row| value(row).map(|value| (!value.is_null()).then_some(value)));
+    let mut values = (0..rows)
+        .map(|row| account::scoped(|| value(row)).map(|value| (!value.is_null()).then_some(value)));
     Ok(match ty.storage() {
         Storage::Bool => {
             let mut column = BooleanBuilder::with_capacity(rows);
@@ -85,6 +86,11 @@ pub fn build(
             Arc::new(column.finish())
         }
     })
+}
+
+pub fn array_bytes(array: &ArrayRef) -> usize {
+    let offsets = array.as_string_opt::<i64>().map_or(&[0][..], |texts| texts.value_offsets());
+    (offsets[offsets.len() - 1] - offsets[0]) as usize + array.len() * 8 + 256
 }
 
 impl Chunk {
@@ -168,9 +174,7 @@ impl Chunk {
     }
 
     pub fn bytes(&self) -> usize {
-        let texts: i64 =
-            self.offsets().map(|offsets| offsets[offsets.len() - 1] - offsets[0]).sum();
-        texts as usize + (self.rows * 8 + 256) * self.columns.len() + size_of::<Self>()
+        self.columns.iter().map(|(_, array)| array_bytes(array)).sum::<usize>() + size_of::<Self>()
     }
 
     /// Returns an upper bound on the size of one row, in bytes.

@@ -3,8 +3,9 @@
 use super::chunk::value_at;
 use super::{Chunk, Env};
 use crate::error::{Result, SqlState};
-use crate::limits::{SQL_CHUNK_BYTES, SQL_VALUE_BYTES_MAX};
-use crate::sql::errors::{fail, internal};
+use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::sql::account;
+use crate::sql::errors::{check_size, fail, internal};
 use crate::sql::expr::{ColumnIds, Comparison, Expr, Op, Subquery, SubqueryKind};
 use crate::sql::functions::{Body, Call, Overload};
 use crate::sql::types::array::Array;
@@ -89,14 +90,16 @@ impl<'a> Row<'a> {
             bytes += value.bytes();
             values.push(value);
         }
-        // Large values can take as long as a whole chunk of small ones.
-        if bytes > SQL_CHUNK_BYTES / 1_024 {
-            self.env.tick()?;
-        }
         Ok(values)
     }
 
+    /// Evaluates an expression. Its value is charged until the caller's scope ends.
     pub fn value(&self, expr: &Expr) -> Result<Value> {
+        let value = account::scoped(|| self.evaluate(expr))?;
+        account::hold_value(&value).map(|()| value)
+    }
+
+    fn evaluate(&self, expr: &Expr) -> Result<Value> {
         let args = &*expr.args;
         match &expr.op {
             Op::Column(id) => self
@@ -127,8 +130,8 @@ impl<'a> Row<'a> {
             }
             Op::Extreme(ordering) => self.extreme(*ordering, expr),
             Op::Array => {
-                Ok(Array::new(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec())
-                    .into())
+                Array::new(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec())
+                    .print()
             }
             Op::Let => Row { let_value: &self.value(&args[0])?, ..*self }.value(&args[1]),
             Op::LetValue => Ok(self.let_value.clone()),
@@ -168,7 +171,15 @@ impl<'a> Row<'a> {
         match overload.body {
             Body::Strict(_) if values.iter().any(Value::is_null) => Ok(Value::Null),
             Body::Strict(run) | Body::NonStrict(run) | Body::Volatile(run) => {
-                run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })
+                let value =
+                    run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })?;
+                // A table's value may be larger than the limit, but must not grow.
+                if value.bytes() > SQL_VALUE_BYTES_MAX
+                    && values.iter().all(|it| it.bytes() < value.bytes())
+                {
+                    check_size(value.text().len())?;
+                }
+                Ok(value)
             }
             _ => Err(internal(format_args!("{} is not a scalar function", overload.name))),
         }
@@ -241,7 +252,7 @@ impl<'a> Row<'a> {
             ),
             SubqueryKind::Scalar => Ok(result.values.first().cloned().unwrap_or_default()),
             SubqueryKind::Exists => Ok((!result.values.is_empty()).into()),
-            SubqueryKind::Array => Ok(Array::new(subquery.output.ty, result.values.clone()).into()),
+            SubqueryKind::Array => Array::new(subquery.output.ty, result.values.clone()).print(),
             SubqueryKind::Any { all } => {
                 self.env.tick().and_then(|()| self.any(all, &args[0], &result.values))
             }

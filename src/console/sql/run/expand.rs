@@ -1,8 +1,10 @@
 //! Set-returning functions.
 
 use super::evaluate::Row;
+use super::memory::Budget;
 use super::{Chunk, Chunks, Env};
 use crate::error::Result;
+use crate::sql::account;
 use crate::sql::expr::Column;
 use crate::sql::functions::{Body, Call, Rows};
 use crate::sql::plan::SetCall;
@@ -19,6 +21,8 @@ struct Expansion {
     /// The index in the chunk of the row after the one for which the calls are running.
     next_row: usize,
     running: Vec<Rows>,
+    /// What the running calls hold.
+    budget: Budget,
     ordinality: i64,
 }
 
@@ -36,6 +40,7 @@ pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Co
         max_repeats: 1,
         next_row: 0,
         running: Vec::new(),
+        budget: env.budget(),
         ordinality: 0,
     };
     Box::new(std::iter::from_fn(move || expansion.next().transpose()))
@@ -44,9 +49,9 @@ pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Co
 fn start(env: &Env, row: Row<'_>, call: &SetCall) -> Result<Rows> {
     let ty = call.columns[0].ty;
     let Body::Set(run) = call.overload.body else {
-        return Ok(Box::new(std::iter::once(
-            row.call(call.overload, &call.args, ty).map(|value| vec![value]),
-        )));
+        let value = row.call(call.overload, &call.args, ty)?;
+        account::hold_value(&value)?;
+        return Ok(Box::new(std::iter::once(Ok(vec![value]))));
     };
     match row.values(&call.args)? {
         values if values.iter().any(Value::is_null) => Ok(Box::new(std::iter::empty())),
@@ -70,11 +75,13 @@ impl Expansion {
                 sources.push(self.next_row as u32 - 1);
             } else if self.next_row < self.chunk.rows {
                 let row = Row::new(&self.env, &self.chunk, self.next_row);
-                self.running = self
-                    .calls
-                    .iter()
-                    .map(|call| start(&self.env, row, call))
-                    .collect::<Result<_>>()?;
+                let bytes = account::scoped(|| {
+                    let before = account::held();
+                    let calls = self.calls.iter().map(|call| start(&self.env, row, call));
+                    self.running = calls.collect::<Result<_>>()?;
+                    Ok(account::held() - before)
+                })?;
+                self.budget.resize(bytes)?;
                 (self.next_row, self.ordinality) = (self.next_row + 1, 0);
             } else {
                 break;
@@ -101,6 +108,7 @@ impl Expansion {
         if !has_row {
             values.truncate(before);
             self.running.clear();
+            self.budget.resize(0)?;
         }
         Ok(has_row)
     }

@@ -1,15 +1,18 @@
 //! The memory pool that all statements share. Nothing spills to disk.
 
+use super::chunk::array_bytes;
 use super::{Chunk, Chunks};
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_UNCOUNTED_BYTES};
 use crate::sql::errors::internal;
+use arrow::array::Array;
 use datafusion_execution::TaskContext;
 use datafusion_execution::config::SessionConfig;
 use datafusion_execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion_execution::memory_pool::{GreedyMemoryPool, MemoryConsumer, MemoryReservation};
 use datafusion_execution::runtime_env::RuntimeEnvBuilder;
-use std::sync::Arc;
+use rustc_hash::FxHashMap;
+use std::sync::{Arc, Weak};
 
 pub struct Memory {
     bytes: usize,
@@ -45,7 +48,7 @@ impl Memory {
                 self.bytes >> 20
             ),
         )
-        .with_hint("Sort, join or group fewer rows, add a LIMIT, or increase console.query_memory.")
+        .with_hint("Use fewer rows or smaller values, or increase console.query_memory.")
     }
 }
 
@@ -61,8 +64,25 @@ impl Budget {
         Self { memory, reservation: None, uncounted: 0 }
     }
 
+    /// Returns an empty budget in the same pool.
+    pub fn sibling(&self) -> Self {
+        Self::new(self.memory.clone())
+    }
+
+    /// Makes `bytes` the total.
+    pub fn resize(&mut self, bytes: usize) -> Result {
+        let reserved = self.reservation.as_ref().map_or(0, MemoryReservation::size);
+        self.uncounted = 0;
+        self.release(reserved.saturating_sub(bytes));
+        self.add(bytes.saturating_sub(reserved))
+    }
+
     pub fn add(&mut self, bytes: usize) -> Result {
-        self.uncounted += bytes;
+        self.uncounted = self.uncounted.saturating_add(bytes);
+        if self.uncounted > self.memory.bytes {
+            self.uncounted = 0;
+            return Err(self.memory.exhausted());
+        }
         if self.uncounted < SQL_UNCOUNTED_BYTES {
             return Ok(());
         }
@@ -77,6 +97,35 @@ impl Budget {
         self.reservation
             .iter()
             .for_each(|reservation| reservation.shrink(bytes.min(reservation.size())));
+    }
+}
+
+/// The columns of the chunks that a statement's operators have handed to each other. A column is
+/// counted once, until it is dropped or its operator is asked for the next chunk. Whoever keeps it
+/// longer counts it again.
+pub struct InFlight {
+    /// Each column's operator and size, by its address.
+    columns: FxHashMap<usize, (Weak<dyn Array>, usize, usize)>,
+    budget: Budget,
+}
+
+impl InFlight {
+    pub fn new(budget: Budget) -> Self {
+        Self { columns: FxHashMap::default(), budget }
+    }
+
+    /// Records an operator's current chunk, or that it has none.
+    pub fn set(&mut self, operator: usize, chunk: Option<&Chunk>) -> Result {
+        let chunk = chunk.filter(|chunk| chunk.bytes() >= SQL_UNCOUNTED_BYTES);
+        if chunk.is_none() && self.columns.is_empty() {
+            return Ok(());
+        }
+        self.columns.retain(|_, (array, owner, _)| *owner != operator && array.strong_count() > 0);
+        for (_, array) in chunk.iter().flat_map(|chunk| &chunk.columns) {
+            let entry = self.columns.entry(Arc::as_ptr(array).addr());
+            entry.or_insert_with(|| (Arc::downgrade(array), operator, array_bytes(array)));
+        }
+        self.budget.resize(self.columns.values().map(|(.., bytes)| bytes).sum())
     }
 }
 

@@ -15,6 +15,7 @@ mod scan;
 mod window;
 mod write;
 
+use super::account;
 use super::errors::fail;
 use super::expr::{Column, Expr};
 use super::functions::Caller;
@@ -25,8 +26,9 @@ use crate::error::{Result, SqlState};
 use crate::limits::SQL_CHUNK_ROWS;
 pub use chunk::Chunk;
 use evaluate::Row;
-pub use memory::Memory;
-use memory::{Budget, ChunkBuffer};
+pub use memory::{Budget, Memory};
+use memory::{ChunkBuffer, InFlight};
+use parking_lot::Mutex;
 pub use scan::key_of;
 use std::sync::{Arc, OnceLock};
 pub use write::write;
@@ -40,6 +42,7 @@ pub struct Execution {
     /// Set before the first table is read.
     pub transaction: OnceLock<Arc<dyn Transaction>>,
     memory: Arc<Memory>,
+    in_flight: Mutex<InFlight>,
     cache: repeated::SubqueryCache,
 }
 
@@ -59,6 +62,7 @@ impl Env {
             caller,
             parameters,
             transaction: OnceLock::new(),
+            in_flight: Mutex::new(InFlight::new(Budget::new(memory.clone()))),
             memory,
             cache: Default::default(),
         };
@@ -69,7 +73,7 @@ impl Env {
         self.execution.caller.worker.tick()
     }
 
-    fn budget(&self) -> Budget {
+    pub fn budget(&self) -> Budget {
         Budget::new(self.execution.memory.clone())
     }
 
@@ -85,8 +89,30 @@ impl Env {
     /// Runs a plan. `max_rows` is the most rows that the caller will consume.
     fn run_limited(&self, plan: &Arc<Plan>, max_rows: Option<usize>) -> Result<Chunks> {
         self.tick()?;
+        let mut chunks = account::scoped(|| self.start(plan, max_rows))?;
+        let (env, plan) = (self.clone(), plan.clone());
+        let next = move || {
+            env.set_in_flight(&plan, None)?;
+            while let Some(chunk) = account::scoped(|| chunks.next().transpose())? {
+                env.tick()?;
+                if chunk.rows > 0 {
+                    let chunk = chunk.project(&plan.columns)?;
+                    return env.set_in_flight(&plan, Some(&chunk)).map(|()| Some(chunk));
+                }
+            }
+            Ok(None)
+        };
+        Ok(Box::new(std::iter::repeat_with(next).map_while(Result::transpose)))
+    }
+
+    /// Counts the chunk that a plan has just returned, in place of its previous one.
+    pub fn set_in_flight(&self, plan: &Arc<Plan>, chunk: Option<&Chunk>) -> Result {
+        self.execution.in_flight.lock().set(Arc::as_ptr(plan).addr(), chunk)
+    }
+
+    fn start(&self, plan: &Arc<Plan>, max_rows: Option<usize>) -> Result<Chunks> {
         let input = || self.run(&plan.inputs[0]);
-        let chunks = match &plan.node {
+        Ok(match &plan.node {
             Node::Values(columns, rows) => self.values(columns.clone(), rows.clone()),
             Node::Scan(scan) => scan::scan(self, scan, &plan.columns)?,
             Node::Filter(conditions) => self.filter(input()?, conditions.clone(), plan.clone()),
@@ -114,10 +140,7 @@ impl Env {
             }
             Node::WorkTable(work, columns) => repeated::scan_work_table(self, *work, columns),
             Node::Index(keys) => repeated::look_up(self, plan, keys)?,
-        };
-        let plan = plan.clone();
-        let projected = self.map_chunks(chunks, move |_, chunk| chunk.project(&plan.columns));
-        Ok(Box::new(projected.filter(|chunk| !chunk.as_ref().is_ok_and(|chunk| chunk.rows == 0))))
+        })
     }
 
     fn map_chunks(
@@ -175,11 +198,16 @@ impl Env {
         let mut input = self.run_limited(input, remaining.checked_add(to_skip))?;
         Ok(Box::new(std::iter::from_fn(move || {
             let chunk = if remaining == 0 { None } else { input.next() }?;
-            Some(chunk.map(|chunk| {
+            Some(chunk.and_then(|chunk| {
                 let start = to_skip.min(chunk.rows);
                 let rows = remaining.min(chunk.rows - start);
                 (to_skip, remaining) = (to_skip - start, remaining - rows);
-                chunk.slice(start, rows)
+                // A slice would keep the other rows in memory, uncounted.
+                if rows == chunk.rows {
+                    Ok(chunk)
+                } else {
+                    chunk.take((start as u32..).take(rows).collect())
+                }
             }))
         })))
     }

@@ -1,7 +1,7 @@
 //! Adapters to and from DataFusion's operators, and sorting with DataFusion. The operators treat
 //! values as opaque payload, next to keys that compare bytewise.
 
-use super::chunk::{build, data_type};
+use super::chunk::{array_bytes, build, data_type};
 use super::evaluate::Row;
 use super::{Chunk, Chunks, Env};
 use crate::error::{Result, SqlError};
@@ -79,7 +79,8 @@ impl Env {
     pub(super) fn arrays(&self, chunk: &Chunk, exprs: &[Expr]) -> Result<Vec<ArrayRef>> {
         let mut budget = self.budget();
         let array = |expr: &Expr| match expr.column().and_then(|column| chunk.find(column.id)) {
-            Some((_, array)) => Ok(array.clone()),
+            // DataFusion copies each key, even if they are all the same column.
+            Some((_, array)) => budget.add(array_bytes(array)).map(|()| array.clone()),
             None => build(expr.ty, chunk.rows, &mut budget, &mut |row| {
                 Row::new(self, chunk, row).value(expr)
             }),

@@ -6,6 +6,7 @@ use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
 use crate::error::Result;
 use crate::limits::SQL_CHUNK_ROWS;
+use crate::sql::account;
 use crate::sql::expr::{Column, Expr, Subquery, SubqueryKind};
 use crate::sql::plan::Plan;
 use crate::sql::types::Value;
@@ -77,7 +78,8 @@ impl Env {
         for chunk in self.run(&subquery.plan)? {
             let chunk = chunk?;
             for index in 0..chunk.rows {
-                let value = Row::new(self, &chunk, index).value(&subquery.output)?;
+                let value =
+                    account::scoped(|| Row::new(self, &chunk, index).value(&subquery.output))?;
                 let bytes = 2 * value.bytes();
                 if kind != SubqueryKind::In {
                     result.values.push(value);
@@ -101,7 +103,7 @@ impl Env {
         let mut index = Index { rows, by_key: HashMap::new(), budget };
         let keys: Vec<_> = keys.iter().map(|[inner, _]| inner.clone()).collect();
         for row in 0..index.rows.rows {
-            let key = Row::new(self, &index.rows, row).values(&keys)?;
+            let key = account::scoped(|| Row::new(self, &index.rows, row).values(&keys))?;
             if !key.iter().any(Value::is_null) {
                 let (bytes, rows) = (key_bytes(&key), index.by_key.entry(key).or_default());
                 index.budget.add(8 + if rows.is_empty() { bytes } else { 0 })?;
@@ -116,8 +118,11 @@ pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks
     let index =
         get_or_build(&env.execution.cache.indexes, plan, &|| env.index(&plan.inputs[0], keys))?;
     let key: Arguments = keys.iter().map(|[_, outer]| env.value(outer)).collect::<Result<_>>()?;
+    let mut budget = env.budget();
+    budget.add(key_bytes(&key))?;
     let count = index.by_key.get(&key).map_or(0, Vec::len);
     Ok(Box::new((0..count).step_by(SQL_CHUNK_ROWS).map(move |start| {
+        let _held_with_key = &budget;
         index.rows.take(index.by_key[&key][start..count.min(start + SQL_CHUNK_ROWS)].to_vec())
     })))
 }
@@ -196,7 +201,7 @@ impl Recursion {
         let Some(keys) = &self.keys else { return Ok(chunk) };
         let mut new = Vec::new();
         for index in 0..chunk.rows {
-            let key = Row::new(&self.env, &chunk, index).values(keys)?;
+            let key = account::scoped(|| Row::new(&self.env, &chunk, index).values(keys))?;
             let bytes = key_bytes(&key);
             if self.seen.insert(key) {
                 self.budget.add(bytes)?;

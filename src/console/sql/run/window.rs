@@ -6,6 +6,7 @@ use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
 use crate::error::{Result, SqlState};
 use crate::limits::SQL_CHUNK_ROWS;
+use crate::sql::account;
 use crate::sql::errors::fail;
 use crate::sql::expr::Expr;
 use crate::sql::functions::WindowFunction;
@@ -60,7 +61,7 @@ impl WindowEvaluator {
     fn equal_range(&self, start: usize, end: usize, keys: &[Expr]) -> Result<Range<usize>> {
         let first: Arguments = self.row(start).values(keys)?;
         for index in start + 1..end {
-            if self.row(index).values(keys)? != first {
+            if account::scoped(|| self.row(index).values(keys))? != first {
                 return Ok(start..index);
             }
         }

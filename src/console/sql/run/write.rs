@@ -9,6 +9,7 @@ use super::repeated::key_bytes;
 use super::scan::row_key;
 use crate::database::{self, Values};
 use crate::error::{Result, SqlState};
+use crate::sql::account;
 use crate::sql::bind::{Change, OnConflict, Verb};
 use crate::sql::errors::fail;
 use crate::sql::expr::{Column, Expr};
@@ -29,13 +30,13 @@ struct Writer<'a> {
     budget: Budget,
 }
 
-/// Runs a write, and returns the command tag and the rows of `RETURNING`.
+/// Runs a write, and returns the command tag and the rows of `RETURNING` with their budget.
 pub fn write(
     env: &Env,
     plan: &Arc<Plan>,
     change: &Change,
     returning: &[Expr],
-) -> Result<(String, Vec<Values>)> {
+) -> Result<(String, Vec<Values>, Budget)> {
     let (worker, transaction) = (&env.execution.caller.worker, env.transaction()?);
     if !change.table.is_local {
         // Let the database report why the table is not writable, even if no row matches.
@@ -43,16 +44,19 @@ pub fn write(
     }
     let mut writer = Writer { env, change, touched: HashSet::new(), budget: env.budget() };
     let (mut changes, mut returned) = (Vec::new(), Vec::new());
+    let mut returned_budget = env.budget();
     for chunk in env.run(plan)? {
         let chunk = chunk?;
         for row in (0..chunk.rows).map(|index| Row::new(env, &chunk, index)) {
-            let Some((row_change, values)) = writer.build_change(row)? else { continue };
+            let Some((row_change, values)) = account::scoped(|| writer.build_change(row))? else {
+                continue;
+            };
             writer.budget.add(key_bytes(&values))?;
             changes.push(row_change);
             if !returning.is_empty() {
-                let values =
-                    row.with_overrides(&by_column_id(&change.columns, values)).values(returning)?;
-                writer.budget.add(key_bytes(&values))?;
+                let new = by_column_id(&change.columns, values);
+                let values = account::scoped(|| row.with_overrides(&new).values(returning))?;
+                returned_budget.add(key_bytes(&values))?;
                 returned.push(
                     returning
                         .iter()
@@ -70,7 +74,7 @@ pub fn write(
         Verb::Truncate => "TRUNCATE TABLE".to_owned(),
     };
     worker.block_on_runtime(transaction.write(&change.table, changes))?;
-    Ok((tag, returned))
+    Ok((tag, returned, returned_budget))
 }
 
 fn by_column_id(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {

@@ -3,7 +3,8 @@
 
 use super::{Name, Statement, Term, TypeName};
 use crate::error::{Result, SqlState};
-use crate::limits::SQL_TOKENS_MAX;
+use crate::limits::{SQL_NODE_BYTES, SQL_SMALL_BYTES, SQL_TOKENS_MAX};
+use crate::sql::account;
 use crate::sql::errors::{fail, too_complex, unsupported};
 use crate::statement::cursor::TokenCursor;
 use crate::statement::keywords::is_reserved;
@@ -20,9 +21,9 @@ pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {
 }
 
 pub fn parse_name(text: &str) -> Result<Name> {
-    Parser::parse_all(text, 1, |parser| {
-        Ok(Name { parts: parser.separated(".", Parser::label)?, offset: 0 })
-    })
+    let parts =
+        account::scoped(|| Parser::parse_all(text, 1, |it| it.separated(".", Parser::label)))?;
+    Ok(Name { parts, offset: 0 })
 }
 
 pub fn parse_type(text: &str) -> Result<TypeName> {
@@ -34,6 +35,10 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     for token in Lexer::new(text) {
         let token = token?;
         check_token(text, token)?;
+        // Short names and types are parsed by callers that expect no failure.
+        if text.len() > SQL_SMALL_BYTES {
+            account::hold(SQL_NODE_BYTES)?;
+        }
         tokens.push(token);
         if tokens.len() > SQL_TOKENS_MAX {
             return too_complex();

@@ -5,6 +5,7 @@ use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::sql::account;
 use crate::sql::errors::{excerpt, unsupported};
 use untorn_core::limits::ARRAY_ELEMENTS_MAX;
 use untorn_core::pg_text::ParseError;
@@ -34,6 +35,7 @@ impl Array {
         text: &str,
         parse: &dyn Fn(Type, &str) -> Result<Value>,
     ) -> Result<Self> {
+        account::hold_parsed(text, if matches!(ty, INT2VECTOR | OIDVECTOR) { b' ' } else { b',' })?;
         let (lower, texts) = match ty {
             INT2VECTOR | OIDVECTOR => {
                 (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect())
@@ -71,6 +73,7 @@ impl Array {
             if bytes > SQL_VALUE_BYTES_MAX {
                 return Err(too_large());
             }
+            account::hold(value.bytes())?;
             array.values.push(value);
         }
         Ok(array)
@@ -80,13 +83,17 @@ impl Array {
         self.lower + self.values.len() as i64 - 1
     }
 
-    pub fn print(&self) -> String {
+    pub fn print(&self) -> Result<Value> {
         let has_bounds = self.lower != 1 && !self.values.is_empty();
         let bounds =
             if has_bounds { format!("[{}:{}]=", self.lower, self.upper()) } else { String::new() };
-        let elements: Vec<_> =
-            self.values.iter().map(|value| print_element(self.element, value)).collect();
-        format!("{bounds}{{{}}}", elements.join(","))
+        let mut out = bounds + "{";
+        for (index, value) in self.values.iter().enumerate() {
+            let element = print_element(self.element, value);
+            account::hold(element.len() + 1)?;
+            out.extend([if index > 0 { "," } else { "" }, &element]);
+        }
+        Ok((out + "}").into())
     }
 }
 
@@ -97,24 +104,20 @@ pub fn canonical(
     text: &str,
     parse: &dyn Fn(Type, &str) -> Result<Value>,
 ) -> Result<Value> {
+    account::scoped(|| account::hold_parsed(text, b','))?;
     let multidimensional = TextArray::parse(text, ARRAY_ELEMENTS_MAX)
         .ok()
         .filter(|array| array.dimensions.len() > 1 && ty != BOXES);
     let Some(TextArray { dimensions, elements }) = multidimensional else {
-        return Ok(Array::parse(ty, text, parse)?.into());
+        return Array::parse(ty, text, parse)?.print();
     };
     let Array { element, values, .. } = Array::from_texts(ty, 1, &elements, parse)?;
-    let elements = values
-        .iter()
-        .map(|value| (!value.is_null()).then(|| print(element, value).into_owned()))
-        .collect();
+    let text = |value: &Value| {
+        let text = print(element, value).into_owned();
+        account::hold(2 * text.len()).map(|()| (!value.is_null()).then_some(text))
+    };
+    let elements = values.iter().map(text).collect::<Result<_>>()?;
     Ok(TextArray { dimensions, elements }.print().into())
-}
-
-impl From<Array> for Value {
-    fn from(array: Array) -> Self {
-        array.print().into()
-    }
 }
 
 pub fn print_element(ty: Type, value: &Value) -> String {

@@ -93,12 +93,8 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
-                Ok(Array::collect(
-                    new,
-                    array.lower,
-                    &mut array.values.iter().map(|it| cast(it, old, new, zone)),
-                )?
-                .into())
+                let mut values = array.values.iter().map(|it| cast(it, old, new, zone));
+                Array::collect(new, array.lower, &mut values)?.print()
             }
             _ => zone.parse(to, text),
         },

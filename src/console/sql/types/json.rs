@@ -7,11 +7,13 @@ use super::zone::Zone;
 use super::{BOOL, FOREIGN, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::sql::account;
 use crate::sql::errors::{bad_input, unsupported};
 pub use untorn_core::pg_text::json::{Json, string};
 use untorn_core::pg_text::{ParseError, json};
 
 pub fn open(text: &str) -> Result<Json<'_>> {
+    account::hold_parsed(text, b',')?;
     Json::parse(text).map_err(|error| SqlError {
         detail: Some(error.to_string()),
         ..bad_input(SqlState::INVALID_TEXT_REPRESENTATION, JSON, text)
@@ -20,7 +22,19 @@ pub fn open(text: &str) -> Result<Json<'_>> {
 
 /// Calls [`json::canonical`] with the engine's size limit, and converts its errors.
 pub fn canonical(text: &str, trims: bool) -> Result<String> {
-    json::canonical(text, trims, SQL_VALUE_BYTES_MAX).map_err(|error| match error {
+    account::hold_parsed(text, b',')?;
+    let mut limit = 2 * text.len() + 64;
+    let printed = loop {
+        match json::canonical(text, trims, limit.min(SQL_VALUE_BYTES_MAX)) {
+            // Exponents are written out.
+            Err(ParseError::Length) if limit < SQL_VALUE_BYTES_MAX && text.contains(['e', 'E']) => {
+                limit *= 8;
+                account::hold(limit.min(SQL_VALUE_BYTES_MAX))?;
+            }
+            printed => break printed,
+        }
+    };
+    printed.map_err(|error| match error {
         ParseError::Syntax => open(text)
             .err()
             .unwrap_or_else(|| bad_input(SqlState::INVALID_TEXT_REPRESENTATION, JSON, text)),

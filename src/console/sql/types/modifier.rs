@@ -9,6 +9,7 @@ use super::{
     TIMESTAMPTZ, Type, VARCHAR, Value,
 };
 use crate::error::{Result, SqlError, SqlState};
+use crate::sql::account;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::syntax::{TypeName, parse_type};
 
@@ -105,7 +106,7 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
             let array = Array::read(ty, text)?;
             let mut values =
                 array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
-            Ok(Array::collect(element, array.lower, &mut values)?.into())
+            Array::collect(element, array.lower, &mut values)?.print()
         }
         (Value::Text(text), None) => fit_text(ty, modifier, text, is_explicit),
         (Value::Numeric(number), _) => fit_numeric(modifier, number),
@@ -128,6 +129,7 @@ fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Va
         );
     }
     let padding = if ty == BPCHAR { length - prefix.chars().count() } else { 0 };
+    account::hold(2 * padding)?;
     Ok((prefix.to_owned() + &" ".repeat(padding)).into())
 }
 

@@ -7,6 +7,7 @@ use super::interval::Interval;
 use super::{TEXT, TIMESTAMPTZ, Type, Value, text_form};
 use crate::engine::Context;
 use crate::error::{Result, SqlError, SqlState};
+use crate::sql::account;
 use crate::sql::errors::{excerpt, unsupported};
 use crate::sql::types::interval::SqlInterval;
 use crate::values;
@@ -112,7 +113,7 @@ impl Zone {
 
     /// Like [`text_form::print`], but in this zone, for a value that becomes part of a string.
     pub fn print(self, ty: Type, value: &Value) -> Result<Cow<'_, str>> {
-        Ok(match value {
+        let text = match value {
             _ if self == Self::default() => text_form::print(ty, value),
             Value::Int(utc) if ty == TIMESTAMPTZ => {
                 print_timestamp(*utc, Some(self.utc_offset(*utc))).into()
@@ -122,9 +123,11 @@ impl Zone {
                 for value in array.values.iter_mut().filter(|value| !value.is_null()) {
                     *value = self.print(TIMESTAMPTZ, value)?.into_owned().into();
                 }
-                Array { element: TEXT, ..array }.print().into()
+                Array { element: TEXT, ..array }.print()?.text().to_owned().into()
             }
             _ => text_form::print(ty, value),
-        })
+        };
+        // A short number can have very many digits.
+        account::hold(if matches!(value, Value::Text(_)) { 0 } else { text.len() }).map(|()| text)
     }
 }

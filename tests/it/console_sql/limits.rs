@@ -1,0 +1,88 @@
+//! Whatever holds a statement's values, they count against `query_memory`.
+
+use super::{connect, console, failure};
+use untorn_support::postgres::execute;
+
+/// Substitutes `form` for its own `@`, and finally `core`.
+fn nest(times: usize, form: &str, core: &str) -> String {
+    (0..times).fold(core.to_owned(), |inner, _| form.replace('@', &inner))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_value_escapes_the_account() {
+    let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
+    let ours = connect(port).await;
+    let large = "repeat('x', 1000000)";
+    let (row, many) = (format!("(SELECT {large} AS t) r"), ["t"; 1000].join(", "));
+    let widening: String = (1..40).fold("SELECT 1 AS c0".into(), |inner, n| {
+        format!("SELECT *, {large} AS c{n} FROM ({inner}) q")
+    });
+    let lengths: Vec<_> = (1..40).map(|n| format!("length(c{n})")).collect();
+    let lists: String = (0..20)
+        .map(|n| format!(", unnest(string_to_array(repeat('a,', 20000 + 0 * n), ',')) u{n}"))
+        .collect();
+    for list in [
+        format!("length({})", nest(34, "quote_literal(@)", "''''")),
+        format!("length({})", nest(34, "to_json((@)::text)::text", "'\"'")),
+        format!("length({})", nest(34, "ARRAY[@]::text", "'\"'")),
+        nest(70, &format!("strpos({large}, (@)::text)"), "1"),
+        nest(70, &format!("({large} = (@)::text)"), "1"),
+        nest(70, &format!("({large} BETWEEN 'a' AND (@)::text)"), "1"),
+        "count(*) FROM json_array_elements(('[' || repeat('0,', 1000000) || '0]')::json)".into(),
+        "length(('[' || repeat('1e100000,', 500) || '0]')::jsonb::text)".into(),
+        "cardinality(string_to_array(repeat('x', 900000), NULL))".into(),
+        "cardinality(repeat('1 ', 1000000)::int2vector)".into(),
+        "length(regexp_replace(repeat('x', 50), 'x', repeat('y', 1000000), 'g'))".into(),
+        r"'a' ~ repeat('\w', 16000)".into(),
+        format!("n FROM generate_series(1, 2) n{lists} LIMIT 1"),
+        format!("{} FROM ({widening}) q", lengths.join(" + ")),
+        format!("{many} FROM {row}"),
+        format!("1 FROM {row} ORDER BY {many}"),
+        format!("1 FROM {row} GROUP BY {many}"),
+        format!("string_agg('a', '' ORDER BY {many}) FROM {row}"),
+    ] {
+        assert_eq!(failure(&ours, &format!("SELECT {list}")).await, "53200", "{list:.90}");
+    }
+    // Values that are no longer needed do not count.
+    let (wide, rows) = ("repeat('x', 100000 + 0 * n)", "FROM generate_series(1, 400) n");
+    for (list, expected) in [
+        (format!("sum(length({wide})) {rows}"), "40000000"),
+        (format!("count(*) {rows} WHERE {wide} <> ''"), "400"),
+        (format!("length(max({wide})) {rows}"), "100000"),
+        (format!("count(*) {rows}, unnest(ARRAY[length({wide})])"), "400"),
+    ] {
+        assert_eq!(execute(&ours, &format!("SELECT {list}")).await, [expected], "{list}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_session_keeps_of_its_statements_counts_until_it_is_dropped() {
+    let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
+    let ours = connect(port).await;
+    let doubling: String =
+        (1..12).map(|n| format!(", t{n} AS (TABLE t{0} UNION ALL TABLE t{0})", n - 1)).collect();
+    let plan = format!("PREPARE p# AS WITH t0 AS (SELECT 1){doubling} TABLE t11");
+    let rows =
+        "DECLARE c# CURSOR FOR SELECT repeat('x', 1000000) FROM generate_series(1, 3); FETCH c#";
+    for statement in [&plan, rows] {
+        execute(&ours, "BEGIN").await;
+        let mut codes = Vec::new();
+        while codes.len() < 50 && codes.last().is_none_or(|code| code == "none") {
+            codes.push(failure(&ours, &statement.replace('#', &codes.len().to_string())).await);
+        }
+        assert!(codes.len() > 2 && codes.ends_with(&["53200".into()]), "{statement}: {codes:?}");
+        execute(&ours, "ROLLBACK; DEALLOCATE ALL").await;
+    }
+    assert_eq!(execute(&ours, "SELECT length(repeat('x', 4000000))").await, ["4000000"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_search_that_could_not_be_canceled_is_refused() {
+    let (_daemon, port) = console("", "").await;
+    let ours = connect(port).await;
+    for pattern in ["'(a|b)*a' || repeat('[ab]{250}', 40) || 'c'", "'a(([ab]{20}){20}){20}c'"] {
+        let statement = format!("SELECT repeat('ab', 100000) ~ ({pattern})");
+        assert_eq!(failure(&ours, &statement).await, "54000", "{pattern}");
+    }
+    assert_eq!(execute(&ours, "SELECT repeat('ab', 100000) ~ 'ab$'").await, ["t"]);
+}
