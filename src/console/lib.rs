@@ -90,7 +90,8 @@ impl Console {
 
 #[cfg(feature = "sql")]
 fn engine(config: &ConsoleConfig) -> Result<Arc<dyn Engine>> {
-    Ok(Arc::new(sql::SqlEngine::new(usize::try_from(config.query_memory).unwrap_or(usize::MAX))?))
+    let memory = usize::try_from(config.query_memory).unwrap_or(usize::MAX);
+    Ok(Arc::new(sql::SqlEngine::new(memory, config.sources.clone())?))
 }
 
 #[cfg(not(feature = "sql"))]

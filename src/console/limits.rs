@@ -117,6 +117,14 @@ pub const SQL_PATTERN_BYTES_MAX: usize = 32 << 10;
 pub const SQL_PATTERN_STEPS_MAX: usize = 1 << 26;
 /// Maximum compiled regular expressions that a statement caches. One may take 10 MiB.
 pub const SQL_PATTERNS_MAX: usize = 16;
+/// The age at which a statement has the sources' catalogs read again.
+pub const SQL_CATALOG_REFRESH: Duration = Duration::from_secs(2);
+/// The age at which it also waits for that, which takes a connection and four queries.
+pub const SQL_CATALOG_AGE_MAX: Duration = Duration::from_secs(10);
+/// How long reading a source's catalog may take.
+pub const SQL_CATALOG_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many conditions the optimizer copies out of an `OR`, or into each child of a table.
+pub const SQL_COPIED_CONDITIONS_MAX: usize = 16;
 /// How long a statement runs unthrottled, so that interactive queries are not slowed down.
 pub const SQL_UNPACED_MS: u64 = 1_000;
 /// The time slice for which a statement runs after that.

@@ -1,6 +1,9 @@
 //! Compares the console's SQL with PostgreSQL's by running the same statements on the same rows.
 
+mod clients;
+mod generated;
 mod limits;
+mod schemas;
 
 use std::process::Command;
 use tokio_postgres::types::Type;
@@ -92,9 +95,10 @@ async fn result_lines(client: &Client, statement: &str) -> Vec<String> {
     };
     // The console reports the source's user-defined types as `text`.
     let builtin = |ty: &Type| Type::from_oid(ty.oid()).unwrap_or(Type::TEXT);
+    let parameters: Vec<_> = prepared.params().iter().map(builtin).collect();
     let columns: Vec<_> =
         prepared.columns().iter().map(|column| (column.name(), builtin(column.type_()))).collect();
-    let description = format!("{:?} {columns:?}", prepared.params());
+    let description = format!("{parameters:?} {columns:?}");
     let messages = match prepared.params() {
         [] => client.simple_query(statement).await,
         _ => Ok(Vec::new()),

@@ -65,10 +65,12 @@ impl Request {
             (Some(query), Some(params)) => vec![Query { query, params }],
             (None, _) => self.queries.unwrap_or_default(),
         };
-        for Query { query, params } in queries {
+        let mut queries = queries.into_iter();
+        while let Some(Query { query, params }) = queries.next() {
             let parameters: Values =
                 params.iter().map(|value| (!value.is_null()).then(|| text(value).into())).collect();
-            let mut result = session.run_with_parameters(&query, parameters, client).await;
+            let mut result =
+                session.run_with_parameters(&query, parameters, queries.len() > 0, client).await;
             if result.is_ok() && client.is_full() {
                 result = client.flush().await;
             }

@@ -94,13 +94,19 @@ impl Session {
     }
 
     /// Parses, binds and executes a statement in one call, with parameters in text format.
+    /// `has_successor` is whether the request has another statement after it.
     pub async fn run_with_parameters(
         &mut self,
         text: &str,
         parameters: Values,
+        has_successor: bool,
         client: &mut dyn Client,
     ) -> Result {
         self.parse("", text, &[], client).await?;
+        if has_successor && self.statement("")?.kind == super::machine::Kind::Single {
+            // It could not be rolled back if a later statement fails.
+            self.start(Arrival::WithOthers, client)?;
+        }
         self.bind(("", ""), (parameters, Formats::default()), Formats::default(), client)?;
         self.execute("", Demand::ALL, client).await
     }

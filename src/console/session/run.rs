@@ -316,7 +316,8 @@ impl Session {
 
     pub(super) fn send_notices(&self, notices: &[SqlError], client: &mut dyn Client) {
         for notice in notices {
-            self.notify("NOTICE", notice, client);
+            let severity = if notice.code == SqlState::WARNING { "WARNING" } else { "NOTICE" };
+            self.notify(severity, notice, client);
         }
     }
 

@@ -7,15 +7,17 @@ use super::expr::{Column, ColumnIds, Expr, Op};
 use super::optimize::optimize;
 use super::plan::{Node, Plan, Scan};
 use super::run::Budget;
+use super::sources::{Letters, Need, SourceCatalog};
 use super::syntax::{Definition, Name, Parsed, Statement, Term, parse_statement};
 use super::types::zone::Zone;
 use super::types::{TEXT, Type, UNKNOWN};
 use super::{SqlEngine, try_inline};
 use crate::database::Table;
 use crate::engine::{Access, Context, Description, Field};
-use crate::error::Result;
+use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_DEPTH_MAX;
 use std::sync::Arc;
+use untorn_core::record::TableId;
 
 pub enum Outcome {
     Planned(Arc<Compiled>),
@@ -32,6 +34,14 @@ pub struct Compiled {
     pub as_of: Option<Expr>,
     pub point_lookup: Option<PointLookup>,
     pub zone: Zone,
+    pub sources: Arc<SourceCatalog>,
+    /// The rules by which its functions may have to convert case.
+    pub letters: Vec<Letters>,
+    pub warnings: Vec<SqlError>,
+    /// Whether it reads the children of a table. They are looked up again for each run.
+    pub reads_children: bool,
+    /// The replicated tables, or `None` if nothing depends on the sources' catalogs.
+    replicated: Option<Vec<TableId>>,
     used: Vec<(Name, Origin)>,
     /// Counts the plan for as long as a session keeps it.
     _budget: Option<Budget>,
@@ -53,15 +63,47 @@ impl SqlEngine {
         parameters: &[u32],
         context: &Arc<dyn Context>,
     ) -> Result<Outcome> {
+        let known = self.sources.known();
+        let outcome = self.compile_with(text, parameters, context, known.clone()).await;
+        let need = match &outcome {
+            Ok(Outcome::Planned(compiled)) => compiled.need(),
+            // Classes 53 and 54 are exceeded limits.
+            Err(error)
+                if error.code == SqlState::SYNTAX_ERROR
+                    || matches!(&error.code.code()[..2], "53" | "54") =>
+            {
+                None
+            }
+            Err(_) => Some(Need::Latest),
+            _ => None,
+        };
+        let Some(need) = need else { return outcome };
+        let current = self.sources.current(context, need).await?;
+        if Arc::ptr_eq(&known, &current) {
+            return outcome;
+        }
+        drop(outcome);
+        self.compile_with(text, parameters, context, current).await
+    }
+
+    async fn compile_with(
+        &self,
+        text: &str,
+        parameters: &[u32],
+        context: &Arc<dyn Context>,
+        sources: Arc<SourceCatalog>,
+    ) -> Result<Outcome> {
         let parameters: Vec<_> =
             parameters.iter().map(|oid| if *oid == 0 { UNKNOWN } else { Type(*oid) }).collect();
         if let Some(outcome) =
-            try_inline(text, |depth| compile(text, parameters.clone(), &**context, depth))
+            try_inline(text, |depth| compile(text, parameters.clone(), &**context, &sources, depth))
         {
             return outcome;
         }
         let (text, context) = (text.to_owned(), context.clone());
-        self.workers.run(move |_| compile(&text, parameters, &*context, SQL_DEPTH_MAX)).await
+        self.workers
+            .run(move |_| compile(&text, parameters, &*context, &sources, SQL_DEPTH_MAX))
+            .await
     }
 }
 
@@ -69,9 +111,10 @@ fn compile(
     text: &str,
     parameters: Vec<Type>,
     context: &dyn Context,
+    sources: &Arc<SourceCatalog>,
     depth_max: usize,
 ) -> Result<Outcome> {
-    let mut binder = Binder::new(text, context, parameters, depth_max);
+    let mut binder = Binder::new(text, context, sources, parameters, depth_max);
     let Statement { is_explained, parsed } = parse_statement(text, depth_max)?;
     let (mut bound, change, as_of) = match parsed {
         Parsed::Definition(definition) => return Ok(Outcome::Definition(definition)),
@@ -113,9 +156,25 @@ fn compile(
         fields: (change.is_none() || !fields.is_empty()).then_some(fields),
     };
     let point_lookup = as_point_lookup(&plan, &outputs).filter(|_| access == Access::Read);
-    let Binder { zone, used, budget: _budget, .. } = binder;
-    let compiled =
-        Compiled { description, plan, outputs, change, as_of, point_lookup, zone, used, _budget };
+    let (letters, warnings) = (binder.letters(), binder.warnings());
+    let replicated = binder.depends_on_sources().then(|| binder.replicated().collect());
+    let Binder { zone, used, budget: _budget, reads_children, .. } = binder;
+    let compiled = Compiled {
+        description,
+        plan,
+        outputs,
+        change,
+        as_of,
+        point_lookup,
+        zone,
+        sources: sources.clone(),
+        letters,
+        warnings,
+        reads_children,
+        replicated,
+        used,
+        _budget,
+    };
     Ok(if is_explained {
         Outcome::Explained(Explanation::new(&compiled))
     } else {
@@ -175,6 +234,14 @@ fn is_constant(expr: &Expr, predicate: fn(i64) -> bool) -> bool {
 }
 
 impl Compiled {
+    pub fn need(&self) -> Option<Need<'_>> {
+        if self.reads_children {
+            Some(Need::AllTables)
+        } else {
+            self.replicated.as_deref().map(Need::Tables)
+        }
+    }
+
     pub fn reads_tables(&self) -> bool {
         self.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_)))
     }
@@ -182,7 +249,8 @@ impl Compiled {
     /// Returns whether the plan is still valid: its names and constants still have the same
     /// meaning.
     pub fn is_current(&self, context: &dyn Context) -> bool {
-        self.zone == Zone::of(context)
+        !self.reads_children
+            && self.zone == Zone::of(context)
             && self.used.iter().all(|(name, old)| match (old, catalog::find(context, name)) {
                 (Origin::Table(old), Ok(Origin::Table(new))) => {
                     Arc::ptr_eq(old, &new) || *old == new

@@ -5,6 +5,7 @@ use super::bind::Binder;
 use super::catalog::{self, Origin};
 use super::errors::fail;
 use super::sequence::Sequences;
+use super::sources::SourceCatalog;
 use super::syntax::{ColumnDefinition, Definition, Name};
 use super::types::{INT2, INT4, INT8, modifier};
 use crate::database::{SEQUENCES, TableColumn};
@@ -88,40 +89,38 @@ fn table_columns(
             format!("column \"{name}\" named in key does not exist"),
         );
     }
-    let define = |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (
-        usize,
-        &ColumnDefinition,
-    )| {
-        if columns[..index].iter().any(|other| other.name == *name) {
-            return fail(
-                SqlState::DUPLICATE_COLUMN,
-                format!("column \"{name}\" specified more than once"),
-            );
-        }
-        let (ty, modifier) = modifier::resolve(type_name)?;
-        if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
-            return fail(
-                SqlState::INVALID_PARAMETER_VALUE,
-                "identity column type must be smallint, integer, or bigint",
-            );
-        }
-        Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(
-            name,
-            (ty, modifier),
-            default.as_deref(),
-        )?;
-        let (type_name, key) =
-            (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
-        let default =
-            default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
-        Ok(TableColumn {
-            name: name.clone(),
-            type_name,
-            key,
-            not_null: *not_null || key || numbering.is_some(),
-            default,
-        })
-    };
+    let define =
+        |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (
+            usize,
+            &ColumnDefinition,
+        )| {
+            if columns[..index].iter().any(|other| other.name == *name) {
+                return fail(
+                    SqlState::DUPLICATE_COLUMN,
+                    format!("column \"{name}\" specified more than once"),
+                );
+            }
+            let (ty, modifier) = modifier::resolve(type_name)?;
+            if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
+                return fail(
+                    SqlState::INVALID_PARAMETER_VALUE,
+                    "identity column type must be smallint, integer, or bigint",
+                );
+            }
+            Binder::new("", context, &SourceCatalog::default(), Vec::new(), SQL_DEPTH_MAX)
+                .default_of(name, (ty, modifier), default.as_deref())?;
+            let (type_name, key) =
+                (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
+            let default =
+                default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
+            Ok(TableColumn {
+                name: name.clone(),
+                type_name,
+                key,
+                not_null: *not_null || key || numbering.is_some(),
+                default,
+            })
+        };
     columns.iter().enumerate().map(define).collect()
 }
 

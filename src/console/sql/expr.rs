@@ -4,6 +4,7 @@ use super::functions::Overload;
 use super::plan::Plan;
 use super::sequence::Sequence;
 use super::types::{BOOL, Type, Value, order};
+use crate::limits::SQL_COPIED_CONDITIONS_MAX;
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -38,6 +39,8 @@ pub enum Op {
     Cast {
         is_explicit: bool,
     },
+    /// The argument, under the collation `C`.
+    Collate,
     /// The argument's comparison key; see [`order::key`].
     Key,
     Compare(Comparison),
@@ -206,6 +209,23 @@ impl Expr {
         matches!(self.op, Op::Call(overload) if overload.is_volatile())
             || matches!(self.op, Op::NextVal(_))
             || self.args.iter().any(Self::is_volatile)
+    }
+
+    /// For an `OR`, returns the conditions that all its branches have. They may be join keys.
+    pub fn common_conjuncts(&self) -> Vec<Self> {
+        let (Op::Or, [first, rest @ ..]) = (&self.op, &*self.args) else { return Vec::new() };
+        let mut common = first.clone().conjuncts();
+        common.retain(|it| !it.is_volatile());
+        common.truncate(SQL_COPIED_CONDITIONS_MAX);
+        for branch in rest {
+            let conjuncts = branch.clone().conjuncts();
+            let is_mirrored = |one: &Self, other: &Self| {
+                [one, other].iter().all(|it| it.op == Op::Compare(Comparison::Equal))
+                    && one.args.iter().eq(other.args.iter().rev())
+            };
+            common.retain(|it| conjuncts.iter().any(|other| it == other || is_mirrored(it, other)));
+        }
+        common
     }
 
     pub fn conjuncts(self) -> Vec<Self> {

@@ -22,6 +22,7 @@ mod plan;
 mod prepared;
 mod run;
 mod sequence;
+mod sources;
 mod syntax;
 mod types;
 mod worker;
@@ -30,6 +31,7 @@ use super::engine::{Context, Engine, Prepared};
 use super::error::{Result, SqlState};
 use crate::limits::{SQL_DEPTH_MAX, SQL_SMALL_BYTES, SQL_SMALL_DEPTH};
 use async_trait::async_trait;
+use untorn_daemon::config::PostgresTabletConfig;
 
 use std::sync::Arc;
 
@@ -38,6 +40,7 @@ pub struct SqlEngine {
     memory: Arc<run::Memory>,
     workers: Arc<worker::Workers>,
     sequences: Arc<sequence::Sequences>,
+    sources: Arc<sources::Sources>,
 }
 
 /// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker
@@ -52,10 +55,11 @@ fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Opti
 
 impl SqlEngine {
     /// Creates the engine. `memory_bytes` limits the memory of all statements together.
-    pub fn new(memory_bytes: usize) -> Result<Self> {
+    pub fn new(memory_bytes: usize, servers: Vec<PostgresTabletConfig>) -> Result<Self> {
         let memory = Arc::new(run::Memory::new(memory_bytes)?);
         let workers = Arc::new(worker::Workers::new(memory.clone()));
-        Ok(Self { memory, workers, sequences: Arc::default() })
+        let sources = Arc::new(sources::Sources::new(servers));
+        Ok(Self { memory, workers, sources, sequences: Arc::default() })
     }
 }
 
@@ -79,9 +83,12 @@ impl Engine for SqlEngine {
         context: &Arc<dyn Context>,
     ) -> Result<Arc<dyn Prepared>> {
         Ok(match self.compile(statement, parameters, context).await? {
-            compiled::Outcome::Planned(compiled) => {
-                Arc::new(prepared::PreparedQuery::new(self.clone(), statement, compiled))
-            }
+            compiled::Outcome::Planned(compiled) => Arc::new(prepared::PreparedQuery::new(
+                self.clone(),
+                statement,
+                parameters,
+                compiled,
+            )),
             compiled::Outcome::Explained(explanation) => Arc::new(explanation),
             compiled::Outcome::Definition(parsed) => {
                 Arc::new(definition::PreparedDefinition::new(self.clone(), parsed))

@@ -8,6 +8,7 @@ use super::syntax::JoinKind;
 use super::types::{
     BOOL, BYTEA, DATE, INT2, INT4, INT8, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UUID, VARCHAR,
 };
+use crate::limits::SQL_COPIED_CONDITIONS_MAX;
 use std::sync::Arc;
 
 /// The types in which equal values have the same text, so that a key can be looked up by its text.
@@ -66,6 +67,13 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
             filtered(push_down(inputs.remove(0), pushed).then(node), conditions)
         }
         Node::Join(join) => push_into_join(join, inputs.remove(0), inputs.remove(0), conditions),
+        Node::Union
+            if conditions.len() <= SQL_COPIED_CONDITIONS_MAX
+                && inputs.iter().all(|input| matches!(input.node, Node::Scan(_))) =>
+        {
+            let inputs = inputs.into_iter().map(|input| push_down(input, conditions.clone()));
+            Plan::new(Node::Union, inputs.collect())
+        }
         Node::Scan(scan) => {
             let key = take_full_key(&scan, &mut conditions);
             filtered(Plan::new(Node::Scan(Scan { key, ..scan }), Vec::new()), conditions)

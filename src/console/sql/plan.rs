@@ -167,9 +167,9 @@ impl Node {
 impl Plan {
     pub fn new(node: Node, inputs: Vec<Self>) -> Self {
         let mut columns: Vec<_> = inputs.iter().flat_map(|input| &input.columns).copied().collect();
-        if let (Node::Union | Node::Recursive { .. }, [first, second]) = (&node, &inputs[..]) {
-            columns =
-                first.columns.iter().filter(|column| second.has(column.id)).copied().collect();
+        if let (Node::Union | Node::Recursive { .. }, [first, rest @ ..]) = (&node, &inputs[..]) {
+            columns = first.columns.clone();
+            columns.retain(|column| rest.iter().all(|input| input.has(column.id)));
         }
         columns.extend(node.defined());
         Self { node, inputs: inputs.into_iter().map(Arc::new).collect(), columns }

@@ -24,6 +24,8 @@ use tokio::sync::mpsc;
 pub struct PreparedQuery {
     engine: SqlEngine,
     text: String,
+    /// The parameter types that the client declared.
+    declared: Vec<u32>,
     description: Description,
     compiled: Mutex<Arc<Compiled>>,
 }
@@ -96,10 +98,11 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
 }
 
 impl PreparedQuery {
-    pub fn new(engine: SqlEngine, text: &str, compiled: Arc<Compiled>) -> Self {
+    pub fn new(engine: SqlEngine, text: &str, declared: &[u32], compiled: Arc<Compiled>) -> Self {
         Self {
             engine,
             text: text.to_owned(),
+            declared: declared.to_vec(),
             description: compiled.description.clone(),
             compiled: Mutex::new(compiled),
         }
@@ -109,10 +112,20 @@ impl PreparedQuery {
     /// since the last run.
     async fn current_plan(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
         let compiled = self.compiled.lock().clone();
-        if compiled.is_current(&**context) {
+        if compiled.reads_children && self.description.access != Access::Constant {
+            // The snapshot must not contain a child that is newer than the plan.
+            context.transaction()?;
+        }
+        let has_current_sources = match compiled.need() {
+            Some(need) => {
+                Arc::ptr_eq(&compiled.sources, &self.engine.sources.current(context, need).await?)
+            }
+            None => true,
+        };
+        if has_current_sources && compiled.is_current(&**context) {
             return Ok(compiled);
         }
-        match self.engine.compile(&self.text, &self.description.parameters, context).await? {
+        match self.engine.compile(&self.text, &self.declared, context).await? {
             Outcome::Planned(compiled) if compiled.description == self.description => {
                 *self.compiled.lock() = compiled.clone();
                 Ok(compiled)
@@ -134,6 +147,18 @@ impl Prepared for PreparedQuery {
         context: &Arc<dyn Context>,
     ) -> Result<QueryResult> {
         let compiled = self.current_plan(context).await?;
+        let notices = compiled.warnings.clone();
+        Ok(QueryResult { notices, ..self.run(compiled, parameters, context).await? })
+    }
+}
+
+impl PreparedQuery {
+    async fn run(
+        &self,
+        compiled: Arc<Compiled>,
+        parameters: &[Option<Bytes>],
+        context: &Arc<dyn Context>,
+    ) -> Result<QueryResult> {
         if compiled.reads_tables() {
             context.check_read_privilege()?;
         }
@@ -190,7 +215,12 @@ impl Invocation {
     fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
         let parameters = parse_parameters(&self.parameters, &self.compiled)?;
         let env = Env::new(
-            Caller::new(self.context.clone(), worker.clone(), self.engine.sequences),
+            Caller::new(
+                self.context.clone(),
+                worker.clone(),
+                self.engine.sequences,
+                &self.compiled,
+            ),
             parameters,
             self.engine.memory,
         );

@@ -50,9 +50,12 @@ struct ConfigBuilder<'a> {
 
 impl ConfigBuilder<'_> {
     fn daemon(&mut self, root: &Section<'_>) -> DaemonConfig {
-        let console = self.console(root);
+        let mut console = self.console(root);
         let data_dir = self.data_dir(root);
         let source = self.source(&root.section("source"));
+        if let (Some(console), SourceConfig::Postgres(source)) = (&mut console, &source) {
+            console.sources.clone_from(&source.tablets);
+        }
         let poll = self.poll(&root.section("source"), &source);
         let replica = self.replica(&root.section("replica"));
         if let (SourceConfig::Cdc(_), ReplicaConfig::Postgres(_)) = (&source, &replica) {

@@ -124,6 +124,8 @@ pub struct ConsoleConfig {
     pub query_memory: u64,
     /// Every configured key in dotted form with its value, without secrets, for `SHOW CONFIG`.
     pub keys: Vec<(String, String)>,
+    /// The PostgreSQL sources, whose catalogs the console reads.
+    pub sources: Vec<PostgresTabletConfig>,
 }
 
 impl Default for ConsoleConfig {
@@ -137,6 +139,7 @@ impl Default for ConsoleConfig {
             grants: Vec::new(),
             query_memory,
             keys: Vec::new(),
+            sources: Vec::new(),
         }
     }
 }

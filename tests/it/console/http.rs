@@ -108,6 +108,10 @@ async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
     assert_eq!((&commit["ok"], &commit["notices"][0]["code"]), (&json!("COMMIT"), &json!("25P01")));
     assert_eq!(error["error"]["code"], "42704");
 
+    let (_, response) =
+        send(json!({ "queries": [{ "query": "RETRY" }, { "query": "SHOW nothing" }] }));
+    assert_eq!(response["results"][0]["error"]["code"], "25001");
+
     let queries = json!([{ "query": "SHOW a.b" }, { "query": "BEGIN" }, { "query": "RETRY" }]);
     let (_, response) = send(json!({ "queries": queries, "options": { "a.b": 5 } }));
     assert_eq!(

@@ -17,3 +17,7 @@ SELECT string_agg(word, ',' ORDER BY word) FROM pg_get_keywords() WHERE word <> 
 SELECT * FROM pg_enum WHERE 1 <> 1 LIMIT 1;
 SELECT to_regclass('nowhere'), to_regtype('hstore'), 'integer[]'::regtype, 'pg_class'::regclass::oid;
 SELECT 'nowhere'::regclass;
+SELECT enumlabel, enumsortorder FROM pg_enum WHERE enumtypid = 'mood'::regtype ORDER BY 2;
+SELECT rngtypid::int, rngsubtype::int, rngmultitypid::int FROM pg_range;
+SELECT typname, typreceive::text FROM pg_type WHERE typname IN ('bool', 'bytea', 'char', 'name', 'int2', 'int4', 'int8', 'oid', 'text', 'json', 'jsonb', 'float4', 'float8', 'bpchar', 'varchar', 'date', 'time', 'timetz', 'timestamp', 'timestamptz', 'interval', 'numeric', 'uuid', 'inet', 'regproc', '_int4');
+SELECT pg_advisory_unlock_all();

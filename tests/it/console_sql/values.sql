@@ -120,3 +120,15 @@ SELECT greatest(1, 2.5, NULL), least('b', 'a'), nullif(1, 1), nullif(1, 2.5), nu
 SELECT n % 3, sum(v), avg(v), count(v), count(*) FROM (VALUES (1, 1.5), (2, NULL), (3, -0.125), (4, 999999999999999999), (6, 0.00000000000000001), (7, 1e30), (9, 'NaN'), (10, 2.50)) t (n, v) WHERE n <> 5 GROUP BY 1;
 SELECT E'\101\x41\u00e4\xc3\xa4\q\'''', 1e+2, 1.e1, 2=-1+3, 5*-1, '[0:1]={ a , "b"}'::text[];
 SELECT '{{+1, 2}, {NULL,"4"}}'::int[];
+SELECT 'aa' ~ 'a**';
+SELECT 'aa' ~ '^*';
+SELECT 'aa' ~ 'a{256}';
+SELECT 'aa' ~ 'a{2}{1}';
+SELECT 'aa' ~ '^a{1,}?$', 'a{' ~ 'a{', 'abab' ~ '^(?:ab){2}$', 'j' ~ '(a)?(b)?(c)?(d)?(e)?(f)?(g)?(h)?(i)?(j)';
+SELECT upper(name), lower('É'), name ILIKE 'SÜD' FROM branches;
+SELECT id, m, m = 'sad', m > 'sad', m IN ('sad', 'happy'), 'sad'::mood < m, greatest(m, 'sad'), to_json(m) FROM others ORDER BY m, id;
+SELECT min(m), max(m), count(DISTINCT m) FROM others;
+SELECT id FROM others WHERE m = $1;
+SELECT id FROM others WHERE m = 'glad';
+SELECT id FROM others WHERE m = c;
+SELECT a, b, a::jsonb @> b::jsonb, a::jsonb <@ b::jsonb FROM unnest(ARRAY['1', '1.0', '"a"', 'null', '[]', '{}', '[1, "a", 1]', '[[1, 2]]', '[[1]]', '[1]', '{"a": 1}', '{"a": [1, 2], "b": {"c": null}}', '{"a": [2]}', '{"b": {}}', '[{"a": 1, "b": 2}]', '[{"a": 1}]']) a, unnest(ARRAY['1', '"a"', '[]', '{}', '[1]', '[[1]]', '{"a": 1}', '{"a": [2]}', '{"b": {}}', '[{"a": 1}]']) b;

@@ -4,7 +4,7 @@ use super::{Binder, Collected, Output};
 use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, too_complex, unsupported};
 use crate::sql::expr::{Expr, Op};
-use crate::sql::functions::{AggregateKind, Body, Overload, is_known, resolve};
+use crate::sql::functions::{AggregateKind, Body, DEPEND_ON_LETTERS, Overload, is_known, resolve};
 use crate::sql::plan::{Aggregate, SetCall, SortKey, Window};
 use crate::sql::syntax::{self, Call, Frame, Order, Term};
 use crate::sql::types::{
@@ -52,13 +52,16 @@ pub fn group_key(expr: Expr) -> Result<Expr> {
 
 impl Binder<'_> {
     fn resolve_call(&mut self, name: &str, args: Vec<Expr>) -> Result<ResolvedCall> {
+        if name != "count" {
+            args.iter().try_for_each(|arg| order::check_deterministic(arg.ty))?;
+        }
         let resolved = resolve(name, &args.iter().map(|arg| arg.ty).collect::<Vec<_>>())?;
         let args = args.into_iter().zip(resolved.parameters).map(|(arg, ty)| self.convert(arg, ty));
-        Ok(ResolvedCall {
-            overload: resolved.overload,
-            args: args.collect::<Result<_>>()?,
-            results: resolved.results,
-        })
+        let args: Vec<_> = args.collect::<Result<_>>()?;
+        if DEPEND_ON_LETTERS.contains(&name) {
+            self.note_letters(&args);
+        }
+        Ok(ResolvedCall { overload: resolved.overload, args, results: resolved.results })
     }
 
     fn scalar(&mut self, resolved: ResolvedCall) -> Expr {
@@ -160,6 +163,7 @@ impl Binder<'_> {
             ("greatest" | "least", 1.., _) => {
                 let ordering = if name == "least" { Ordering::Less } else { Ordering::Greater };
                 let expr = self.unified(&name.to_uppercase(), Op::Extreme(ordering), args)?;
+                self.note_ordering(&expr.args);
                 order::check_ordering(expr.ty).map(|()| expr)
             }
             ("nullif", 2, _) => self.let_value(args.remove(0), |binder, value| {
@@ -218,10 +222,9 @@ impl Binder<'_> {
         orders
             .iter()
             .map(|order| {
-                sort_key(
-                    self.term(&order.term).and_then(|it| self.resolve_unknown(it, TEXT))?,
-                    order,
-                )
+                let key = self.term(&order.term).and_then(|it| self.resolve_unknown(it, TEXT))?;
+                self.note_ordering(std::slice::from_ref(&key));
+                sort_key(key, order)
             })
             .collect()
     }
@@ -254,6 +257,9 @@ impl Binder<'_> {
             && matches!(kind, AggregateKind::Strings | AggregateKind::Array | AggregateKind::Json);
         if call.is_distinct || matches!(kind, AggregateKind::Extreme(_)) {
             args.iter().try_for_each(|arg| order::check(arg.ty, is_sorted || !call.is_distinct))?;
+        }
+        if is_sorted || matches!(kind, AggregateKind::Extreme(_)) {
+            self.note_ordering(&args);
         }
         if is_sorted {
             order = args.iter().map(|arg| SortKey::ascending(arg.clone().key())).collect();

@@ -8,7 +8,7 @@ use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Expr, Op};
 use crate::sql::syntax::Term;
 use crate::sql::types::cast::{Coercion, cast, coercion, common, is_binary_coercible};
-use crate::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
+use crate::sql::types::{BOOL, TEXT, Type, UNKNOWN, Value, order};
 
 pub fn common_type(construct: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
     common(types).or_else(|[first, second]| {
@@ -55,8 +55,11 @@ impl Binder<'_> {
     /// Converts an expression to a type. The caller has checked that the conversion is allowed.
     pub fn convert(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
         let expr = self.resolve_unknown(expr, ty)?;
+        if expr.ty == ty {
+            return Ok(expr);
+        }
+        order::check_deterministic(expr.ty)?;
         Ok(match &expr.op {
-            _ if expr.ty == ty => expr,
             _ if is_binary_coercible(expr.ty, ty) && expr.is_plain() => {
                 Expr { ty, modifier: -1, ..expr }
             }
@@ -77,7 +80,7 @@ impl Binder<'_> {
         mismatch: &dyn Fn(Type) -> SqlError,
     ) -> Result<Expr> {
         if coercion(expr.ty, ty).is_none_or(|needed| needed > level) {
-            return if expr.ty == FOREIGN {
+            return if [expr.ty, ty].iter().any(|ty| ty.is_user_defined() && !ty.is_enum()) {
                 unsupported(format_args!("casting this column to {ty}"))
             } else {
                 Err(mismatch(expr.ty))
@@ -117,7 +120,8 @@ impl Binder<'_> {
         // Join ordering tries each condition on each pair of sources.
         let sources = self.scopes.last().map_or(0, |scope| scope.relations.len());
         self.spend(condition.size() * sources * sources / 1_024)?;
-        Ok(condition.conjuncts())
+        let conditions = condition.conjuncts().into_iter();
+        Ok(conditions.flat_map(|it| it.common_conjuncts().into_iter().chain([it])).collect())
     }
 
     pub(super) fn convert_all(&mut self, exprs: Vec<Expr>, ty: Type) -> Result<Vec<Expr>> {

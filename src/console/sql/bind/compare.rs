@@ -9,7 +9,7 @@ use crate::sql::plan::{Node, Plan};
 use crate::sql::syntax::Term;
 use crate::sql::types::cast::common;
 use crate::sql::types::{
-    BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, TEXT, Type, UNKNOWN, VARCHAR, Value, order,
+    BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, TEXT, Type, UNKNOWN, VARCHAR, Value, order,
 };
 use std::sync::Arc;
 
@@ -44,9 +44,8 @@ impl Binder<'_> {
         let Some(comparison) = Comparison::named(operator) else {
             return self.call(operator, vec![left, right]);
         };
-        if [left.ty, right.ty].contains(&FOREIGN) {
-            order::check_equality(FOREIGN)?;
-        }
+        let mut user_defined = [left.ty, right.ty].into_iter().filter(|ty| ty.is_user_defined());
+        user_defined.try_for_each(order::check_equality)?;
         let Some(ty) = comparison_type(left.ty, right.ty) else {
             return fail(
                 SqlState::UNDEFINED_FUNCTION,
@@ -54,7 +53,11 @@ impl Binder<'_> {
             );
         };
         order::check(ty, comparison.needs_order())?;
-        Ok(Expr::predicate(Op::Compare(comparison), self.convert_all(vec![left, right], ty)?))
+        let sides = self.convert_all(vec![left, right], ty)?;
+        if comparison.needs_order() {
+            self.note_ordering(&sides);
+        }
+        Ok(Expr::predicate(Op::Compare(comparison), sides))
     }
 
     /// Binds an expression that uses `value` several times but evaluates it only once.

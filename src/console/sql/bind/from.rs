@@ -25,9 +25,9 @@ impl Binder<'_> {
             Source::Join { kind, sides, on } => {
                 return self.nested(|binder| binder.join(*kind, sides, on, before));
             }
-            Source::Table(name, alias) => {
+            Source::Table { name, alias, is_only } => {
                 let (plan, relation) =
-                    self.cte_named(name)?.map_or_else(|| self.table(name), Ok)?;
+                    self.cte_named(name)?.map_or_else(|| self.table(name, *is_only), Ok)?;
                 (plan, relation, alias)
             }
             Source::Query { query, alias, is_lateral } => {
@@ -48,7 +48,10 @@ impl Binder<'_> {
         Ok((plan, relation.renamed(alias.as_ref())?.into()))
     }
 
-    fn table(&mut self, name: &Name) -> Result<(Plan, Relation)> {
+    fn table(&mut self, name: &Name, is_only: bool) -> Result<(Plan, Relation)> {
+        if !is_only && let Some(parent) = self.parent(name)? {
+            return Ok(parent);
+        }
         let (scan, relation) = self.scan(name)?;
         Ok((Plan::new(Node::Scan(scan), Vec::new()), relation))
     }
@@ -61,8 +64,9 @@ impl Binder<'_> {
             ..Relation::new(name.last(), Vec::new())
         };
         let mut columns = Vec::new();
-        for attribute in origin.attributes() {
+        for attribute in origin.attributes(self.sources) {
             let column = self.new_column(attribute.ty, attribute.modifier);
+            self.collations.add_column(column, &attribute.collations);
             relation.key.extend(attribute.is_key.then_some(column.id));
             relation.columns.push(Output::new(attribute.name, column));
             columns.push(column);

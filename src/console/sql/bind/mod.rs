@@ -2,7 +2,9 @@
 
 mod calls;
 mod coerce;
+mod collations;
 mod compare;
+mod family;
 mod from;
 mod grouping;
 mod query;
@@ -17,6 +19,7 @@ use super::errors::too_complex;
 use super::expr::{Column, Expr};
 use super::plan::{Aggregate, Plan, SetCall, Window};
 use super::run::Budget;
+use super::sources::SourceCatalog;
 use super::syntax;
 use super::types::zone::Zone;
 use super::types::{Type, Value};
@@ -54,6 +57,9 @@ struct Collected {
 pub struct Binder<'a> {
     text: &'a str,
     context: &'a dyn Context,
+    sources: &'a SourceCatalog,
+    collations: collations::Collations,
+    pub reads_children: bool,
     /// The time zone in which constants are parsed.
     pub zone: Zone,
     pub parameters: Vec<Type>,
@@ -75,12 +81,16 @@ impl<'a> Binder<'a> {
     pub fn new(
         text: &'a str,
         context: &'a dyn Context,
+        sources: &'a SourceCatalog,
         parameters: Vec<Type>,
         depth_max: usize,
     ) -> Self {
         Self {
             text,
             context,
+            sources,
+            collations: Default::default(),
+            reads_children: false,
             zone: Zone::of(context),
             parameters,
             used: Vec::new(),

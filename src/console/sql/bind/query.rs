@@ -20,7 +20,11 @@ pub struct Cte {
     definition: Arc<syntax::Cte>,
     /// The number of scopes that are visible to it.
     scopes: usize,
+    /// The index of the first query of its `WITH` clause.
+    first: usize,
     is_used: bool,
+    /// Whether it is visible only because of `RECURSIVE`, to itself or to an earlier query.
+    is_ahead: bool,
     /// While its recursive term is being bound: the ID and columns of the work table.
     work: Option<(u32, Vec<Output>)>,
 }
@@ -94,12 +98,10 @@ impl Binder<'_> {
         let Bound { plan, mut outputs } = self.finalize(bound)?;
         let (keys, _) = self.within(Relation::new("", outputs.clone()).into(), |binder| {
             let key = |it: &Order| {
-                sort_key(
-                    binder.scalar_only("ORDER BY", |inner| {
-                        inner.order_term(&it.term, &mut outputs)
-                    })?,
-                    it,
-                )
+                let key = binder
+                    .scalar_only("ORDER BY", |inner| inner.order_term(&it.term, &mut outputs))?;
+                binder.note_ordering(std::slice::from_ref(&key));
+                sort_key(key, it)
             };
             order.iter().map(key).collect()
         })?;
@@ -225,7 +227,9 @@ impl Binder<'_> {
         self.ctes.extend(with.iter().map(|it| Cte {
             definition: it.clone(),
             scopes,
+            first: outer_ctes,
             is_used: false,
+            is_ahead: false,
             work: None,
         }));
         let bound = self.nested(bind)?;
@@ -242,6 +246,11 @@ impl Binder<'_> {
         self.ctes[index].is_used = true;
         let bound = match &cte.work {
             Some((work, outputs)) => self.work_table(*work, outputs),
+            None if cte.is_ahead => {
+                return unsupported(
+                    "a reference to a later WITH query, or recursion other than after UNION",
+                );
+            }
             None => self.expand(index, &cte)?,
         };
         Ok(Some((
@@ -265,19 +274,29 @@ impl Binder<'_> {
     fn expand(&mut self, index: usize, cte: &Cte) -> Result<Bound> {
         let hidden_scopes = self.scopes.split_off(cte.scopes);
         let hidden_ctes = self.ctes.split_off(index);
+        let ahead =
+            hidden_ctes.iter().filter(|it| it.first == cte.first && it.definition.is_recursive);
+        self.ctes.extend(ahead.map(|it| Cte { is_ahead: true, work: None, ..it.clone() }));
+        self.spend(self.ctes.len() / 16)?;
+        let may_repeat = hidden_scopes.iter().any(|scope| !scope.relations.is_empty())
+            || hidden_ctes.iter().any(|it| it.work.is_some());
         let volatile_calls = self.volatile_calls;
         let bound = match self.recursive(cte)? {
             Some(bound) => bound,
             None => self.query(&cte.definition.query).and_then(|bound| self.finalize(bound))?,
         };
         self.scopes.extend(hidden_scopes);
+        self.ctes.truncate(index);
         self.ctes.extend(hidden_ctes);
-        if cte.is_used && self.volatile_calls > volatile_calls {
+        if self.volatile_calls == volatile_calls || !(cte.is_used || may_repeat) {
+            return Ok(bound);
+        }
+        if cte.is_used || !bound.plan.outer_refs().is_empty() {
             return unsupported(
                 "multiple references to a WITH query that calls a volatile function",
             );
         }
-        Ok(bound)
+        Ok(Bound { plan: bound.plan.then(Node::Index(Vec::new())), ..bound })
     }
 
     fn recursive(&mut self, cte: &Cte) -> Result<Option<Bound>> {

@@ -5,10 +5,10 @@ use super::scope::{Scope, named};
 use super::{Binder, Bound, Collected, Output};
 use crate::error::{Result, SqlState};
 use crate::limits::SQL_COLUMNS_MAX;
-use crate::sql::errors::fail;
+use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr, SubqueryKind};
 use crate::sql::plan::{Node, Plan, SortKey};
-use crate::sql::syntax::{Order, Select, Target, Term};
+use crate::sql::syntax::{Body, Order, Select, Target, Term};
 use crate::sql::types::{BOOL, TEXT, UNKNOWN};
 
 /// The clauses that are evaluated for each row or group.
@@ -28,6 +28,16 @@ fn name_of(term: &Term) -> Option<(&str, bool)> {
         Term::Exists(_) => Some(("exists", true)),
         Term::Array(_) | Term::ArrayOf(_) => Some(("array", true)),
         Term::Element(sides) => name_of(&sides[0]),
+        Term::Subquery(query) => match &query.body {
+            Body::Select(select) => {
+                let Target { term, alias } = select.targets.first()?;
+                Some((
+                    alias.as_deref().or(name_of(term).map(|(name, _)| name)).unwrap_or("?column?"),
+                    true,
+                ))
+            }
+            _ => None,
+        },
         Term::Collate(term, _) => name_of(term),
         Term::Cast(term, to) => {
             name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false)))
@@ -95,6 +105,11 @@ impl Binder<'_> {
                 .try_for_each(|expr| grouping.rewrite(expr))?;
             plan = grouped.filter(std::mem::take(&mut lists.having));
         }
+        if select.distinct.as_ref().is_some_and(|on| !on.is_empty())
+            && !self.collected.sets.is_empty()
+        {
+            return unsupported("DISTINCT ON with set-returning functions");
+        }
         let plan = self.windows_and_sets(plan);
         self.finish(plan, lists, order, select.distinct.as_deref())
     }
@@ -120,7 +135,8 @@ impl Binder<'_> {
         let order = order
             .iter()
             .map(|it| self.order_term(&it.term, &mut outputs))
-            .collect::<Result<_>>()?;
+            .collect::<Result<Vec<_>>>()?;
+        order.chunks(1).for_each(|key| self.note_ordering(key));
         let distinct =
             select.distinct.iter().flatten().map(|term| self.order_term(term, &mut outputs));
         Ok(Lists { distinct: distinct.collect::<Result<_>>()?, outputs, order, having })

@@ -2,17 +2,16 @@
 
 use super::{Binder, Bound, Output};
 use crate::error::{Result, SqlState};
+use crate::sql::catalog::schemas_for;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Expr, Op, Subquery, SubqueryKind};
 use crate::sql::optimize::optimize;
 use crate::sql::plan::Plan;
 use crate::sql::syntax::{Query, Term, TypeName};
 use crate::sql::types::numeric::Numeric;
+use crate::sql::types::user::UserKind;
 use crate::sql::types::{BOOL, INT4, INT8, NUMERIC, TEXT, Type, UNKNOWN, Value, modifier};
 use std::sync::Arc;
-
-/// The supported collations, all of which sort by bytes.
-const COLLATIONS: [&str; 4] = ["default", "C", "POSIX", "ucs_basic"];
 
 pub fn subquery(kind: SubqueryKind, plan: Plan, output: Expr) -> Op {
     let plan = optimize(plan, output.reads());
@@ -54,9 +53,7 @@ impl Binder<'_> {
             Term::Is(term, Some(truth)) => {
                 self.logic("IS", Op::Is(Some(*truth)), std::slice::from_ref(term))
             }
-            Term::Is(term, None) => {
-                self.term(term).map(|expr| Expr::predicate(Op::Is(None), [expr]))
-            }
+            Term::Is(term, None) => self.null_test(term),
             Term::IsDistinct(sides) => self.bind_operator("IS DISTINCT FROM", &sides[..]),
             Term::Between(terms) => self.between(terms),
             Term::In(value, items) => self.in_list(value, items),
@@ -76,13 +73,37 @@ impl Binder<'_> {
             Term::Array(elements) => self.array(elements),
             Term::Element(sides) => self.element(sides),
             Term::Field(record, field) => self.field(record, field),
-            Term::Collate(term, name) if COLLATIONS.contains(&name.as_str()) => self.term(term),
-            Term::Collate(_, name) => unsupported(format_args!(
-                "the collation \"{name}\"; text is always sorted by bytes"
-            )),
+            Term::Collate(term, name) => self.term(term).and_then(|it| self.collate(it, name)),
             Term::Row(_) | Term::Star(_) => unsupported("whole-row values"),
             Term::Default => fail(SqlState::SYNTAX_ERROR, "DEFAULT is not allowed in this context"),
         }
+    }
+
+    fn null_test(&mut self, term: &Term) -> Result<Expr> {
+        let expr = self.term(term)?;
+        if expr.ty.definition().is_some_and(|it| it.kind == UserKind::Composite) {
+            return unsupported(
+                "NULL tests of composite values, which test each field; cast to text",
+            );
+        }
+        Ok(Expr::predicate(Op::Is(None), [expr]))
+    }
+
+    /// Resolves a built-in type, or else an enum of the sources.
+    fn type_named(&mut self, name: &TypeName) -> Result<(Type, i32)> {
+        modifier::resolve(name).or_else(|error| {
+            self.collations.has_asked_sources = true;
+            let schemas = schemas_for(self.context, name.schema.as_deref());
+            match schemas.iter().find_map(|schema| self.sources.type_named(schema, &name.name)) {
+                Some(ty) if ty.is_enum() && !name.is_array && name.modifiers.is_empty() => {
+                    Ok((ty, -1))
+                }
+                Some(_) => {
+                    unsupported(format_args!("casts to the user-defined type {}", name.name))
+                }
+                None => Err(error),
+            }
+        })
     }
 
     fn logic(&mut self, name: &str, op: Op, terms: &[Term]) -> Result<Expr> {
@@ -129,7 +150,7 @@ impl Binder<'_> {
     }
 
     fn explicit_cast(&mut self, term: &Term, type_name: &TypeName) -> Result<Expr> {
-        let (ty, modifier) = modifier::resolve(type_name)?;
+        let (ty, modifier) = self.type_named(type_name)?;
         let expr = match (term, ty.element()) {
             (Term::Array(elements), Some(element)) => {
                 let elements = elements

@@ -7,15 +7,16 @@ mod system;
 
 use super::errors::fail;
 use super::sequence::Numbering;
+use super::sources::{Collation, SourceCatalog};
 use super::syntax::{Name, parse_name, parse_type};
 use super::types::{
-    FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
+    OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
 };
 use crate::database::{Table, TableColumn};
 use crate::engine::{Context, View};
 use crate::error::{Result, SqlError, SqlState};
 use crate::statement::keywords::quoted;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 pub use system::System;
 
@@ -26,9 +27,27 @@ const VIEWS: &str = "untorn";
 const USER_OID: i64 = 10;
 /// The OID of the first type that is defined at a source.
 const FOREIGN_OID: i64 = 1 << 14;
-/// The functions that `regproc` columns refer to, with their OIDs. Clients recognize array types by
-/// them.
-const PROCEDURES: [(i64, &str); 2] = [(750, "array_in"), (2_400, "array_recv")];
+/// The OIDs of `array_in` and `array_recv`. Clients recognize array types by them.
+const ARRAY_FUNCTIONS: [i64; 2] = [750, 2_400];
+/// Added to a type's OID, this gives the OID of its receive function.
+const RECEIVE_OID: i64 = 1 << 19;
+
+/// Returns the functions that `regproc` columns refer to. ADBC recognizes all types by the names of
+/// their receive functions.
+fn procedures() -> impl Iterator<Item = (i64, String)> {
+    const JOINED: &str = "bool bytea char name int2 int4 int8 int2vector oidvector oid text xid cid \
+        tid float4 float8 bpchar varchar unknown";
+    let receive = |ty: Type| {
+        let is_joined =
+            JOINED.split(' ').any(|name| name == ty.name()) || ty.name().starts_with("reg");
+        (
+            RECEIVE_OID + i64::from(ty.0),
+            format!("{}{}recv", ty.name(), if is_joined { "" } else { "_" }),
+        )
+    };
+    let arrays = ARRAY_FUNCTIONS.into_iter().zip(["array_in", "array_recv"].map(String::from));
+    arrays.chain(Type::all().map(receive))
+}
 
 /// Where the rows of a relation come from.
 #[derive(Clone)]
@@ -42,6 +61,8 @@ pub struct Attribute {
     pub name: String,
     pub ty: Type,
     pub modifier: i32,
+    /// The collations at the sources, unless it has their default one.
+    pub collations: Vec<Collation>,
     pub is_key: bool,
     pub not_null: bool,
     pub default: Option<String>,
@@ -57,6 +78,7 @@ impl Attribute {
             name: name.to_owned(),
             ty,
             modifier,
+            collations: Vec::new(),
             is_key: false,
             not_null: false,
             default: None,
@@ -83,17 +105,21 @@ impl Origin {
         }
     }
 
-    pub fn attributes(&self) -> Vec<Attribute> {
+    pub fn attributes(&self, sources: &SourceCatalog) -> Vec<Attribute> {
         let table_attribute = |table: &Table, column: &TableColumn| {
             let identity =
                 Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
             let (ty, modifier) = modifier::parse_column_type(&column.type_name);
+            let (user_type, collations) = sources.describe(table, column);
+            let ty = user_type.unwrap_or(ty);
             Attribute {
+                collations,
                 is_key: column.key,
                 not_null: column.not_null || column.key,
                 default: column.default.clone().filter(|_| identity.is_none()),
                 identity,
-                foreign: (ty == FOREIGN).then(|| column.type_name.clone()),
+                foreign: (ty.is_user_defined() && ty.collated().is_none())
+                    .then(|| column.type_name.clone()),
                 ..Attribute::plain(&column.name, ty, modifier)
             }
         };
@@ -132,6 +158,11 @@ pub fn search_path(context: &dyn Context) -> Vec<String> {
     path
 }
 
+/// Returns the schemas in which a name with this qualifier is looked up.
+pub fn schemas_for(context: &dyn Context, qualifier: Option<&str>) -> Vec<String> {
+    qualifier.map_or_else(|| search_path(context), |schema| vec![schema.to_owned()])
+}
+
 pub fn missing_relation(name: &Name) -> SqlError {
     SqlError::new(SqlState::UNDEFINED_TABLE, format!("relation \"{name}\" does not exist"))
 }
@@ -139,10 +170,8 @@ pub fn missing_relation(name: &Name) -> SqlError {
 /// Resolves a relation name. The database is consulted only if necessary, because on a standby that
 /// fails with an error that explains why.
 pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
-    let schemas =
-        name.qualifier().map_or_else(|| search_path(context), |schema| vec![schema.to_owned()]);
     let mut database = None;
-    for schema in &schemas {
+    for schema in &schemas_for(context, name.qualifier()) {
         let found = match schema.as_str() {
             PG_CATALOG | INFORMATION_SCHEMA => System::all()
                 .find(|it| it.name == name.last() && it.schema() == schema)
@@ -219,7 +248,8 @@ pub struct Catalog {
     context: Arc<dyn Context>,
     relations: BTreeMap<i64, Relation>,
     schemas: BTreeMap<String, i64>,
-    foreign_types: Vec<String>,
+    /// The types of the sources that columns have, sorted by name.
+    foreign_types: Vec<(String, Type)>,
 }
 
 /// Chooses the OID for a name. Clients cache OIDs across statements, so an OID is derived from the
@@ -230,7 +260,7 @@ fn oid_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
 }
 
 impl Catalog {
-    pub fn new(context: Arc<dyn Context>) -> Self {
+    pub fn new(context: Arc<dyn Context>, sources: &SourceCatalog) -> Self {
         let database = context.database().ok();
         let tables = database.iter().flat_map(|database| database.tables()).map(Origin::Table);
         let origins =
@@ -243,22 +273,26 @@ impl Catalog {
                     relations.contains_key(&it)
                 }),
             };
-            relations.insert(oid, Relation { oid, attributes: origin.attributes(), origin });
+            let mut attributes = origin.attributes(sources);
+            attributes.iter_mut().for_each(|it| it.ty = it.ty.collated().unwrap_or(it.ty));
+            relations.insert(oid, Relation { oid, attributes, origin });
         }
         let mut schemas =
             BTreeMap::from([(PG_CATALOG.to_owned(), 11), ("public".to_owned(), 2_200)]);
         let used = relations.values().map(|relation| relation.origin.schema().to_owned());
-        for schema in used.chain(database.map(|database| database.local_schema())) {
+        let foreign = relations.values().flat_map(|it| &it.attributes);
+        let foreign: BTreeSet<_> =
+            foreign.filter_map(|it| Some((it.foreign.clone()?, it.ty))).collect();
+        let foreign_types: Vec<_> = foreign.into_iter().collect();
+        let of_types =
+            foreign_types.iter().filter_map(|(_, ty)| Some(ty.definition()?.schema.clone()));
+        for schema in used.chain(of_types).chain(database.map(|database| database.local_schema())) {
             if !schemas.contains_key(&schema) {
                 let oid =
                     oid_for(&schema, |candidate| schemas.values().any(|taken| *taken == candidate));
                 schemas.insert(schema, oid);
             }
         }
-        let foreign =
-            relations.values().flat_map(|it| &it.attributes).filter_map(|it| it.foreign.clone());
-        let foreign_types =
-            foreign.collect::<std::collections::BTreeSet<_>>().into_iter().collect();
         Self { context, relations, schemas, foreign_types }
     }
 
@@ -275,8 +309,10 @@ impl Catalog {
     }
 
     fn type_oid(&self, attribute: &Attribute) -> i64 {
-        let foreign =
-            attribute.foreign.as_ref().and_then(|name| self.foreign_types.binary_search(name).ok());
+        let foreign = attribute
+            .foreign
+            .clone()
+            .and_then(|name| self.foreign_types.binary_search(&(name, attribute.ty)).ok());
         foreign.map_or(attribute.ty.0.into(), |index| FOREIGN_OID + index as i64)
     }
 
@@ -313,7 +349,7 @@ impl Catalog {
     pub fn type_name(&self, oid: i64, modifier: i32) -> String {
         match usize::try_from(oid - FOREIGN_OID) {
             Ok(index) => {
-                self.foreign_types.get(index).map_or("???".to_owned(), |name| quoted(name))
+                self.foreign_types.get(index).map_or("???".to_owned(), |(name, _)| quoted(name))
             }
             Err(_) if oid == 0 => "-".to_owned(),
             Err(_) => modifier::format_type(Type(oid as u32), modifier),
@@ -341,10 +377,7 @@ impl Catalog {
                 .find(|(_, number)| **number == oid)
                 .map(|(name, _)| quoted(name)),
             REGROLE => Some(quoted(&self.context.user())),
-            _ => PROCEDURES
-                .iter()
-                .find(|(number, _)| *number == oid)
-                .map(|(_, name)| (*name).to_owned()),
+            _ => procedures().find(|(number, _)| *number == oid).map(|(_, name)| name),
         };
         name.unwrap_or_else(|| oid.to_string())
     }
@@ -355,8 +388,19 @@ impl Catalog {
             return Ok(number.int());
         }
         if ty == REGTYPE {
-            let (Type(oid), _) = modifier::resolve(&parse_type(text)?)?;
-            return Ok(oid.into());
+            let name = parse_type(text)?;
+            let is_named = |(known, ty): &(String, Type)| {
+                let schema = ty.definition().map_or("public".into(), |it| it.schema.clone());
+                *known == name.name
+                    && !name.is_array
+                    && name
+                        .schema
+                        .as_ref()
+                        .map_or_else(|| self.path().contains(&schema), |it| *it == schema)
+            };
+            return modifier::resolve(&name).map(|(ty, _)| ty.0.into()).or_else(|error| {
+                Ok(FOREIGN_OID + self.foreign_types.iter().position(is_named).ok_or(error)? as i64)
+            });
         }
         let name =
             parse_name(text).or_else(|_| fail(SqlState::INVALID_NAME, "invalid name syntax"))?;
@@ -375,9 +419,9 @@ impl Catalog {
                 .copied()
                 .ok_or_else(|| missing(SqlState::UNDEFINED_SCHEMA, "schema")),
             REGPROC => {
-                let found = PROCEDURES.iter().find(|(_, known)| *known == name.last());
+                let found = procedures().find(|(_, known)| known == name.last());
                 found
-                    .map(|(number, _)| *number)
+                    .map(|(number, _)| number)
                     .ok_or_else(|| missing(SqlState::UNDEFINED_FUNCTION, "function"))
             }
             _ => (name.last() == self.context.user())

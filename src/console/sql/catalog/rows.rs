@@ -1,6 +1,6 @@
 //! The rows of `pg_catalog`.
 
-use super::{Attribute, Catalog, FOREIGN_OID, Origin, PROCEDURES, Relation};
+use super::{ARRAY_FUNCTIONS, Attribute, Catalog, FOREIGN_OID, Origin, RECEIVE_OID, Relation};
 use crate::sql::sequence::Numbering;
 use crate::sql::types::{NAME, NUMERIC, Type};
 
@@ -111,8 +111,11 @@ pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
 
 pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
     let builtin = Type::all().map(|ty| {
-        let [input, receive] =
-            PROCEDURES.map(|(oid, _)| if ty.name().starts_with('_') { oid } else { 0 });
+        let [input, receive] = match ty.category() {
+            _ if ty.name().starts_with('_') => ARRAY_FUNCTIONS,
+            'P' | 'R' => [0, 0],
+            _ => [0, RECEIVE_OID + i64::from(ty.0)],
+        };
         let kind = match ty.category() {
             'P' | 'X' => "p",
             'R' if ty.name().contains("multi") => "m",
@@ -127,11 +130,39 @@ pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
             typstorage: storage(ty), typcollation: collation(ty),
         ]
     });
-    let public = catalog.schemas.get("public").copied().unwrap_or_default();
-    let foreign = (FOREIGN_OID..).zip(&catalog.foreign_types);
-    builtin
-        .chain(foreign.map(|(oid, name)| row![oid: oid, typname: name, typnamespace: public]))
-        .collect()
+    let foreign = (FOREIGN_OID..).zip(&catalog.foreign_types).map(|(oid, (name, ty))| {
+        let schema = ty.definition().map_or("public".into(), |it| it.schema.clone());
+        let (kind, category) = if ty.is_enum() { ("e", "E") } else { ("b", "U") };
+        row![
+            oid: oid, typname: name, typtype: kind, typcategory: category,
+            typnamespace: catalog.schemas.get(&schema).copied().unwrap_or_default(),
+        ]
+    });
+    builtin.chain(foreign).collect()
+}
+
+pub(super) fn enums(catalog: &Catalog) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (oid, (_, ty)) in (FOREIGN_OID..).zip(&catalog.foreign_types) {
+        let Some(definition) = ty.definition() else { continue };
+        let mut labels: Vec<_> = definition.labels().into_iter().flatten().collect();
+        labels.sort_by_key(|(_, position)| **position);
+        for (label, position) in labels {
+            let own = FOREIGN_OID * 16 + rows.len() as i64;
+            rows.push(row![oid: own, enumtypid: oid, enumsortorder: position, enumlabel: label]);
+        }
+    }
+    rows
+}
+
+pub(super) fn ranges(_: &Catalog) -> Vec<Row> {
+    let range = |ty: Type| {
+        let builtin = tokio_postgres::types::Type::from_oid(ty.0)?;
+        let tokio_postgres::types::Kind::Range(element) = builtin.kind() else { return None };
+        let multirange = Type::named(&ty.name().replace("range", "multirange"))?;
+        Some(row![rngtypid: ty.0, rngsubtype: element.oid(), rngmultitypid: multirange.0])
+    };
+    Type::all().filter_map(range).collect()
 }
 
 fn join_key_columns(

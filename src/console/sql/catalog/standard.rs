@@ -59,8 +59,13 @@ pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
     let columns =
         catalog.relations.values().flat_map(|it| it.numbered().map(move |column| (it, column)));
     let describe = |(relation, (number, column)): (&Relation, (usize, &Attribute))| {
+        let definition = column.ty.definition();
         let (data_type, schema, name) = match &column.foreign {
-            Some(name) => ("USER-DEFINED".to_owned(), "public", name.as_str()),
+            Some(name) => (
+                "USER-DEFINED".to_owned(),
+                definition.as_ref().map_or("public", |it| &it.schema),
+                name.as_str(),
+            ),
             None if column.ty.element().is_some() => {
                 ("ARRAY".to_owned(), PG_CATALOG, column.ty.name())
             }

@@ -144,7 +144,7 @@ static ALL: &[System] = &[
         deptype:char" },
     System { name: "pg_description", oid: 2609, rows: rows::none, columns: "\
         objoid:oid classoid:oid objsubid:int4 description:text" },
-    System { name: "pg_enum", oid: 3501, rows: rows::none, columns: "\
+    System { name: "pg_enum", oid: 3501, rows: rows::enums, columns: "\
         oid:oid enumtypid:oid enumsortorder:float4 enumlabel:name" },
     System { name: "pg_event_trigger", oid: 3466, rows: rows::none, columns: "\
         oid:oid evtname:name evtevent:name evtowner:oid evtfoid:oid evtenabled:char \
@@ -189,7 +189,7 @@ static ALL: &[System] = &[
         oid:oid pnpubid:oid pnnspid:oid" },
     System { name: "pg_publication_rel", oid: 6106, rows: rows::none, columns: "\
         oid:oid prpubid:oid prrelid:oid prqual:pg_node_tree prattrs:int2vector" },
-    System { name: "pg_range", oid: 3541, rows: rows::none, columns: "\
+    System { name: "pg_range", oid: 3541, rows: rows::ranges, columns: "\
         rngtypid:oid rngsubtype:oid rngmultitypid:oid rngcollation:oid rngsubopc:oid \
         rngcanonical:regproc rngsubdiff:regproc" },
     System { name: "pg_replication_slots", oid: 0, rows: rows::none, columns: "\

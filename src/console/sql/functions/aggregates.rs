@@ -43,7 +43,7 @@ const STATISTICS: &str =
     "int2>numeric int4>numeric int8>numeric numeric>numeric float4>float8 float8>float8";
 const EXTREMES: &str = "int2>int2 int4>int4 int8>int8 oid>oid numeric>numeric float4>float4 \
      float8>float8 text>text bpchar>bpchar date>date time>time timestamp>timestamp \
-     timestamptz>timestamptz interval>interval anyarray>anyarray";
+     timestamptz>timestamptz interval>interval anyarray>anyarray anyenum>anyenum";
 const NEIGHBORS: &str =
     "anyelement>anyelement anyelement,int4>anyelement anyelement,int4,anyelement>anyelement";
 

@@ -89,7 +89,7 @@ fn peak_memory() -> usize {
 async fn nested_calls_of_every_function_stay_within_the_memory_limit() {
     let (mut random, mut answered, mut refused) = (random(), 0, 0);
     for overload in resolve::all().flat_map(|overload| [overload; 3]) {
-        let engine = SqlEngine::new(MEMORY).unwrap();
+        let engine = SqlEngine::new(MEMORY, Vec::new()).unwrap();
         let mut list = call(&mut random, overload, 3);
         match (overload.body, &overload.parameters[..]) {
             (Body::Set(_), _) => list = format!("* FROM {list} LIMIT 3"),
@@ -127,7 +127,7 @@ async fn damaged_statements_are_answered_or_rejected() {
     );
     let split = |text: &'static str| text.split_inclusive([' ', '(', ')', ',']).collect::<Vec<_>>();
     let (words, lines) = (split(statements), statements.lines().collect::<Vec<_>>());
-    let (mut random, engine) = (random(), SqlEngine::new(16 * MEMORY).unwrap());
+    let (mut random, engine) = (random(), SqlEngine::new(16 * MEMORY, Vec::new()).unwrap());
     let (context, mut prepared): (Arc<dyn Context>, _) = (Arc::new(EmptyContext), 0);
     for _ in 0..5_000 {
         let mut statement = split(lines.choose(&mut random).unwrap());

@@ -17,6 +17,8 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("#>", "json,_text>json jsonb,_text>jsonb", Strict(path)),
     ("#>>", "json,_text>text jsonb,_text>text", Strict(path)),
     ("?", "jsonb,text>bool", Strict(has)),
+    ("@>", "jsonb,jsonb>bool", Strict(|call| containment(&call[0], &call[1]))),
+    ("<@", "jsonb,jsonb>bool", Strict(|call| containment(&call[1], &call[0]))),
     ("json_typeof", "json>text", Strict(kind)),
     ("jsonb_typeof", "jsonb>text", Strict(kind)),
     ("json_array_length", "json>int4", Strict(|call| ok(elements(call)?.len() as i64))),
@@ -86,6 +88,35 @@ fn has(call: &Call<'_>) -> Result<Value> {
         }
         Json::String(text) => text == call[1].text(),
         Json::Plain(_) => false,
+    })
+}
+
+fn containment(whole: &Value, part: &Value) -> Result<Value> {
+    let (whole, part) = (json::canonical(whole.text(), true)?, json::canonical(part.text(), true)?);
+    // Only at the top level does an array contain a scalar that is one of its elements.
+    let is_element = whole.starts_with('[') && !part.starts_with(['[', '{']);
+    ok(contains(&whole, &if is_element { format!("[{part}]") } else { part })?)
+}
+
+/// Both documents are canonical, so equal scalars have the same text.
+fn contains(whole: &str, part: &str) -> Result<bool> {
+    let first_that_is = |decisive: bool, tests: &mut dyn Iterator<Item = Result<bool>>| {
+        Iterator::find(&mut &mut *tests, |test| *test != Ok(!decisive)).unwrap_or(Ok(!decisive))
+    };
+    account::scoped(|| match (json::open(whole)?, json::open(part)?) {
+        (Json::Object(whole), Json::Object(part)) => first_that_is(
+            false,
+            &mut part.iter().map(|(name, part)| {
+                whole.get(name).map_or(Ok(false), |it| contains(it.get(), part.get()))
+            }),
+        ),
+        (Json::Array(whole), Json::Array(part)) => first_that_is(
+            false,
+            &mut part.iter().map(|part| {
+                first_that_is(true, &mut whole.iter().map(|it| contains(it.get(), part.get())))
+            }),
+        ),
+        _ => Ok(whole == part),
     })
 }
 

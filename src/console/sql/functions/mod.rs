@@ -14,7 +14,7 @@
 //! | `text,any...>text` | `(text, VARIADIC "any") RETURNS text` |
 //! | `>word:text,catcode:char` | `() RETURNS TABLE (word text, catcode "char")` |
 //!
-//! The pseudo-types `any`, `anyelement`, `anyarray` and `anynonarray` have their PostgreSQL
+//! The pseudo-types `any`, `anyelement`, `anyarray`, `anynonarray` and `anyenum` have their PostgreSQL
 //! meanings. A variadic parameter needs at least one argument. An optional parameter is written as
 //! a second signature, and an operator is a function whose name is its symbol. So
 //! `("% mod", "int4,int4>int4 int8,int8>int8", …)` defines four overloads with one body.
@@ -28,6 +28,7 @@ mod formatting;
 #[cfg(test)]
 mod generated;
 mod json;
+mod letters;
 mod patterns;
 mod regex;
 mod resolve;
@@ -39,14 +40,17 @@ mod tests;
 mod time;
 
 use super::catalog::Catalog;
+use super::compiled::Compiled;
 use super::expr::Expr;
 use super::sequence::Sequences;
+use super::sources::{Letters, SourceCatalog};
 use super::types::zone::Zone;
 use super::types::{Type, Value};
 use super::worker::Worker;
 use crate::engine::Context;
 use crate::error::Result;
 pub use aggregates::{AggregateKind, WindowFunction};
+pub use letters::DEPEND_ON_LETTERS;
 pub use resolve::{is_known, resolve};
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
@@ -56,6 +60,8 @@ pub struct Caller {
     pub context: Arc<dyn Context>,
     pub worker: Arc<Worker>,
     pub zone: Zone,
+    letters: Vec<Letters>,
+    sources: Arc<SourceCatalog>,
     started_at_micros: u64,
     sequences: Arc<Sequences>,
     nextval_calls: AtomicI64,
@@ -64,12 +70,19 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>, sequences: Arc<Sequences>) -> Self {
+    pub fn new(
+        context: Arc<dyn Context>,
+        worker: Arc<Worker>,
+        sequences: Arc<Sequences>,
+        compiled: &Compiled,
+    ) -> Self {
         let (zone, started_at_micros) = (Zone::of(&*context), crate::now_micros());
         Self {
             context,
             worker,
             zone,
+            letters: compiled.letters.clone(),
+            sources: compiled.sources.clone(),
             started_at_micros,
             sequences,
             nextval_calls: 0.into(),
@@ -79,7 +92,7 @@ impl Caller {
     }
 
     pub fn catalog(&self) -> &Catalog {
-        self.catalog.get_or_init(|| Catalog::new(self.context.clone()))
+        self.catalog.get_or_init(|| Catalog::new(self.context.clone(), &self.sources))
     }
 }
 

@@ -1,8 +1,9 @@
 //! `LIKE`, and the functions that take regular expressions.
 
 use super::Body::Strict;
+use super::letters::lower;
 use super::regex::{Case, compiled};
-use super::strings::{lower, reserve};
+use super::strings::reserve;
 use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
 use crate::sql::account;
@@ -18,12 +19,8 @@ const MATCH: &str = "text,text>bool bpchar,text>bool";
 pub(super) const ENTRIES: &[Entry] = &[
     ("~~", MATCH, Strict(|call| ok(like(call, call[0].text(), call[1].text())?))),
     ("!~~", MATCH, Strict(|call| ok(!like(call, call[0].text(), call[1].text())?))),
-    ("~~*", MATCH, Strict(|call| ok(like(call, &lower(call[0].text()), &lower(call[1].text()))?))),
-    (
-        "!~~*",
-        MATCH,
-        Strict(|call| ok(!like(call, &lower(call[0].text()), &lower(call[1].text()))?)),
-    ),
+    ("~~*", MATCH, Strict(|call| ok(like(call, &lower(call, 0)?, &lower(call, 1)?)?))),
+    ("!~~*", MATCH, Strict(|call| ok(!like(call, &lower(call, 0)?, &lower(call, 1)?)?))),
     ("like_escape", "text,text>text", Strict(with_escape)),
     ("~", MATCH, Strict(|call| ok(compiled(call, Case::Sensitive)?.is_match(call[0].text())))),
     ("!~", MATCH, Strict(|call| ok(!compiled(call, Case::Sensitive)?.is_match(call[0].text())))),

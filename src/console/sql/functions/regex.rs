@@ -3,6 +3,7 @@
 //! A search cannot be interrupted, so one that could take too long is rejected beforehand.
 
 use super::Call;
+use super::letters::check_search;
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{SQL_PATTERN_BYTES_MAX, SQL_PATTERN_STEPS_MAX, SQL_PATTERNS_MAX};
 use crate::sql::account;
@@ -61,6 +62,7 @@ pub(super) fn compiled(call: &Call<'_>, case: Case) -> Result<Arc<Regex>> {
         return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message)
             .with_hint("Use a shorter pattern, fewer repetitions, LIKE or strpos."));
     }
+    check_search(call, case == Case::Insensitive)?;
     account::work(steps).map(|()| regex.clone())
 }
 

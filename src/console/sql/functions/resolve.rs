@@ -4,7 +4,9 @@ use super::{Body, ENTRIES, Overload};
 use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::unsupported;
 use crate::sql::types::cast::{common, is_implicit};
-use crate::sql::types::{ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN};
+use crate::sql::types::{
+    ANY, ANYARRAY, ANYELEMENT, ANYENUM, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN,
+};
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;
 
@@ -56,6 +58,7 @@ impl Overload {
         let pairs = || given.iter().enumerate().map(|(index, ty)| (*ty, self.declared(index)));
         let elements = pairs().map(|pair| match pair {
             (ty, ANYELEMENT) => Some(ty),
+            (ty, ANYENUM) => ty.is_enum().then_some(ty),
             (ty, ANYARRAY) if ty != UNKNOWN => ty.element(),
             _ => Some(UNKNOWN),
         });
@@ -65,11 +68,11 @@ impl Overload {
         let parameters = pairs().map(|(ty, declared)| match declared {
             ANY => Some(if ty == UNKNOWN { TEXT } else { ty }),
             ANYNONARRAY => ty.element().is_none().then_some(TEXT),
-            ANYARRAY | ANYELEMENT => concrete(declared),
+            ANYARRAY | ANYELEMENT | ANYENUM => concrete(declared),
             _ => is_implicit(ty, declared).then_some(declared),
         });
         let results = self.results.iter().map(|(name, ty)| match *ty {
-            ANYARRAY | ANYELEMENT => Some((*name, concrete(*ty)?)),
+            ANYARRAY | ANYELEMENT | ANYENUM => Some((*name, concrete(*ty)?)),
             ty => Some((*name, ty)),
         });
         let (parameters, results) =

@@ -1,6 +1,7 @@
 //! String functions. Positions are in characters, starting at 1.
 
 use super::Body::{NonStrict, Strict, Unsupported};
+use super::letters::{lower, upper};
 use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
 use crate::sql::account;
@@ -35,8 +36,8 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("length char_length character_length", "text>int4", Strict(|call| ok(length(call[0].text())))),
     ("octet_length", "text>int4 bpchar>int4", Strict(|call| ok(call[0].text().len() as i64))),
     ("length octet_length", "bytea>int4", Strict(|call| ok(call[0].text().len() as i64 / 2 - 1))),
-    ("lower", "text>text", Strict(|call| ok(lower(call[0].text())))),
-    ("upper", "text>text", Strict(|call| ok(upper(call[0].text())))),
+    ("lower", "text>text", Strict(|call| ok(lower(call, 0)?))),
+    ("upper", "text>text", Strict(|call| ok(upper(call)?))),
     ("substring substr", "text,int4>text text,int4,int4>text", Strict(substring)),
     ("left", "text,int4>text", Strict(|call| ok(cut(call, call[1].int()).0))),
     (
@@ -83,17 +84,6 @@ pub(super) fn reserve(bytes: usize) -> Result {
 
 fn length(text: &str) -> i64 {
     text.chars().count() as i64
-}
-
-/// Converts to lowercase one character at a time, as the C library does.
-pub(super) fn lower(text: &str) -> String {
-    text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
-}
-
-fn upper(text: &str) -> String {
-    let single =
-        |c: char| Some(c.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next());
-    text.chars().map(|c| single(c).unwrap_or(c)).collect()
 }
 
 pub(super) fn joined<'a>(

@@ -4,7 +4,7 @@ use super::Body::{NonStrict, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::error::{Result, SqlError, SqlState};
 use crate::sql::catalog::{Origin, Relation};
-use crate::sql::errors::fail;
+use crate::sql::errors::{fail, unsupported};
 use crate::sql::syntax::parse_name;
 use crate::sql::types::array::Array;
 use crate::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
@@ -52,9 +52,11 @@ pub(super) const ENTRIES: &[Entry] = &[
         Strict(|call| ok(if call[0].int() == 6 { "UTF8" } else { "" })),
     ),
     ("pg_client_encoding getdatabaseencoding", ">name", Strict(|_| ok("UTF8"))),
+    // No session has advisory locks. Connection pools call this to reset one.
+    ("pg_advisory_unlock_all", ">void", Strict(|_| ok(""))),
     ("pg_my_temp_schema", ">oid", Strict(|_| ok(0))),
     ("pg_is_other_temp_schema pg_relation_is_publishable", "oid>bool", Strict(|_| ok(false))),
-    ("pg_typeof", "any>regtype", NonStrict(|call| ok(i64::from(call.type_of(0).client_oid())))),
+    ("pg_typeof", "any>regtype", NonStrict(type_of)),
     ("format_type", "oid,int4>text", NonStrict(format_type)),
     (
         "to_regclass",
@@ -150,6 +152,13 @@ fn set(call: &Call<'_>) -> Result<Value> {
     setting(call)
 }
 
+fn type_of(call: &Call<'_>) -> Result<Value> {
+    if call.type_of(0).is_user_defined() {
+        return unsupported("pg_typeof for user-defined types");
+    }
+    ok(i64::from(call.type_of(0).client_oid()))
+}
+
 fn format_type(call: &Call<'_>) -> Result<Value> {
     let modifier = if call[1].is_null() { -1 } else { call[1].int() as i32 };
     ok((!call[0].is_null()).then(|| call.caller.catalog().type_name(call[0].int(), modifier)))
@@ -221,6 +230,12 @@ fn identifiers(call: &Call<'_>) -> Result<Value> {
         )
     };
     let parts = parse_name(call[0].text()).map_err(invalid)?.parts;
+    // Unlike the parser, `parse_ident` neither truncates names nor skips comments.
+    if parts.iter().any(|part| part.len() >= 60)
+        || ["/*", "--", ";"].iter().any(|it| call[0].text().contains(it))
+    {
+        return unsupported("parse_ident for long names or comments");
+    }
     Array::new(TEXT, parts.into_iter().map(Value::from).collect()).print()
 }
 

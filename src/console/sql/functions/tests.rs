@@ -64,7 +64,7 @@ impl Context for EmptyContext {
 /// Returns the values of `SELECT list`, separated by `|`.
 async fn select(list: &str) -> Result<String> {
     let context: Arc<dyn Context> = Arc::new(EmptyContext);
-    let engine = SqlEngine::new(16 << 20)?;
+    let engine = SqlEngine::new(16 << 20, Vec::new())?;
     let prepared = engine.prepare(&format!("SELECT {list}"), &[], &context).await?;
     let rows = prepared.execute(&[], &context).await?.rows.try_concat().await?;
     let texts = rows

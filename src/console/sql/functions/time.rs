@@ -250,7 +250,7 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
         return ok(time);
     }
     let zone = if call[2].is_null() { call.zone_of(1) } else { Zone::named(call[2].text())? };
-    let days = zone.to_local(time).div_euclid(DAY);
+    let days = zone.check_history(time)?.to_local(time).div_euclid(DAY);
     let (year, month, _) = calendar::civil(days);
     let first = match (unit.as_str(), micros_of(&unit)) {
         (_, Some(step)) => return ok(time - zone.to_local(time).rem_euclid(step)),
@@ -295,7 +295,7 @@ fn bin(call: &Call<'_>) -> Result<Value> {
 }
 
 fn at_zone(call: &Call<'_>) -> Result<Value> {
-    let zone = Zone::named(call[0].text())?;
+    let zone = Zone::named(call[0].text())?.check_history(call[1].int())?;
     ok(if call.ty == TIMESTAMP {
         zone.to_local(call[1].int())
     } else {

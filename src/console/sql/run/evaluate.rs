@@ -114,6 +114,7 @@ impl<'a> Row<'a> {
             Op::Cast { is_explicit } => {
                 modifier::apply(expr.ty, expr.modifier, self.cast(&args[0], expr.ty)?, *is_explicit)
             }
+            Op::Collate => self.value(&args[0]),
             Op::Key => order::key(args[0].ty, &self.value(&args[0])?),
             Op::Compare(comparison) => self.compare(*comparison, &args[0], &args[1]),
             Op::And | Op::Or => {

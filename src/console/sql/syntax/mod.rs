@@ -40,6 +40,8 @@ impl std::fmt::Display for Name {
 
 #[derive(Clone, Debug)]
 pub struct TypeName {
+    /// `None` for `pg_catalog` too.
+    pub schema: Option<String>,
     /// As in `pg_type`: `int4`, not `integer`.
     pub name: String,
     pub modifiers: Vec<i32>,
@@ -184,7 +186,7 @@ pub struct Alias {
 
 #[derive(Debug)]
 pub enum Source {
-    Table(Name, Option<Alias>),
+    Table { name: Name, alias: Option<Alias>, is_only: bool },
     Query { query: Box<Query>, alias: Option<Alias>, is_lateral: bool },
     Function { call: Box<Call>, alias: Option<Alias>, with_ordinality: bool },
     Join { kind: JoinKind, sides: Box<[Source; 2]>, on: JoinOn },

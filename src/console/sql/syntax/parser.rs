@@ -86,9 +86,17 @@ impl<'a> Parser<'a> {
     ) -> Result<T> {
         let nesting = Nesting { depth_max, depth: 0, height: 0 };
         let mut parser = Self::from_tokens(text, tokens(text)?, 0, nesting);
-        let parsed = read(&mut parser)?;
-        while parser.eat(";") {}
-        parser.end().map(|()| parsed)
+        let parsed = read(&mut parser).and_then(|parsed| {
+            while parser.eat(";") {}
+            parser.end().map(|()| parsed)
+        });
+        if parsed.as_ref().is_err_and(|error| error.code == SqlState::SYNTAX_ERROR) {
+            parser.reject_clauses(&OTHER_SYNTAX)?;
+            // The first word may have been taken for a name.
+            parser.next = parser.next.saturating_sub(1);
+            parser.reject_clauses(&OTHER_SYNTAX)?;
+        }
+        parsed
     }
 
     /// Parses a subtree, within the limit on nesting.
@@ -171,12 +179,23 @@ impl<'a> Parser<'a> {
         Ok(sign * number)
     }
 
+    pub fn is_at_interval_field(&self) -> bool {
+        matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
+    }
+
     pub fn type_name(&mut self) -> Result<TypeName> {
         let spelled = SPELLINGS.iter().find(|(words, _)| self.eat(words)).map(|(_, name)| *name);
-        let mut name = match spelled {
-            Some(name) => name.to_owned(),
-            None => self.name()?.last().to_owned(),
+        let (schema, mut name) = match spelled {
+            Some(name) => (None, name.to_owned()),
+            None => {
+                let name = self.name()?;
+                let schema = name.qualifier().filter(|schema| *schema != "pg_catalog");
+                (schema.map(str::to_owned), name.last().to_owned())
+            }
         };
+        if name == "interval" && self.is_at_interval_field() {
+            return unsupported("interval field qualifiers in a type name");
+        }
         let mut modifiers = self.optional_list(Self::integer)?;
         match spelled {
             Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
@@ -196,9 +215,19 @@ impl<'a> Parser<'a> {
             self.expect("]")?;
             is_array = true;
         }
-        Ok(TypeName { name, modifiers, is_array })
+        Ok(TypeName { schema, name, modifiers, is_array })
     }
 }
+
+/// Words that begin a part of PostgreSQL's grammar that this parser lacks. A syntax error at one of
+/// them is reported as an unsupported feature.
+#[rustfmt::skip]
+const OTHER_SYNTAX: [&str; 21] = [
+    "overlaps", "at local", "normalized", "nfc normalized", "nfd normalized", "nfkc normalized",
+    "nfkd normalized", "document", "similar", "asymmetric", "rows from", "search depth",
+    "search breadth", "cycle", "current of", "collation for", "by distinct", "by all",
+    "for read only", "passing", "uescape",
+];
 
 /// The SQL standard's type names, each listed before its own prefixes.
 const SPELLINGS: [(&str, &str); 18] = [

@@ -7,6 +7,7 @@ use super::{Call, Frame, Name, Term, Window};
 use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::statement::lexer::Class;
+use std::cmp::Ordering;
 
 impl Parser<'_> {
     pub fn primary(&mut self) -> Result<Term> {
@@ -67,6 +68,12 @@ impl Parser<'_> {
             "array" => self.array()?,
             "exists" if is_called => Term::Exists(Box::new(self.enclosed(Self::query)?)),
             "row" if is_called => Term::Row(self.enclosed_list(Self::term)?),
+            "overlay" | "xmlelement" | "xmlexists" | "xmlforest" | "xmlparse" | "xmlpi"
+            | "xmlroot" | "xmlserialize" | "normalize" | "grouping" | "treat"
+                if is_called =>
+            {
+                return unsupported(word.to_uppercase());
+            }
             "cast" => self.enclosed(Self::cast)?,
             "extract" if is_called => self.enclosed(Self::extract)?,
             "position" if is_called => self.enclosed(Self::position_in)?,
@@ -103,10 +110,8 @@ impl Parser<'_> {
         if type_name.name == "bpchar" && self.next == start + 2 {
             type_name.modifiers.clear();
         }
-        if type_name.name == "interval"
-            && matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
-        {
-            if text.trim().parse::<i32>().is_err() || self.peek(1) == "to" {
+        if type_name.name == "interval" && self.is_at_interval_field() {
+            if text.trim().parse::<i32>().is_err() || matches!(self.peek(1), "to" | "(") {
                 return unsupported(
                     "interval field qualifiers, except for a single field after an integer",
                 );
@@ -126,9 +131,13 @@ impl Parser<'_> {
         self.expect("(")?;
         let mut call =
             Call { name, is_distinct: !self.eat("all") && self.eat("distinct"), ..Call::default() };
-        self.reject_clauses(&["variadic"])?;
         if !self.is_at(")") {
-            call.arguments = self.separated(",", Self::term)?;
+            call.arguments = self.separated(",", |parser| {
+                if matches!(parser.peek(1), "=>" | ":" | ":=") {
+                    return unsupported("named arguments");
+                }
+                parser.reject_clauses(&["variadic"]).and_then(|()| parser.term())
+            })?;
             call.order = self.list_after("order by", Self::order)?;
         }
         self.expect(")")?;
@@ -167,31 +176,39 @@ impl Parser<'_> {
     fn frame(&mut self) -> Result<Frame> {
         let with_peers = self.advance() == "range";
         let is_between = self.eat("between");
-        let start = self.frame_bound("unbounded preceding", with_peers)?;
-        let end = match is_between {
+        let (start, start_side) = self.frame_bound("unbounded preceding", with_peers)?;
+        let (end, end_side) = match is_between {
             true => self
                 .expect("and")
                 .and_then(|()| self.frame_bound("unbounded following", with_peers))?,
-            false => Some(0),
+            false => (Some(0), Ordering::Equal),
         };
+        if start.and(end).is_some() && start_side > end_side {
+            return fail(SqlState::WINDOWING_ERROR, "frame cannot end before it starts");
+        }
         Ok(Frame { with_peers, start, end })
     }
 
-    fn frame_bound(&mut self, unbounded: &str, with_peers: bool) -> Result<Option<i64>> {
+    /// Returns a bound's offset, and on which side of the current row it was written.
+    fn frame_bound(
+        &mut self,
+        unbounded: &str,
+        with_peers: bool,
+    ) -> Result<(Option<i64>, Ordering)> {
         if self.eat(unbounded) {
-            return Ok(None);
+            return Ok((None, Ordering::Equal));
         }
         if self.eat("current row") {
-            return Ok(Some(0));
+            return Ok((Some(0), Ordering::Equal));
         }
         if with_peers || self.class(0) != Some(Class::Number) {
             return unsupported("window frame offsets, except for integer constants with ROWS");
         }
         let rows = i64::from(self.integer()?);
         if self.eat("preceding") {
-            Ok(Some(-rows))
+            Ok((Some(-rows), Ordering::Less))
         } else {
-            self.expect("following").map(|()| Some(rows))
+            self.expect("following").map(|()| (Some(rows), Ordering::Greater))
         }
     }
 

@@ -136,7 +136,11 @@ impl Parser<'_> {
                 Target { term: Term::Star(Name { parts: Vec::new(), offset: 0 }), alias: None };
             Select {
                 targets: vec![all],
-                from: Some(Source::Table(self.name()?, None)),
+                from: Some(Source::Table {
+                    is_only: self.eat("only"),
+                    name: self.name()?,
+                    alias: None,
+                }),
                 ..Select::default()
             }
         } else if self.eat("values") {
@@ -237,14 +241,21 @@ impl Parser<'_> {
                 true => self.query()?,
                 false => match self.nested(Self::joined)? {
                     Source::Query { query, alias: None, .. } => self.query_from(*query)?,
-                    join => return self.expect(")").map(|()| join),
+                    join => {
+                        self.expect(")")?;
+                        return self
+                            .alias()?
+                            .map_or(Ok(join), |_| unsupported("an alias for a join"));
+                    }
                 },
             };
             self.expect(")")?;
             return Ok(Source::Query { query: Box::new(query), alias: self.alias()?, is_lateral });
         }
-        self.eat("only");
-        let name = self.name()?;
+        let is_only = self.eat("only");
+        let name =
+            if is_only && self.is_at("(") { self.enclosed(Self::name)? } else { self.name()? };
+        let _with_children = !is_only && self.eat("*");
         if self.is_at("(") {
             let call = Box::new(self.call_of(&name)?);
             return Ok(Source::Function {
@@ -255,7 +266,7 @@ impl Parser<'_> {
         }
         let alias = self.alias()?;
         self.reject_clauses(&["tablesample"])?;
-        Ok(Source::Table(name, alias))
+        Ok(Source::Table { name, alias, is_only })
     }
 
     fn alias(&mut self) -> Result<Option<Alias>> {

@@ -3,7 +3,7 @@
 use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
 use crate::error::{Result, SqlError, SqlState};
-use crate::sql::errors::{bad_input, excerpt};
+use crate::sql::errors::{bad_input, excerpt, unsupported_error};
 pub use untorn_core::pg_text::calendar::{
     DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, civil, days, days_in_month, is_infinite, weekday,
 };
@@ -11,6 +11,21 @@ use untorn_core::pg_text::{ParseError, calendar};
 
 pub fn overflow(what: &str) -> SqlError {
     SqlError::new(SqlState::DATETIME_FIELD_OVERFLOW, format!("{what} out of range"))
+}
+
+/// Returns the error for input that is not in the supported format, and may be in another of
+/// PostgreSQL's.
+pub fn bad_format(ty: Type, text: &str) -> SqlError {
+    let words = ["now", "today", "tomorrow", "yesterday", "epoch", "allballs"];
+    if text.contains(|c: char| c.is_ascii_digit())
+        || words.iter().any(|it| text.trim().eq_ignore_ascii_case(it))
+    {
+        return unsupported_error(format_args!(
+            "the format of \"{}\" for type {ty}",
+            excerpt(text)
+        ));
+    }
+    bad_input(SqlState::INVALID_DATETIME_FORMAT, ty, text)
 }
 
 pub fn checked_date(days: i64) -> Result<i64> {
@@ -39,8 +54,7 @@ pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
             SqlState::DATETIME_FIELD_OVERFLOW,
             format!("date/time field value out of range: \"{}\"", excerpt(text)),
         ),
-        _ => bad_input(SqlState::INVALID_DATETIME_FORMAT, ty, text)
-            .with_hint("Use the ISO format: 2026-12-23 08:40:11.5+01:00."),
+        _ => bad_format(ty, text).with_hint("Use the ISO format: 2026-12-23 08:40:11.5+01:00."),
     };
     match ty {
         DATE => calendar::date(text).map_err(error),

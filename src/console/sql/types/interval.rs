@@ -80,10 +80,20 @@ impl SqlInterval for Interval {
     fn parse(text: &str) -> Result<Self> {
         Self::read(text).map_err(|error| match error {
             ParseError::Range => overflow("interval"),
-            _ => bad_input(SqlState::INVALID_DATETIME_FORMAT, "interval", text)
+            _ if has_unknown_unit(text) => {
+                bad_input(SqlState::INVALID_DATETIME_FORMAT, "interval", text)
+            }
+            _ => super::calendar::bad_format(super::INTERVAL, text)
                 .with_hint("Use this format: 1 year 2 months 3 days 04:05:06."),
         })
     }
+}
+
+/// Returns whether the text has a word that is in none of PostgreSQL's formats for intervals.
+fn has_unknown_unit(text: &str) -> bool {
+    const STEMS: &str = "ago cen day dec hou hrs mic mil min mon mse sec use wee yea yrs";
+    let mut stems = text.split(|c: char| !c.is_ascii_alphabetic()).filter_map(|word| word.get(..3));
+    stems.any(|stem| !STEMS.contains(&stem.to_ascii_lowercase()))
 }
 
 fn parts(interval: Interval) -> [i128; 3] {

@@ -4,7 +4,7 @@
 use super::array::Array;
 use super::numeric::overflow;
 use super::zone::Zone;
-use super::{BOOL, FOREIGN, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
+use super::{BOOL, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::sql::account;
@@ -69,7 +69,7 @@ pub fn from_value(ty: Type, value: &Value, zone: Zone) -> Result<String> {
                 if lacks_minutes { ":00" } else { "" }
             ))
         }
-        _ if matches!(ty, FOREIGN | RECORD) || ty.is_reference() => {
+        _ if ty == RECORD || (ty.is_user_defined() && !ty.is_enum()) || ty.is_reference() => {
             return unsupported(format_args!("{ty} values in JSON"));
         }
         _ if ty.category() == 'N'

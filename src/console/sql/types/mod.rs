@@ -11,6 +11,7 @@ pub mod order;
 #[cfg(test)]
 mod tests;
 pub mod text_form;
+pub mod user;
 mod value;
 pub mod zone;
 
@@ -20,7 +21,7 @@ use tokio_postgres::types::{Kind, Type as Builtin};
 pub use value::Value;
 
 /// A type, identified by its PostgreSQL OID.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Type(pub u32);
 
 pub const BOOL: Type = Type(16);
@@ -60,7 +61,8 @@ pub const UUID: Type = Type(2950);
 pub const JSONB: Type = Type(3802);
 pub const REGNAMESPACE: Type = Type(4089);
 pub const REGROLE: Type = Type(4096);
-/// Any user-defined type of a source. It is reported to clients as `text`.
+pub const ANYENUM: Type = Type(3500);
+/// A source's type whose definition is not known; see [`user`] for others. It is reported to clients as `text`.
 pub const FOREIGN: Type = Type(0);
 
 /// Greater than the OIDs of all built-in types.
@@ -115,7 +117,11 @@ impl Type {
     }
 
     pub fn client_oid(self) -> u32 {
-        if matches!(self, FOREIGN | UNKNOWN) { TEXT.0 } else { self.0 }
+        if self == UNKNOWN || self.is_user_defined() {
+            self.collated().unwrap_or(TEXT).0
+        } else {
+            self.0
+        }
     }
 
     pub fn is_integer(self) -> bool {
@@ -184,6 +190,9 @@ impl Type {
 
 impl std::fmt::Display for Type {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(&modifier::format_type(*self, -1))
+        match self.definition() {
+            Some(definition) => out.write_str(&definition.name),
+            None => out.write_str(&modifier::format_type(*self, -1)),
+        }
     }
 }

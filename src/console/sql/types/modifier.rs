@@ -20,7 +20,7 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
     let unknown = || {
         SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{}\" does not exist", name.name))
     };
-    let ty = Type::named(&name.name).ok_or_else(unknown)?;
+    let ty = Type::named(&name.name).filter(|_| name.schema.is_none()).ok_or_else(unknown)?;
     let modifier = match (ty, name.modifiers.as_slice()) {
         (_, []) => -1,
         (VARCHAR | BPCHAR, [length @ 1..=LENGTH_MAX]) => length + 4,

@@ -18,7 +18,7 @@ pub fn check(ty: Type, needs_order: bool) -> Result {
         ),
         JSONB if !needs_order => Ok(()),
         NUMERIC | INTERVAL | UUID | BYTEA | CHAR => Ok(()),
-        _ if ty.storage() != Storage::Text || ty.is_string() => Ok(()),
+        _ if ty.storage() != Storage::Text || ty.is_string() || ty.is_enum() => Ok(()),
         _ => ty.element().map_or_else(|| not_comparable(ty), |element| check(element, needs_order)),
     }
 }
@@ -31,7 +31,18 @@ pub fn check_ordering(ty: Type) -> Result {
     check(ty, true)
 }
 
+/// Rejects a string for which even equality depends on the source's collation. Whatever is computed
+/// from it would inherit that collation.
+pub fn check_deterministic(ty: Type) -> Result {
+    let error = || {
+        unsupported_error("operations on a column with a nondeterministic collation")
+            .with_hint("Add COLLATE \"C\" to the column to use its bytes.")
+    };
+    ty.collated().map_or(Ok(()), |_| Err(error()))
+}
+
 fn not_comparable(ty: Type) -> Result {
+    check_deterministic(ty)?;
     let what = if ty == FOREIGN { "a user-defined type".to_owned() } else { format!("type {ty}") };
     Err(unsupported_error(format_args!("comparing, grouping or ordering by {what}"))
         .with_hint("Cast the value to text to compare its text representation."))
@@ -41,6 +52,7 @@ fn not_comparable(ty: Type) -> Result {
 pub fn key_type(ty: Type) -> Option<Type> {
     match ty.storage() {
         Storage::Float => Some(super::INT8),
+        Storage::Text if ty.is_enum() => Some(super::INT8),
         Storage::Text
             if matches!(ty, NUMERIC | INTERVAL | BPCHAR | JSONB) || ty.element().is_some() =>
         {
@@ -65,6 +77,9 @@ pub fn key(ty: Type, value: &Value) -> Result<Value> {
         Value::Numeric(number) => number.key().into(),
         Value::Interval(interval) => format!("{:032x}", interval.length() ^ i128::MIN).into(),
         Value::Text(text) if ty == BPCHAR => text.trim_end_matches(' ').into(),
+        Value::Text(label) if ty.is_enum() => {
+            ty.position_of(label, SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE)?.into()
+        }
         Value::Text(text) if ty == JSONB => json::canonical(text, true)?.into(),
         Value::Text(text) if ty.element().is_some() => array_key(&Array::read(ty, text)?)?.into(),
         _ => value.clone(),

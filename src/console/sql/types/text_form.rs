@@ -41,6 +41,14 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         INTERVAL => Interval::parse(text)?.into(),
         TEXT | VARCHAR | BPCHAR | UNKNOWN => text.into(),
         NAME => truncated(text).into(),
+        CHAR if text.starts_with(|c: char| !c.is_ascii())
+            || (text.len() == 4 && text.starts_with('\\')) =>
+        {
+            return Err(unsupported_error("\"char\" values beyond ASCII"));
+        }
+        _ if ty.is_enum() => {
+            ty.position_of(text, SqlState::INVALID_TEXT_REPRESENTATION).map(|_| text)?.into()
+        }
         CHAR => text[..text.ceil_char_boundary(1)].into(),
         UUID => scalar::print_uuid(scalar::uuid(text).map_err(input_error(ty, text))?).into(),
         BYTEA => scalar::print_bytea(&scalar::bytea(text).map_err(input_error(ty, text))?).into(),

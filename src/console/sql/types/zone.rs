@@ -14,6 +14,20 @@ use crate::values;
 use std::borrow::Cow;
 use untorn_core::pg_text::calendar::print_timestamp;
 
+/// The zones that the time zone database has merged with others that agree since 1970. Some builds
+/// of it, such as Debian's, keep their own earlier history.
+const MERGED: &str = "\
+    Accra Addis_Ababa Asmara Asmera Bamako Bangui Banjul Blantyre Brazzaville Bujumbura Conakry \
+    Dakar Dar_es_Salaam Djibouti Douala Freetown Gaborone Harare Kampala Kigali Kinshasa \
+    Libreville Lome Luanda Lubumbashi Lusaka Malabo Maseru Mbabane Mogadishu Niamey Nouakchott \
+    Ouagadougou Porto-Novo Anguilla Antigua Aruba Atikokan Blanc-Sablon Cayman Creston Curacao \
+    Dominica Grenada Guadeloupe Montserrat Nassau Port_of_Spain St_Kitts St_Lucia St_Thomas \
+    St_Vincent Tortola DumontDUrville McMurdo Syowa Aden Bahrain Brunei Kuala_Lumpur Kuwait \
+    Muscat Phnom_Penh Vientiane Reykjavik St_Helena Amsterdam Copenhagen Guernsey Isle_of_Man \
+    Jersey Ljubljana Luxembourg Monaco Oslo Sarajevo Skopje Stockholm Vaduz Zagreb Antananarivo \
+    Christmas Cocos Comoro Kerguelen Mahe Mayotte Reunion Chuuk Funafuti Majuro Midway Pohnpei \
+    Saipan Wake Wallis";
+
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Zone(values::Zone);
 
@@ -43,6 +57,18 @@ impl Zone {
             )
         };
         values::Zone::named(name).map(|(zone, _)| Self(zone)).ok_or_else(unknown)
+    }
+
+    /// Rejects a time for which the source's time zone data may differ from the console's.
+    pub fn check_history(self, time: i64) -> Result<Self> {
+        if let values::Zone::Named(zone) = self.0
+            && time < (calendar::UNIX_EPOCH + 1) * DAY
+            && !is_infinite(time)
+            && MERGED.split(' ').any(|city| zone.name().rsplit('/').next() == Some(city))
+        {
+            return unsupported(format_args!("times before 1970 in {}", zone.name()));
+        }
+        Ok(self)
     }
 
     /// Returns the zone in which a value of this type is interpreted: this zone for `timestamptz`,

@@ -48,6 +48,7 @@ impl ConfigBuilder<'_> {
             grants,
             query_memory,
             keys,
+            sources: Vec::new(),
         })
     }
 

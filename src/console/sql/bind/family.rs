@@ -1,0 +1,79 @@
+//! Binds a table that has children or partitions at its source, as the union of their scans.
+
+use super::scope::Relation;
+use super::{Binder, Output};
+use crate::error::{Result, SqlState};
+use crate::sql::catalog::{self, Origin};
+use crate::sql::errors::unsupported;
+use crate::sql::expr::Column;
+use crate::sql::plan::{Node, Plan, Scan};
+use crate::sql::sources::Family;
+use crate::sql::syntax::Name;
+
+impl Binder<'_> {
+    /// Returns `None` unless the name refers to such a table.
+    pub(super) fn parent(&mut self, name: &Name) -> Result<Option<(Plan, Relation)>> {
+        let (true, Ok(database)) = (self.sources.has_parents(), self.context.database()) else {
+            return Ok(None);
+        };
+        let (schemas, own) = match catalog::find(self.context, name) {
+            Ok(Origin::Table(table)) if !table.is_local => {
+                (vec![table.schema.clone()], Some(table))
+            }
+            Err(error) if error.code == SqlState::UNDEFINED_TABLE => {
+                (catalog::schemas_for(self.context, name.qualifier()), None)
+            }
+            _ => return Ok(None),
+        };
+        for schema in schemas {
+            let Some(mut family) = self.sources.family(&*database, &schema, name.last())? else {
+                continue;
+            };
+            if let Some(own) = &own {
+                family.columns = own.columns.iter().map(|column| column.name.clone()).collect();
+            }
+            let (plan, outputs) = self.union_of(name, family)?;
+            return Ok(Some((
+                plan,
+                Relation { schema: Some(schema), ..Relation::new(name.last(), outputs) },
+            )));
+        }
+        Ok(None)
+    }
+
+    /// All scans produce the parent's columns under the same IDs, so that a condition on the parent
+    /// can become a key lookup in each.
+    fn union_of(&mut self, name: &Name, family: Family) -> Result<(Plan, Vec<Output>)> {
+        self.reads_children = true;
+        let mut shared: Vec<Option<Column>> = vec![None; family.columns.len()];
+        let mut scans = Vec::new();
+        for (member, table) in family.members {
+            let (origin, mut columns, mut matched) = (Origin::Table(table), Vec::new(), 0);
+            for attribute in origin.attributes(self.sources) {
+                let mut column = self.new_column(attribute.ty, attribute.modifier);
+                if let Some(index) = family.columns.iter().position(|it| *it == attribute.name) {
+                    column = *shared[index].get_or_insert(column);
+                    matched += usize::from(column.ty == attribute.ty);
+                }
+                self.collations.add_column(column, &attribute.collations);
+                columns.push(column);
+            }
+            if matched < shared.len() {
+                return unsupported(format_args!(
+                    "reading {name} while the replica's {member} has other columns"
+                ));
+            }
+            self.spend(columns.len())?;
+            self.used.push((name.clone(), origin.clone()));
+            scans.push(Plan::new(
+                Node::Scan(Scan { origin, columns, row_key: None, key: None }),
+                Vec::new(),
+            ));
+        }
+        let columns = family.columns.into_iter().zip(shared.into_iter().flatten());
+        Ok((
+            Plan::new(Node::Union, scans),
+            columns.map(|(name, column)| Output::new(name, column)).collect(),
+        ))
+    }
+}

@@ -1,0 +1,86 @@
+//! Case conversion and character classes, which depend on a collation.
+//!
+//! The binder finds the rules of all collations that such calls of a statement may be subject to. A
+//! call is answered only if they agree on its text.
+
+use super::Call;
+use crate::error::Result;
+use crate::sql::errors::unsupported_error;
+use crate::sql::sources::Letters;
+use regex::Regex;
+use std::sync::LazyLock;
+
+pub const DEPEND_ON_LETTERS: [&str; 10] =
+    ["lower", "upper", "~~*", "!~~*", "~", "!~", "~*", "!~*", "substring", "regexp_replace"];
+
+fn depends_on_collation<T>(what: &str) -> Result<T> {
+    Err(unsupported_error(format_args!(
+        "{what} for this text, because the result depends on a collation"
+    ))
+    .with_hint("Use one collation per statement, or list the characters in brackets."))
+}
+
+fn convert(call: &Call<'_>, text: &str, by: fn(Letters, &str) -> String) -> Result<String> {
+    let letters = &call.caller.letters;
+    if letters.contains(&Letters::Tailored) && (!text.is_ascii() || text.contains(['i', 'I'])) {
+        return depends_on_collation("case conversion");
+    }
+    if text.is_ascii() {
+        return Ok(by(Letters::Ascii, text));
+    }
+    let mut results = letters.iter().map(|letters| by(*letters, text));
+    let first = results.next().unwrap_or_else(|| by(Letters::Simple, text));
+    if results.all(|other| other == first) {
+        Ok(first)
+    } else {
+        depends_on_collation("case conversion")
+    }
+}
+
+pub(super) fn lower(call: &Call<'_>, index: usize) -> Result<String> {
+    convert(call, call[index].text(), |letters, text| match letters {
+        Letters::Ascii => text.to_ascii_lowercase(),
+        Letters::Simple => text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect(),
+        Letters::Full | Letters::Tailored => text.to_lowercase(),
+    })
+}
+
+pub(super) fn upper(call: &Call<'_>) -> Result<String> {
+    fn single(c: char) -> char {
+        Some(c.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next()).unwrap_or(c)
+    }
+    convert(call, call[0].text(), |letters, text| match letters {
+        Letters::Ascii => text.to_ascii_uppercase(),
+        Letters::Simple => text.chars().map(single).collect(),
+        Letters::Full | Letters::Tailored => text.to_uppercase(),
+    })
+}
+
+/// Rejects a regular expression search in which the `regex` crate, which follows Unicode, may
+/// classify or fold a character differently than the collation does.
+pub(super) fn check_search(call: &Call<'_>, ignores_case: bool) -> Result {
+    /// Marks, digits and spaces beyond ASCII, on which the locale libraries disagree.
+    static DISPUTED: LazyLock<Option<Regex>> =
+        LazyLock::new(|| Regex::new(r"[\w\s\d--[\p{L}\p{ASCII}]]").ok());
+    /// Letters that Unicode folds together with letters other than their upper and lower case.
+    const FOLDED: [char; 7] = ['ſ', 'ς', 'ẞ', 'µ', '\u{2126}', '\u{212a}', '\u{212b}'];
+    let (text, pattern) = (call[0].text(), call[1].text());
+    let has = |letters| call.caller.letters.contains(&letters);
+    let is_ascii = text.is_ascii();
+    let has_classes =
+        || ["\\w", "\\W", "\\s", "\\S", "\\d", "\\D"].iter().any(|it| pattern.contains(it));
+    let is_class_disputed = !is_ascii
+        && has_classes()
+        && (DISPUTED.as_ref().is_none_or(|it| it.is_match(text))
+            || (has(Letters::Ascii) && (pattern.contains("\\w") || pattern.contains("\\W"))));
+    let is_case_disputed = ignores_case
+        && (has(Letters::Tailored)
+            || (has(Letters::Ascii) && !is_ascii && !pattern.is_ascii())
+            || (!is_ascii && text.contains(FOLDED))
+            || pattern.contains(FOLDED));
+    if is_class_disputed || is_case_disputed {
+        depends_on_collation("this regular expression")
+    } else {
+        Ok(())
+    }
+}

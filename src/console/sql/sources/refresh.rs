@@ -1,0 +1,133 @@
+//! Decides when the sources' catalogs are read again, and whether a statement waits for that.
+
+use super::{SourceCatalog, read};
+use crate::daemon::wrong_state;
+use crate::engine::Context;
+use crate::error::Result;
+use crate::limits::{SQL_CATALOG_AGE_MAX, SQL_CATALOG_REFRESH, SQL_CATALOG_TIMEOUT};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout};
+use untorn_core::record::TableId;
+use untorn_daemon::config::PostgresTabletConfig;
+
+#[derive(Default)]
+pub struct Sources {
+    servers: Vec<PostgresTabletConfig>,
+    state: Mutex<State>,
+    reading: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct State {
+    catalog: Arc<SourceCatalog>,
+    /// When the last finished attempt began.
+    read_at: Option<Instant>,
+    /// The replica's tables when the last successful attempt began.
+    tables: BTreeSet<TableId>,
+    /// Why the last attempt failed. Statements then do not wait for the next.
+    failure: Option<String>,
+}
+
+/// How current a statement needs the catalogs.
+#[derive(Clone, Copy)]
+pub enum Need<'a> {
+    /// Newer than these tables.
+    Tables(&'a [TableId]),
+    /// Newer than every table, because any of them may be a child of a table that it reads.
+    AllTables,
+    /// Just read, because the statement has failed with older ones.
+    Latest,
+}
+
+impl Sources {
+    pub fn new(servers: Vec<PostgresTabletConfig>) -> Self {
+        let unread = servers.iter().map(|server| (server.name.clone(), None)).collect();
+        let state = State { catalog: Arc::new(SourceCatalog(unread)), ..State::default() };
+        Self { servers, state: state.into(), reading: Default::default() }
+    }
+
+    pub fn known(&self) -> Arc<SourceCatalog> {
+        self.state.lock().catalog.clone()
+    }
+
+    /// Returns the same `Arc` for as long as nothing has changed.
+    pub async fn current(
+        self: &Arc<Self>,
+        context: &Arc<dyn Context>,
+        need: Need<'_>,
+    ) -> Result<Arc<SourceCatalog>> {
+        if self.servers.is_empty() {
+            return Ok(self.known());
+        }
+        let all = if matches!(need, Need::AllTables) { table_ids(&**context) } else { Vec::new() };
+        let tables = if let Need::Tables(tables) = need { tables } else { &all };
+        let lacks_tables = |state: &State| tables.iter().any(|id| !state.tables.contains(id));
+        let (is_due, waits) = {
+            let state = self.state.lock();
+            let is_older = |age| state.read_at.is_none_or(|at| at.elapsed() > age);
+            let is_due = is_older(SQL_CATALOG_REFRESH);
+            let is_unfit = is_older(SQL_CATALOG_AGE_MAX)
+                || lacks_tables(&state)
+                || (is_due && matches!(need, Need::Latest));
+            (is_due, is_unfit && state.failure.is_none())
+        };
+        if waits || (is_due && self.reading.try_lock().is_ok()) {
+            // In its own task, so that a canceled statement does not abandon it.
+            let task = tokio::spawn(self.clone().refresh(context.clone(), Instant::now()));
+            if waits {
+                task.await.ok();
+            }
+        }
+        let state = self.state.lock();
+        match &state.failure {
+            Some(failure) if matches!(need, Need::AllTables) && lacks_tables(&state) => {
+                Err(wrong_state(format!("the children of a table are not known: {failure}"))
+                    .with_hint("Query the children, or use ONLY."))
+            }
+            _ => Ok(state.catalog.clone()),
+        }
+    }
+
+    async fn refresh(self: Arc<Self>, context: Arc<dyn Context>, asked_at: Instant) {
+        let tables = table_ids(&*context);
+        drop(context);
+        let _reading = self.reading.lock().await;
+        {
+            let state = self.state.lock();
+            let is_covered =
+                state.failure.is_some() || tables.iter().all(|id| state.tables.contains(id));
+            if is_covered && state.read_at.is_some_and(|at| at + SQL_CATALOG_REFRESH > asked_at) {
+                return;
+            }
+        }
+        let (began, old) = (Instant::now(), self.known());
+        let reads =
+            self.servers.iter().map(|server| timeout(SQL_CATALOG_TIMEOUT, read::server(server)));
+        let (mut new, mut failure) = (old.0.clone(), None);
+        for ((name, server), read) in new.iter_mut().zip(futures::future::join_all(reads).await) {
+            match read.unwrap_or_else(|_| Err("timed out".into())) {
+                Ok(read) => *server = Some(Arc::new(read)),
+                Err(error) => {
+                    failure = Some(format!("could not read the catalog of {name}: {error}"))
+                }
+            }
+        }
+        let mut state = self.state.lock();
+        match &failure {
+            None => state.tables = tables.into_iter().collect(),
+            Some(failure) if state.failure.is_none() => tracing::warn!("the console {failure}"),
+            Some(_) => {}
+        }
+        if new != old.0 {
+            state.catalog = Arc::new(SourceCatalog(new));
+        }
+        (state.read_at, state.failure) = (Some(began), failure);
+    }
+}
+
+fn table_ids(context: &dyn Context) -> Vec<TableId> {
+    let tables = context.database().map(|database| database.tables()).unwrap_or_default();
+    tables.iter().filter(|table| !table.is_local).map(|table| table.id).collect()
+}
