@@ -296,6 +296,7 @@ async fn a_query_that_never_ends_ends_with_its_statement() {
         "WITH RECURSIVE t (n) AS (SELECT 1 UNION ALL SELECT n FROM t) SELECT max(n) FROM t",
         "SELECT count(*) FROM generate_series(1, 3000) a, generate_series(1, 9000000000) b WHERE \
          a + b < 0",
+        "SELECT to_char(now(), repeat('Month', 10000000))",
         "SELECT repeat('a', 3000000) LIKE '%' || repeat('a', 1000000) || 'b'",
     ] {
         assert_eq!(failure(&ours, statement).await, "57014", "{statement}");

@@ -102,7 +102,10 @@ impl SqlEngine {
         }
         let (text, context) = (text.to_owned(), context.clone());
         self.workers
-            .run(move |_| compile(&text, parameters, &*context, &sources, SQL_DEPTH_MAX))
+            .run(move |worker| {
+                worker.never_pause();
+                compile(&text, parameters, &*context, &sources, SQL_DEPTH_MAX)
+            })
             .await
     }
 }

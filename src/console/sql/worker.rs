@@ -75,6 +75,7 @@ impl Workers {
     /// cannot wait asynchronously.
     pub fn on_large_stack<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let worker = Worker::new()?;
+        worker.never_pause();
         let work = || {
             account::open(worker, self.memory.clone());
             account::scoped(work)
@@ -144,6 +145,12 @@ impl Worker {
         });
         let runtime = Handle::try_current().map_err(internal)?;
         Ok(Arc::new(Self { is_canceled: AtomicBool::new(false), runtime, throttle }))
+    }
+
+    /// Turns throttling off, for parsing and planning: their work is limited, and a statement that
+    /// exceeds a limit should fail at once.
+    pub fn never_pause(&self) {
+        self.throttle.lock().next_check += Duration::from_secs(u32::MAX.into());
     }
 
     fn check(&self) -> Result {

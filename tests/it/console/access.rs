@@ -12,7 +12,8 @@ use untorn_support::daemon::Daemon;
 
 const ACCESS: &str =
     "access = [{ identity = 'vera', role = 'viewer' }, { identity = 'otto', role = 'operator' },
-                                { identity = 'ada', role = 'admin' }, { identity = 'rita', role = 'reader' }]\n";
+                                { identity = 'ada', role = 'admin' },
+                                { identity = 'rita', role = 'reader' }]\n";
 
 /// Writes a users file in which each password is the user's name repeated twice, and returns its
 /// configuration line.

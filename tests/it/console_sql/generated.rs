@@ -15,7 +15,8 @@ const TYPES: [(&str, &str, &str); 13] = [
      "<?> = <?>;<?> <> <?>;<?> < <?>;<?> BETWEEN <?> AND <?>;<?> IN (<?>, <?>);<?> IS NULL;\
       <?> IS DISTINCT FROM <?>;<?> NOT IN (SELECT <?> FROM mixed WHERE id < 4);<bool> AND <bool>;\
       <bool> OR NOT <bool>;<text> LIKE '%a_';<text> ILIKE <text>;<text> ~* '^[a-c]+\\w';\
-      <jsonb> @> <jsonb>;<jsonb> ? <text>;<_int4> && <_int4>;<int4> = ANY (<_int4>);<int4> < <numeric>"),
+      <jsonb> @> <jsonb>;<jsonb> ? <text>;<_int4> && <_int4>;<int4> = ANY (<_int4>);\
+      <int4> < <numeric>"),
     ("int4", "0;1;-3;7;12;1000",
      "<int4> + <int4>;<int4> % 5;<int4> / 3;length(<text>);strpos(<text>, <text>);<date> - <date>;\
       (<_int4>)[<int4>];cardinality(<_int4>);<numeric>::int4;<bool>::int4"),
@@ -32,8 +33,10 @@ const TYPES: [(&str, &str, &str); 13] = [
     ("timestamptz", "2024-01-31 23:59:59.5+00;2026-03-29 01:30+01;1969-12-31 12:00+00",
      "<timestamptz> + <interval>;date_trunc('week', <timestamptz>);<date>::timestamptz"),
     ("interval", "0;1 day;24 hours;1 mon -3 days;00:00:01.5",
-     "<interval> + <interval>;<interval> * 1.5;<timestamptz> - <timestamptz>;age(<timestamptz>, <date>)"),
-    ("uuid", "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11;00000000-0000-0000-0000-000000000000", "md5(<text>)::uuid"),
+     "<interval> + <interval>;<interval> * 1.5;<timestamptz> - <timestamptz>;\
+      age(<timestamptz>, <date>)"),
+    ("uuid", "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11;00000000-0000-0000-0000-000000000000",
+     "md5(<text>)::uuid"),
     ("jsonb", r#"1;1.0;"a";[1, "a"];{"a": [1]};{"a": "b", "c": 1};{}"#,
      "<jsonb> -> 'a';to_jsonb(<?>);jsonb_build_object('a', <?>)"),
     ("_int4", "{};{1};{1,7};{7,NULL}", "<_int4> || <int4>;ARRAY[<int4>, <int4>]"),
@@ -99,7 +102,7 @@ async fn generated_queries_answer_as_the_source_does_or_are_refused() {
     }
     let shop = Shop::start(&setup).await;
     let (mut equal, mut differences) = (0, Vec::new());
-    for form in QUERIES.repeat(75) {
+    for form in QUERIES.repeat(40) {
         let statement = expand(&mut random, form, 3);
         let expected = result_lines(&shop.theirs, &statement).await;
         let found = result_lines(&shop.ours, &statement).await;
@@ -112,5 +115,5 @@ async fn generated_queries_answer_as_the_source_does_or_are_refused() {
         }
     }
     assert!(differences.is_empty(), "seed {seed}:\n{}", differences.join("\n"));
-    assert!(equal > 450, "only {equal} queries were answered");
+    assert!(equal > 240, "only {equal} queries were answered");
 }

@@ -32,7 +32,7 @@ async fn no_value_escapes_the_account() {
         "length(('[' || repeat('1e100000,', 500) || '0]')::jsonb::text)".into(),
         "cardinality(string_to_array(repeat('x', 900000), NULL))".into(),
         "cardinality(repeat('1 ', 1000000)::int2vector)".into(),
-        "length(regexp_replace(repeat('x', 50), 'x', repeat('y', 1000000), 'g'))".into(),
+        "length(regexp_replace(repeat('x', 1000000), '.+', repeat('\\&', 50)))".into(),
         r"'a' ~ repeat('\w', 16000)".into(),
         format!("n FROM generate_series(1, 2) n{lists} LIMIT 1"),
         format!("{} FROM ({widening}) q", lengths.join(" + ")),

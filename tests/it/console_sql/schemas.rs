@@ -57,7 +57,8 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         "SELECT count(*) FROM ONLY note",
         "SELECT cycle, cycle::text, cycle = 'yearly'::billing.\"interval\" FROM customer",
         "SELECT id FROM customer ORDER BY stage",
-        "SELECT login, login IS NULL, login COLLATE \"C\" = 'Ann', home::text IS NULL FROM customer",
+        "SELECT login, login IS NULL, login COLLATE \"C\" = 'Ann', home::text IS NULL \
+         FROM customer",
         "SELECT code ILIKE 'é', upper(code) FROM customer",
         "SELECT upper(name), name ILIKE 'STRASSE', lower('ΟΔΟΣ') FROM customer",
     ] {

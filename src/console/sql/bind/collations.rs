@@ -127,7 +127,10 @@ impl Binder<'_> {
             |message: String, hint| SqlError::new(SqlState::WARNING, message).with_hint(hint);
         let unread = self.sources.unread().map(|server| {
             warning(
-                format!("could not read the catalog of {server}, so collations and inheritance are ignored"),
+                format!(
+                    "could not read the catalog of {server}, so collations and \
+                     inheritance are ignored"
+                ),
                 "See the daemon's log.",
             )
         });

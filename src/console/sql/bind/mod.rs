@@ -125,6 +125,7 @@ impl<'a> Binder<'a> {
 
     /// Creates a constant. A large one is charged as many nodes.
     fn constant(&mut self, ty: Type, value: Value) -> Result<Expr> {
+        account::work(value.bytes())?;
         self.spend(value.bytes() / 64).map(|()| Expr::constant(ty, value))
     }
 

@@ -35,8 +35,8 @@ const RECEIVE_OID: i64 = 1 << 19;
 /// Returns the functions that `regproc` columns refer to. ADBC recognizes all types by the names of
 /// their receive functions.
 fn procedures() -> impl Iterator<Item = (i64, String)> {
-    const JOINED: &str = "bool bytea char name int2 int4 int8 int2vector oidvector oid text xid cid \
-        tid float4 float8 bpchar varchar unknown";
+    const JOINED: &str = "bool bytea char name int2 int4 int8 int2vector oidvector oid text xid \
+        cid tid float4 float8 bpchar varchar unknown";
     let receive = |ty: Type| {
         let is_joined =
             JOINED.split(' ').any(|name| name == ty.name()) || ty.name().starts_with("reg");

@@ -4,6 +4,7 @@ use super::Body::{Strict, Unsupported};
 use super::time::date_field;
 use super::{Call, Entry, ok};
 use crate::error::Result;
+use crate::sql::account;
 use crate::sql::errors::unsupported;
 use crate::sql::types::Value;
 use untorn_core::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_offset};
@@ -91,6 +92,7 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
     let (utc_offset, mut out, mut is_quoted) =
         (call.zone_of(0).utc_offset(timestamp), String::new(), false);
     while !rest.is_empty() {
+        account::work(PATTERNS.len())?;
         let after_fm = ["FM", "fm"]
             .into_iter()
             .find_map(|prefix| rest.strip_prefix(prefix))

@@ -3,7 +3,6 @@
 use super::Body::Strict;
 use super::letters::lower;
 use super::regex::{Case, compiled};
-use super::strings::reserve;
 use super::{Call, Entry, ok};
 use crate::error::{Result, SqlState};
 use crate::sql::account;
@@ -138,8 +137,9 @@ fn replace(call: &Call<'_>) -> Result<Value> {
             }
             if out.len() > reserved {
                 check_size(out.len())?;
-                reserve(out.len() - reserved)?;
-                reserved = out.len();
+                let more = out.len() - reserved + call[2].text().len();
+                account::hold(more)?;
+                reserved += more;
             }
         }
     }

@@ -62,7 +62,8 @@ pub const JSONB: Type = Type(3802);
 pub const REGNAMESPACE: Type = Type(4089);
 pub const REGROLE: Type = Type(4096);
 pub const ANYENUM: Type = Type(3500);
-/// A source's type whose definition is not known; see [`user`] for others. It is reported to clients as `text`.
+/// A source's type whose definition is not known; see [`user`] for others. It is reported to
+/// clients as `text`.
 pub const FOREIGN: Type = Type(0);
 
 /// Greater than the OIDs of all built-in types.
