@@ -1,5 +1,6 @@
 //! All functions and operators that the console supports. Anything not listed here is rejected, so
-//! that nothing silently differs from PostgreSQL.
+//! that nothing silently differs from PostgreSQL. The list is frozen: it grows only if a common
+//! client cannot connect or read without a function.
 //!
 //! # Signatures
 //!
@@ -14,9 +15,9 @@
 //! | `text,any...>text` | `(text, VARIADIC "any") RETURNS text` |
 //! | `>word:text,catcode:char` | `() RETURNS TABLE (word text, catcode "char")` |
 //!
-//! The pseudo-types `any`, `anyelement`, `anyarray`, `anynonarray` and `anyenum` have their PostgreSQL
-//! meanings. A variadic parameter needs at least one argument. An optional parameter is written as
-//! a second signature, and an operator is a function whose name is its symbol. So
+//! The pseudo-types `any`, `anyelement`, `anyarray`, `anynonarray` and `anyenum` have their
+//! PostgreSQL meanings. A variadic parameter needs at least one argument. An optional parameter is
+//! written as a second signature, and an operator is a function whose name is its symbol. So
 //! `("% mod", "int4,int4>int4 int8,int8>int8", …)` defines four overloads with one body.
 //!
 //! The module `resolve` parses the signatures on first use, and its test checks every type name.
@@ -29,6 +30,8 @@ mod formatting;
 mod generated;
 mod json;
 mod letters;
+#[cfg(test)]
+mod manual;
 mod patterns;
 mod regex;
 mod resolve;
