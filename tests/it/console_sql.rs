@@ -1,5 +1,10 @@
 //! Compares the console's SQL with PostgreSQL's by running the same statements on the same rows.
 
+mod clients;
+mod generated;
+mod limits;
+mod schemas;
+
 use std::process::Command;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -20,11 +25,12 @@ async fn connect(port: u16) -> Client {
     client
 }
 
+/// Starts a daemon that the kernel ends if it takes far more memory than its limits allow.
 async fn console(sections: &str, keys: &str) -> (Daemon, u16) {
     let port = free_port();
     let mut daemon =
         Daemon::new(&format!("{sections}[console]\nlisten = '127.0.0.1:{port}'\n{keys}"));
-    daemon.start();
+    daemon.start_under(&["prlimit".into(), format!("--data={}", 3_u64 << 30), "--core=0".into()]);
     daemon.until_ready().await;
     (daemon, port)
 }
@@ -89,9 +95,10 @@ async fn result_lines(client: &Client, statement: &str) -> Vec<String> {
     };
     // The console reports the source's user-defined types as `text`.
     let builtin = |ty: &Type| Type::from_oid(ty.oid()).unwrap_or(Type::TEXT);
+    let parameters: Vec<_> = prepared.params().iter().map(builtin).collect();
     let columns: Vec<_> =
         prepared.columns().iter().map(|column| (column.name(), builtin(column.type_()))).collect();
-    let description = format!("{:?} {columns:?}", prepared.params());
+    let description = format!("{parameters:?} {columns:?}");
     let messages = match prepared.params() {
         [] => client.simple_query(statement).await,
         _ => Ok(Vec::new()),
@@ -229,8 +236,8 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
-    let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
+async fn statements_that_are_too_complex_fail_and_the_session_goes_on() {
+    let (_daemon, port) = console("", "").await;
     let ours = connect(port).await;
     let nested = |open: &str, close: &str, times| {
         format!("SELECT {}1{}", open.repeat(times), close.repeat(times))
@@ -254,6 +261,12 @@ async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     {
         assert_eq!(execute(&ours, &statement).await, ["1"], "{}", &statement[..40]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
+    let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
+    let ours = connect(port).await;
     let wide = "(SELECT n, repeat('x', 2000) || n AS t FROM generate_series(1, 30000) n)";
     for statement in [
         format!("SELECT * FROM {wide} w ORDER BY t"),
@@ -283,6 +296,7 @@ async fn a_query_that_never_ends_ends_with_its_statement() {
         "WITH RECURSIVE t (n) AS (SELECT 1 UNION ALL SELECT n FROM t) SELECT max(n) FROM t",
         "SELECT count(*) FROM generate_series(1, 3000) a, generate_series(1, 9000000000) b WHERE \
          a + b < 0",
+        "SELECT to_char(now(), repeat('Month', 10000000))",
         "SELECT repeat('a', 3000000) LIKE '%' || repeat('a', 1000000) || 'b'",
     ] {
         assert_eq!(failure(&ours, statement).await, "57014", "{statement}");

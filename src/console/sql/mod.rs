@@ -8,6 +8,7 @@
 //! A statement passes through `syntax`, `bind` (with `catalog`, `functions` and `types`),
 //! `optimize`, and then `run` on a `worker` thread.
 
+mod account;
 mod bind;
 mod catalog;
 mod compiled;
@@ -21,6 +22,7 @@ mod plan;
 mod prepared;
 mod run;
 mod sequence;
+mod sources;
 mod syntax;
 mod types;
 mod worker;
@@ -29,6 +31,7 @@ use super::engine::{Context, Engine, Prepared};
 use super::error::{Result, SqlState};
 use crate::limits::{SQL_DEPTH_MAX, SQL_SMALL_BYTES, SQL_SMALL_DEPTH};
 use async_trait::async_trait;
+use untorn_daemon::config::PostgresTabletConfig;
 
 use std::sync::Arc;
 
@@ -37,12 +40,14 @@ pub struct SqlEngine {
     memory: Arc<run::Memory>,
     workers: Arc<worker::Workers>,
     sequences: Arc<sequence::Sequences>,
+    sources: Arc<sources::Sources>,
 }
 
 /// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker
 /// thread; otherwise returns `None`. `work` receives the maximum nesting depth.
 fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
-    let outcome = (statement.len() <= SQL_SMALL_BYTES).then(|| work(SQL_SMALL_DEPTH));
+    let outcome =
+        (statement.len() <= SQL_SMALL_BYTES).then(|| account::scoped(|| work(SQL_SMALL_DEPTH)));
     outcome.filter(|outcome| {
         !outcome.as_ref().is_err_and(|error| error.code == SqlState::STATEMENT_TOO_COMPLEX)
     })
@@ -50,12 +55,11 @@ fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Opti
 
 impl SqlEngine {
     /// Creates the engine. `memory_bytes` limits the memory of all statements together.
-    pub fn new(memory_bytes: usize) -> Result<Self> {
-        Ok(Self {
-            memory: Arc::new(run::Memory::new(memory_bytes)?),
-            workers: Arc::new(worker::Workers::new()),
-            sequences: Arc::default(),
-        })
+    pub fn new(memory_bytes: usize, servers: Vec<PostgresTabletConfig>) -> Result<Self> {
+        let memory = Arc::new(run::Memory::new(memory_bytes)?);
+        let workers = Arc::new(worker::Workers::new(memory.clone()));
+        let sources = Arc::new(sources::Sources::new(servers));
+        Ok(Self { memory, workers, sources, sequences: Arc::default() })
     }
 }
 
@@ -64,7 +68,7 @@ impl Engine for SqlEngine {
     fn check_syntax(&self, statement: &str) -> Result {
         let parse = |depth| syntax::parse_statement(statement, depth).map(drop);
         match try_inline(statement, parse)
-            .unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX)))
+            .unwrap_or_else(|| self.workers.on_large_stack(|| parse(SQL_DEPTH_MAX)))
         {
             // Errors other than syntax errors are reported when the statement's turn comes.
             Err(error) if error.code != SqlState::SYNTAX_ERROR => Ok(()),
@@ -79,9 +83,12 @@ impl Engine for SqlEngine {
         context: &Arc<dyn Context>,
     ) -> Result<Arc<dyn Prepared>> {
         Ok(match self.compile(statement, parameters, context).await? {
-            compiled::Outcome::Planned(compiled) => {
-                Arc::new(prepared::PreparedQuery::new(self.clone(), statement, compiled))
-            }
+            compiled::Outcome::Planned(compiled) => Arc::new(prepared::PreparedQuery::new(
+                self.clone(),
+                statement,
+                parameters,
+                compiled,
+            )),
             compiled::Outcome::Explained(explanation) => Arc::new(explanation),
             compiled::Outcome::Definition(parsed) => {
                 Arc::new(definition::PreparedDefinition::new(self.clone(), parsed))

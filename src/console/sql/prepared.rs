@@ -1,21 +1,22 @@
 //! Runs a query or a write, and returns its rows to the session.
 
-use super::SqlEngine;
+use super::account;
 use super::compiled::{Compiled, Outcome, PointLookup};
 use super::errors::{fail, internal};
 use super::expr::{Expr, Op};
 use super::functions::Caller;
-use super::run::{self, Env};
+use super::run::{self, Budget, Env};
 use super::types::text_form::utf8;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
+use super::{SqlEngine, try_inline};
 use crate::database::{Transaction, Values};
 use crate::engine::{Access, Context, Description, Prepared, QueryResult};
 use crate::error::{Result, SqlError, SqlState};
-use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
+use crate::limits::{SQL_CHUNK_ROWS, SQL_MESSAGE_BYTES_MAX, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -23,6 +24,8 @@ use tokio::sync::mpsc;
 pub struct PreparedQuery {
     engine: SqlEngine,
     text: String,
+    /// The parameter types that the client declared.
+    declared: Vec<u32>,
     description: Description,
     compiled: Mutex<Arc<Compiled>>,
 }
@@ -44,6 +47,28 @@ fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
     }
 }
 
+/// Rows for the client, with the budget that counts them.
+type Batch = (Vec<Values>, Budget);
+
+/// Keeps each batch counted until the session asks for the next.
+fn result_from_batches(
+    batches: impl Stream<Item = Result<Batch>> + Send + 'static,
+    tag: Option<String>,
+) -> QueryResult {
+    let rows =
+        futures::stream::try_unfold((batches.boxed(), None), |(mut batches, sent)| async move {
+            drop::<Option<Budget>>(sent);
+            let batch = batches.next().await.transpose()?;
+            Ok(batch.map(|(rows, budget)| (rows, (batches, Some(budget)))))
+        });
+    QueryResult { rows: rows.boxed(), tag, notices: Vec::new() }
+}
+
+fn shortened(error: SqlError) -> SqlError {
+    let end = error.message.floor_char_boundary(SQL_MESSAGE_BYTES_MAX);
+    SqlError { message: error.message[..end].to_owned(), ..error }
+}
+
 fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
     let types = &compiled.description.parameters;
     if texts.len() < types.len() {
@@ -63,7 +88,9 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
             "invalid byte sequence for encoding \"UTF8\": 0x00",
         ),
         Some(text) => {
-            compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes())
+            let value = account::scoped(|| compiled.zone.parse(Type(*ty), utf8(text)?))?;
+            bytes += value.bytes();
+            account::hold(value.bytes()).map(|()| value)
         }
         None => Ok(Value::Null),
     };
@@ -71,10 +98,11 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
 }
 
 impl PreparedQuery {
-    pub fn new(engine: SqlEngine, text: &str, compiled: Arc<Compiled>) -> Self {
+    pub fn new(engine: SqlEngine, text: &str, declared: &[u32], compiled: Arc<Compiled>) -> Self {
         Self {
             engine,
             text: text.to_owned(),
+            declared: declared.to_vec(),
             description: compiled.description.clone(),
             compiled: Mutex::new(compiled),
         }
@@ -84,10 +112,20 @@ impl PreparedQuery {
     /// since the last run.
     async fn current_plan(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
         let compiled = self.compiled.lock().clone();
-        if compiled.is_current(&**context) {
+        if compiled.reads_children && self.description.access != Access::Constant {
+            // The snapshot must not contain a child that is newer than the plan.
+            context.transaction()?;
+        }
+        let has_current_sources = match compiled.need() {
+            Some(need) => {
+                Arc::ptr_eq(&compiled.sources, &self.engine.sources.current(context, need).await?)
+            }
+            None => true,
+        };
+        if has_current_sources && compiled.is_current(&**context) {
             return Ok(compiled);
         }
-        match self.engine.compile(&self.text, &self.description.parameters, context).await? {
+        match self.engine.compile(&self.text, &self.declared, context).await? {
             Outcome::Planned(compiled) if compiled.description == self.description => {
                 *self.compiled.lock() = compiled.clone();
                 Ok(compiled)
@@ -109,14 +147,28 @@ impl Prepared for PreparedQuery {
         context: &Arc<dyn Context>,
     ) -> Result<QueryResult> {
         let compiled = self.current_plan(context).await?;
+        let notices = compiled.warnings.clone();
+        Ok(QueryResult { notices, ..self.run(compiled, parameters, context).await? })
+    }
+}
+
+impl PreparedQuery {
+    async fn run(
+        &self,
+        compiled: Arc<Compiled>,
+        parameters: &[Option<Bytes>],
+        context: &Arc<dyn Context>,
+    ) -> Result<QueryResult> {
         if compiled.reads_tables() {
             context.check_read_privilege()?;
         }
         let transaction = (self.description.access != Access::Constant)
             .then(|| context.transaction())
             .transpose()?;
-        if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction) {
-            return look_up(point, &parse_parameters(parameters, &compiled)?, &**transaction).await;
+        if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction)
+            && let Some(parameters) = try_inline("", |_| parse_parameters(parameters, &compiled))
+        {
+            return look_up(point, &parameters?, &**transaction).await;
         }
         let invocation = Invocation {
             engine: self.engine.clone(),
@@ -128,8 +180,10 @@ impl Prepared for PreparedQuery {
         if invocation.compiled.change.is_none() {
             return invocation.query().await;
         }
-        let (tag, rows) = self.engine.workers.run(move |worker| invocation.write(worker)).await?;
-        Ok(result_from_rows(rows, Some(tag)))
+        let written = self.engine.workers.run(|worker| invocation.write(worker)).await;
+        let (tag, rows, budget) = written.map_err(shortened)?;
+        let batches = futures::stream::iter((!rows.is_empty()).then_some(Ok((rows, budget))));
+        Ok(result_from_batches(batches, Some(tag)))
     }
 }
 
@@ -161,7 +215,12 @@ impl Invocation {
     fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
         let parameters = parse_parameters(&self.parameters, &self.compiled)?;
         let env = Env::new(
-            Caller::new(self.context.clone(), worker.clone(), self.engine.sequences),
+            Caller::new(
+                self.context.clone(),
+                worker.clone(),
+                self.engine.sequences,
+                &self.compiled,
+            ),
             parameters,
             self.engine.memory,
         );
@@ -181,7 +240,7 @@ impl Invocation {
         Ok((env, self.compiled))
     }
 
-    fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>)> {
+    fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>, Budget)> {
         let (env, compiled) = self.begin(worker)?;
         let change = compiled
             .change
@@ -196,10 +255,11 @@ impl Invocation {
         let is_folded = self.compiled.plan.has_only_constants();
         // `None` marks the end of the rows, so that a thread that dies is not mistaken for one that
         // has finished.
-        let (sender, mut batches) = mpsc::channel::<Result<Option<Vec<Values>>>>(1);
+        let (sender, mut batches) = mpsc::channel::<Result<Option<Batch>>>(1);
         let guard = self.engine.workers.clone().start(move |worker| {
-            let end = self.send_rows(worker, &|rows| sender.blocking_send(Ok(Some(rows))).is_ok());
-            _ = sender.blocking_send(end.map(|()| None));
+            let send = |batch| sender.blocking_send(Ok(Some(batch))).is_ok();
+            let end = account::scoped(|| self.send_rows(worker, &send));
+            _ = sender.blocking_send(end.map(|()| None).map_err(shortened));
         })?;
         let first = match batches.recv().await.ok_or_else(ended_early)?.transpose() {
             None => return Ok(result_from_rows(Vec::new(), None)),
@@ -209,19 +269,18 @@ impl Invocation {
         let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, guard)| {
             Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, guard))))
         });
-        Ok(QueryResult {
-            rows: futures::stream::iter([first]).chain(rest).boxed(),
-            tag: None,
-            notices: Vec::new(),
-        })
+        Ok(result_from_batches(futures::stream::iter([first]).chain(rest), None))
     }
 
-    fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Vec<Values>) -> bool) -> Result {
+    fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Batch) -> bool) -> Result {
         let (env, compiled) = self.begin(worker)?;
         let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
         for chunk in env.run(&compiled.plan)? {
+            env.set_in_flight(&compiled.plan, None)?;
             for slice in chunk?.slices(SQL_CHUNK_ROWS) {
-                if !send(slice.print(&columns)?) {
+                let mut budget = env.budget();
+                budget.add(slice.project(&columns)?.bytes())?;
+                if !send((slice.print(&columns)?, budget)) {
                     return Ok(());
                 }
             }

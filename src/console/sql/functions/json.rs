@@ -3,6 +3,7 @@
 use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::error::{Result, SqlState};
+use crate::sql::account;
 use crate::sql::errors::fail;
 use crate::sql::types::array::Array;
 use crate::sql::types::json::{self, Json};
@@ -16,6 +17,8 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("#>", "json,_text>json jsonb,_text>jsonb", Strict(path)),
     ("#>>", "json,_text>text jsonb,_text>text", Strict(path)),
     ("?", "jsonb,text>bool", Strict(has)),
+    ("@>", "jsonb,jsonb>bool", Strict(|call| containment(&call[0], &call[1]))),
+    ("<@", "jsonb,jsonb>bool", Strict(|call| containment(&call[1], &call[0]))),
     ("json_typeof", "json>text", Strict(kind)),
     ("jsonb_typeof", "jsonb>text", Strict(kind)),
     ("json_array_length", "json>int4", Strict(|call| ok(elements(call)?.len() as i64))),
@@ -70,7 +73,8 @@ fn path(call: &Call<'_>) -> Result<Value> {
     let mut part = Some(call[0].text().trim_ascii());
     for name in Array::read(call.type_of(1), call[1].text())?.values {
         let Some(document) = part.filter(|_| !name.is_null()) else { return Ok(Value::Null) };
-        part = child(document, Some(name.text()), name.text().parse::<i32>().ok().map(i64::from))?;
+        let index = name.text().parse::<i32>().ok().map(i64::from);
+        part = account::scoped(|| child(document, Some(name.text()), index))?;
     }
     result(call, part)
 }
@@ -79,10 +83,40 @@ fn has(call: &Call<'_>) -> Result<Value> {
     ok(match json::open(call[0].text())? {
         Json::Object(members) => members.contains_key(call[1].text()),
         Json::Array(elements) => {
-            elements.iter().any(|element| element.get() == json::string(call[1].text()))
+            let wanted = json::string(call[1].text());
+            elements.iter().any(|element| element.get() == wanted)
         }
         Json::String(text) => text == call[1].text(),
         Json::Plain(_) => false,
+    })
+}
+
+fn containment(whole: &Value, part: &Value) -> Result<Value> {
+    let (whole, part) = (json::canonical(whole.text(), true)?, json::canonical(part.text(), true)?);
+    // Only at the top level does an array contain a scalar that is one of its elements.
+    let is_element = whole.starts_with('[') && !part.starts_with(['[', '{']);
+    ok(contains(&whole, &if is_element { format!("[{part}]") } else { part })?)
+}
+
+/// Both documents are canonical, so equal scalars have the same text.
+fn contains(whole: &str, part: &str) -> Result<bool> {
+    let first_that_is = |decisive: bool, tests: &mut dyn Iterator<Item = Result<bool>>| {
+        Iterator::find(&mut &mut *tests, |test| *test != Ok(!decisive)).unwrap_or(Ok(!decisive))
+    };
+    account::scoped(|| match (json::open(whole)?, json::open(part)?) {
+        (Json::Object(whole), Json::Object(part)) => first_that_is(
+            false,
+            &mut part.iter().map(|(name, part)| {
+                whole.get(name).map_or(Ok(false), |it| contains(it.get(), part.get()))
+            }),
+        ),
+        (Json::Array(whole), Json::Array(part)) => first_that_is(
+            false,
+            &mut part.iter().map(|part| {
+                first_that_is(true, &mut whole.iter().map(|it| contains(it.get(), part.get())))
+            }),
+        ),
+        _ => Ok(whole == part),
     })
 }
 
@@ -107,7 +141,7 @@ fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
 fn each(call: &Call<'_>) -> Result<Rows> {
     elements(call)?
         .into_iter()
-        .map(|element| result(call, Some(element)))
+        .map(|element| account::scoped(|| result(call, Some(element))))
         .collect::<Result<_>>()
         .map(rows_of)
 }

@@ -9,7 +9,7 @@ use crate::sql::errors::unsupported;
 use futures::TryStreamExt;
 use std::sync::Arc;
 
-struct EmptyContext;
+pub(super) struct EmptyContext;
 
 impl Context for EmptyContext {
     fn user(&self) -> String {
@@ -52,6 +52,10 @@ impl Context for EmptyContext {
         Ok(())
     }
 
+    fn check_write_privilege(&self) -> Result {
+        Ok(())
+    }
+
     fn transaction(&self) -> Result<Arc<dyn Transaction>> {
         unsupported("transactions")
     }
@@ -60,7 +64,7 @@ impl Context for EmptyContext {
 /// Returns the values of `SELECT list`, separated by `|`.
 async fn select(list: &str) -> Result<String> {
     let context: Arc<dyn Context> = Arc::new(EmptyContext);
-    let engine = SqlEngine::new(16 << 20)?;
+    let engine = SqlEngine::new(16 << 20, Vec::new())?;
     let prepared = engine.prepare(&format!("SELECT {list}"), &[], &context).await?;
     let rows = prepared.execute(&[], &context).await?.rows.try_concat().await?;
     let texts = rows

@@ -9,6 +9,7 @@ use super::{
     TIMESTAMPTZ, Type, VARCHAR, Value,
 };
 use crate::error::{Result, SqlError, SqlState};
+use crate::sql::account;
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::syntax::{TypeName, parse_type};
 
@@ -19,7 +20,7 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
     let unknown = || {
         SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{}\" does not exist", name.name))
     };
-    let ty = Type::named(&name.name).ok_or_else(unknown)?;
+    let ty = Type::named(&name.name).filter(|_| name.schema.is_none()).ok_or_else(unknown)?;
     let modifier = match (ty, name.modifiers.as_slice()) {
         (_, []) => -1,
         (VARCHAR | BPCHAR, [length @ 1..=LENGTH_MAX]) => length + 4,
@@ -105,7 +106,7 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
             let array = Array::read(ty, text)?;
             let mut values =
                 array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
-            Ok(Array::collect(element, array.lower, &mut values)?.into())
+            Array::collect(element, array.lower, &mut values)?.print()
         }
         (Value::Text(text), None) => fit_text(ty, modifier, text, is_explicit),
         (Value::Numeric(number), _) => fit_numeric(modifier, number),
@@ -128,6 +129,7 @@ fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Va
         );
     }
     let padding = if ty == BPCHAR { length - prefix.chars().count() } else { 0 };
+    account::hold(2 * padding)?;
     Ok((prefix.to_owned() + &" ".repeat(padding)).into())
 }
 
